@@ -177,6 +177,8 @@ def named_run(options: argparse.Namespace, settings: Sequence[str] = ()) -> tupl
     if own:
         # An experiment of its own, because others may start from the one that is there, whose network it changes.
         values = plan.configuration.experiments[name].model_dump(mode="json", exclude_unset=True)
+        # The default objective is written nowhere, and a key of it means nothing without its name.
+        values.setdefault("objective", {"name": plan.run(name).trained.objective.name})
         try:
             plan = load_plan(options.project, options.configfile, {"experiments": {trial: values}}, [*whole, *own])
         except UserError as error:

@@ -9,6 +9,7 @@ import yaml
 from packed_set import make_packed_set
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.configuration.objectives import Classification
 from pipeline_lib.errors import UserError
 from pipeline_lib.planning.by_name import add_run_arguments, named_evaluation, named_run, own_settings
 from pipeline_lib.planning.plan import load_plan
@@ -127,3 +128,8 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     (metrics,) = run.metrics
     assert json.loads(metrics.read_text())["num_videos"] == 8
     assert main(["train", *words, "--overfit", "0"]) == 2
+
+
+def test_a_key_of_the_default_objective_is_set_without_its_name(repository: Path) -> None:
+    run, _ = named_run(options(repository, "--experiment", "baseline_demo"), ["objective.label_smoothing=0.1"])
+    assert run.training.objective == Classification(label_smoothing=0.1)
