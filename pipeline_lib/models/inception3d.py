@@ -17,7 +17,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm
+from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm, start_as_differences
 from pipeline_lib.models.network import ClipInput, StagedNetwork
 from pipeline_lib.models.nonlocal_block import NonLocal
 from pipeline_lib.models.options import GatePooling, Gates, InceptionOptions, Padding, TemporalStart
@@ -229,20 +229,6 @@ def initialise(network: nn.Module, temporal_start: TemporalStart) -> None:
                 nn.init.zeros_(module.bias)
 
 
-@torch.no_grad()
-def start_as_differences(weight: Tensor) -> None:
-    """Make random filters (C', C, T, H, W), T ≥ 3, filters of the difference of two neighbouring frames, in place.
-
-    A normalisation follows, so their size changes only how fast they learn. They are large, because at slim's size
-    a few steps of AdamW would let the still background through, which is far stronger than what moves.
-    """
-    middle = weight.shape[2] // 2
-    filters = DIFFERENCES_GAIN * weight[:, :, 0]
-    weight.zero_()
-    # With stride 2 and 'SAME' these two taps never meet the padding of a clip of even length.
-    weight[:, :, middle - 1], weight[:, :, middle] = filters, -filters
-
-
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
     """Build a member of the family.
 
@@ -333,5 +319,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     network = StagedNetwork(stages, head, ClipInput(in_channels), num_classes)
     initialise(network, given.temporal_start)
     if given.stem_start == "differences":
-        start_as_differences(stem.spatial.conv.weight)
+        # With stride 2 and 'SAME' this tap and the next never meet the padding of a clip of even length.
+        start_as_differences(stem.spatial.conv.weight, stem_time // 2 - 1, DIFFERENCES_GAIN)
     return network

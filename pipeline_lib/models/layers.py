@@ -278,3 +278,19 @@ def he_initialise(modules: Iterable[nn.Module]) -> None:
         for convolution in module.modules():
             if isinstance(convolution, nn.Conv3d):
                 nn.init.kaiming_normal_(convolution.weight, mode="fan_out", nonlinearity="relu")
+
+
+@torch.no_grad()
+def start_as_differences(weight: Tensor, tap: int, gain: float) -> None:
+    """Make random filters into filters of the difference of two neighbouring frames, in place.
+
+    Args:
+        weight: (C', C, T, H, W).
+        tap: the earlier of the two frames, 0 … T − 2.
+        gain: factor on the filters. A normalisation follows, so their size changes only how fast they learn. It should
+            bring them near σ = 1, because with small ones a few steps of AdamW let the still background through, which
+            is far stronger than what moves.
+    """
+    filters = gain * weight[:, :, 0]
+    weight.zero_()
+    weight[:, :, tap], weight[:, :, tap + 1] = filters, -filters

@@ -32,6 +32,7 @@ Padding = Literal["same", "symmetric"]
 WidthRule = Literal["torchvision", "per_convolution"]
 Gates = Literal["none", "temporal_convolutions", "branches", "blocks"]
 TemporalStart = Literal["identity", "random"]
+StemStart = Literal["random", "differences"]
 GatePooling = Literal["space_time", "space", "time"]
 Odd = Annotated[int, AfterValidator(_odd)]
 Positive = Annotated[int, Field(ge=1)]
@@ -78,7 +79,7 @@ class InceptionOptions(NetworkOptions):
     """What a separable layer's k×1×1 convolutions do before training. ``identity``, as in the released code: an
     inflated image network first sees each frame alone, as it did. ``random`` (He et al. 2015) is for a network that
     starts from random weights: it mixes frames from the first step, and so finds motion sooner."""
-    stem_start: Literal["random", "differences"] = "random"
+    stem_start: StemStart = "random"
     """What the stem's filters are before training. ``random``, as in the released code. With ``differences`` each one
     subtracts a frame from the next: an RGB network from random weights first sees only what changes, and learns
     classes of motion in far fewer steps (docs/claim.md). Weights of a ``start`` replace either."""
@@ -272,6 +273,9 @@ class SlowOptions(_ResNetRelative):
     """Temporal kernel of conv1: 5 in MoDist (section 3.3), 1 in PySlowFast."""
     stem_temporal_stride: Positive = 1
     """2 in both pathways of MoDist's Table 1, 1 in PySlowFast."""
+    stem_start: StemStart = "random"
+    """With ``differences`` each filter of conv1 starts as the difference of two frames, so that an RGB network from
+    random weights first sees only what changes (docs/claim.md). Weights of a ``start`` replace either."""
     temporal_kernels: tuple[Odd, Odd, Odd, Odd] = (1, 1, 3, 3)
     """Temporal kernels of res2 … res5; 3 in res4 and res5 of both."""
     width: Positive = 64
@@ -297,11 +301,16 @@ class SlowOptions(_ResNetRelative):
     """ε of the batch normalisations."""
 
     @model_validator(mode="after")
-    def _two_dimensional(self) -> Self:
+    def _parts_fit(self) -> Self:
         if self.frames != "clip" and {*self.temporal_kernels, self.stem_kernel} != {1}:
             raise ValueError(f"frames: {self.frames} is a 2D network; its temporal kernels must be 1")
         if self.frames == "stacked" and self.stem_temporal_stride != 1:
             raise ValueError("stem_temporal_stride: frames that are stacked are one image, and a stride needs several")
+        if self.stem_start == "differences" and self.stem_kernel == 1:
+            raise ValueError(
+                "stem_start: differences needs a stem that is one convolution over several frames: stem_kernel: "
+                "3 or more"
+            )
         return self
 
     @property

@@ -4,12 +4,20 @@ What varies: the stem's temporal kernel and stride, the temporal kernel per grou
 the motion pathway reads its frames stacked or one by one.
 """
 
+import math
 from typing import Any
 
 from torch import Tensor, nn
 
 from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, Triple, batch_norm, he_initialise
+from pipeline_lib.models.layers import (
+    ConvNorm,
+    PaddedMaxPool3d,
+    Triple,
+    batch_norm,
+    he_initialise,
+    start_as_differences,
+)
 from pipeline_lib.models.network import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.options import SlowOptions
 
@@ -98,12 +106,9 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     stacked = given.frames == "stacked"
     norm = batch_norm(given.width, eps=given.batch_norm_eps, momentum=given.batch_norm_momentum)
     stem_channels = in_channels * given.num_frames if stacked else in_channels
-    stages: dict[str, nn.Module] = {
-        "conv1": ConvNorm(
-            stem_channels, given.width, (given.stem_kernel, 7, 7), (given.stem_temporal_stride, 2, 2), norm=norm
-        ),
-        "pool1": PaddedMaxPool3d((1, 3, 3), (1, 2, 2)),
-    }
+    kernel = (given.stem_kernel, 7, 7)
+    stem = ConvNorm(stem_channels, given.width, kernel, (given.stem_temporal_stride, 2, 2), norm=norm)
+    stages: dict[str, nn.Module] = {"conv1": stem, "pool1": PaddedMaxPool3d((1, 3, 3), (1, 2, 2))}
     channels = given.width
     for index, (num_blocks, temporal_kernel) in enumerate(
         zip(BLOCKS[given.depth], given.temporal_kernels, strict=True)
@@ -130,6 +135,9 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             channels = out_channels
         stages[f"res{index + 2}"] = nn.Sequential(*blocks)
     he_initialise(stages.values())
+    if given.stem_start == "differences":
+        # The gain undoes He's σ. With stride 2 this tap and the next never meet the padding of a clip of even length.
+        start_as_differences(stem.conv.weight, given.stem_kernel // 2, math.sqrt(given.width * math.prod(kernel) / 2))
     return StagedNetwork(
         stages,
         PooledHead(channels, num_classes, given.dropout or 0.0, given.num_hidden),

@@ -46,7 +46,19 @@ def test_a_stem_of_differences_sees_what_moves_and_no_still_background(name: str
     assert stem(moving)[..., 1:-2, 1:-2].std().item() == pytest.approx(0.88 * (147 / 6) ** 0.5, rel=0.1)
 
 
-@pytest.mark.parametrize(("name", "options"), [("i2d", {}), ("s3dg_paper", {}), ("s3dg_slim", {"stem_kernel": 1})])
+@pytest.mark.parametrize(("width", "kernel"), [(16, 3), (64, 5)])
+def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, kernel: int) -> None:
+    torch.manual_seed(0)
+    stem = small("modist_r18", stem_start="differences", width=width, stem_kernel=kernel).stages["conv1"].conv
+    assert isinstance(stem, PaddedConv3d)
+    background, moving = torch.rand(1, 3, 1, 16, 16), torch.rand(1, 3, 8, 16, 16)
+    assert torch.allclose(stem(moving + background), stem(moving), atol=1e-4)
+    assert stem(moving)[..., 2:-1, 2:-1].std().item() == pytest.approx((147 / 6) ** 0.5, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"), [("i2d", {}), ("s3dg_paper", {}), ("s3dg_slim", {"stem_kernel": 1}), ("slow_r50", {})]
+)
 def test_a_stem_that_convolves_single_frames_cannot_start_as_differences(name: str, options: dict[str, int]) -> None:
     with pytest.raises(UserError, match="one convolution over several frames"):
         small(name, stem_start="differences", **options)
