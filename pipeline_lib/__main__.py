@@ -3,6 +3,7 @@
 import argparse
 import ctypes
 import errno
+import gc
 import importlib
 import io
 import os
@@ -148,4 +149,7 @@ if __name__ == "__main__":
     log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
     sys.excepthook = _tell_uncaught
-    sys.exit(main())
+    status = main()
+    # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
+    gc.freeze()
+    sys.exit(status)
