@@ -64,14 +64,16 @@ def _cards(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]
         if math.isnan(value):
             continue
         text = f"{value:.{column.places}f} {column.unit}"
-        shown.append((result.experiment.dataset, column.label, -value if column.rising else value, text, result.name))
+        runs = "one run" if len(result.runs) == 1 else f"mean of {len(result.runs)} runs"
+        rank = -value if column.rising else value
+        shown.append((result.experiment.dataset, column.label, rank, text, result.name, runs))
     # Figures of different data sets have no order: the best ones of each figure, those of the report's first one first.
     kinds = list(dict.fromkeys(one[:2] for one in shown))
     several = len({dataset for dataset, *_ in shown}) > 1
     best = sorted(shown, key=lambda one: (kinds.index(one[:2]), one[2]))[: 4 - len(cards)]
     return cards + [
-        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if several else ''}", "tone": ""}
-        for dataset, label, _, text, name in best
+        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if several else ''} ({runs})", "tone": ""}
+        for dataset, label, _, text, name, runs in best
     ]
 
 

@@ -301,9 +301,11 @@ def test_cards_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     for result in report.results[1:]:
         result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
         result.runs[0].metrics["metrics"]["video_top1"] = 1.0
+        result.runs = result.runs[:1] * 2
+    report.results[0].runs = report.results[0].runs[:1]
     labels = [card["label"] for card in _cards(report, [])]
-    assert labels[0] == f"{names[0]}, Video@1 on {report.results[0].experiment.dataset}"
-    assert all(label.endswith(" on easier") for label in labels[1:])
+    assert labels[0] == f"{names[0]}, Video@1 on {report.results[0].experiment.dataset} (one run)"
+    assert all(label.endswith(" on easier (mean of 2 runs)") for label in labels[1:])
 
 
 def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
