@@ -14,8 +14,13 @@ teacher_demo:
   motion: tvl1_small
   recipe: demo_flow
 
-baseline_demo:
+# With a random stem, luck decides when the baseline finds the motion: two seeds were ten points apart.
+_demo_rgb: &demo_rgb
   <<: *demo
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random, stem_start: differences}}
+
+baseline_demo:
+  <<: *demo_rgb
   description: Spatial stream (RGB), trained on the labels alone
   stage: train_baseline
   recipe: demo_rgb
@@ -23,7 +28,7 @@ baseline_demo:
   features: &features [Mixed_3c, Mixed_4f, Mixed_5c]   # for the report's t-SNE
 
 d3d_demo:
-  <<: *demo
+  <<: *demo_rgb
   description: "D3D: spatial stream distilled from the temporal one, at Mixed_4f"
   stage: distill
   recipe: demo_rgb

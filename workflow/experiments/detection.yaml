@@ -7,7 +7,7 @@ _demo: &demo
   stage: finetune
   dataset: generated_boxes
   frame_format: short96_native
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random, stem_start: differences}}
   recipe: demo_boxes
   objective: {name: detection, endpoint: Mixed_4f}
   protocols: [keyframes]
