@@ -523,12 +523,12 @@ def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any)
 def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
     options = {"depth_multiplier": 0.25}
     own = {"name": "s3dg_predicted_flow", "options": options}
-    planned(one("baseline_demo", model=own, start="teacher_demo"))
+    planned(one("d3d_demo_transfer", model=own, start="teacher_demo"))
     with pytest.raises(UserError, match="teacher_demo` do not fit: stem_kernel is 3 there and 7 here"):
         wide = {"name": "s3dg_predicted_flow", "options": options | {"stem_kernel": 7}}
-        planned(one("baseline_demo", model=wide, start="teacher_demo"))
+        planned(one("d3d_demo_transfer", model=wide, start="teacher_demo"))
     with pytest.raises(UserError, match="it sees rgb, not flow"):
-        planned(one("d3d_demo", model=own, start="baseline_demo"))
+        planned(one("d3d_demo_transfer", model=own, start="baseline_demo"))
 
 
 def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) -> None:
