@@ -16,6 +16,21 @@ _UCF101_GROUP = re.compile(r"_g(\d+)_c\d+$")
 _HMDB51_FLAGS = {"0": "", "1": "train", "2": "validation"}
 
 
+def official_group(label: str, name: str) -> str:
+    """The group of a clip of UCF101 or HMDB51, or of their parts with boxes; empty if its name tells none.
+
+    Clips of one class from one film look alike, and the official splits never divide them.
+
+    Args:
+        label: the clip's class.
+        name: of its file, without the ending: ``v_Class_g01_c01``, or ``FILM_class_u_cm_np1_fr_med_0``.
+    """
+    if found := _UCF101_GROUP.search(name):
+        return f"{label}_g{found[1]}"
+    film = name.rpartition(f"_{label}_")[0]
+    return f"{label}/{film}" if film else ""
+
+
 def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
     try:
         text = read_text(path)
@@ -77,10 +92,7 @@ def read_ucf101(dataset: Dataset) -> Listing:
     for name, lists in sorted(subsets.items()):
         label, _, file = name.partition("/")
         stem = file.rsplit(".", 1)[0]
-        found = _UCF101_GROUP.search(stem)
-        # One group is one person and background: its videos look alike.
-        group = f"{label}_g{found[1]}" if found else ""
-        videos.append(ListedVideo(stem, (label,), tuple(lists), (name, stem), group=group))
+        videos.append(ListedVideo(stem, (label,), tuple(lists), (name, stem), group=official_group(label, stem)))
     return Listing(videos, named_sources(paths), classes)
 
 
@@ -107,8 +119,8 @@ def read_hmdb51(dataset: Dataset) -> Listing:
                 if len(parts) != 2 or parts[1] not in _HMDB51_FLAGS:
                     raise UserError(f"{path}:{number}: {line!r:.200} is not 'video.avi' and a flag 0, 1 or 2.")
                 subsets.setdefault((label, parts[0]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[parts[1]]
-    videos = [
-        ListedVideo(f"{label}/{file.rsplit('.', 1)[0]}", (label,), tuple(lists), (f"{label}/{file}", file))
-        for (label, file), lists in sorted(subsets.items())
-    ]
+    videos = []
+    for (label, file), lists in sorted(subsets.items()):
+        stem, names = file.rsplit(".", 1)[0], (f"{label}/{file}", file)
+        videos.append(ListedVideo(f"{label}/{stem}", (label,), tuple(lists), names, group=official_group(label, stem)))
     return Listing(videos, named_sources(paths), classes)

@@ -25,7 +25,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.annotation_files import DOCUMENT, annotation, named_sources
 from pipeline_lib.manifests.pool import limit_resources, run_alone
 from pipeline_lib.manifests.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.manifests.splits import read_ucf101_lists
+from pipeline_lib.manifests.splits import official_group, read_ucf101_lists
 from pipeline_lib.unpickling import ArraysUnpickler
 
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
@@ -200,7 +200,8 @@ def _listing(dataset: Dataset, paths: list[Path], content: dict[str, Any]) -> Li
         scale = np.array([width, height, width, height], dtype=np.float64)
         tubes = content["gttubes"][video]
         names = tuple(sorted(labels[index] for index in tubes))
-        videos.append(ListedVideo(video, names, tuple(members), (video, video.rsplit("/", 1)[-1])))
+        folder, _, stem = video.rpartition("/")
+        videos.append(ListedVideo(video, names, tuple(members), (video, stem), group=official_group(folder, stem)))
         keyframes += [Keyframe(video, float(frame), EMPTY) for frame in range(content["nframes"][video])]
         person = 0
         for index in sorted(tubes):

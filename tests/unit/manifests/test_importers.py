@@ -66,6 +66,22 @@ def test_official_hmdb51_splits(media: Path) -> None:
         assert counts["train"] == 3570 and counts["validation"] == 1530 and counts[""] == 1666
 
 
+@pytest.mark.media
+@pytest.mark.parametrize(
+    ("name", "files", "num_groups"),
+    [("hmdb51", {"splits": "annotations/hmdb51"}, 2291), ("jhmdb", {"boxes": "jhmdb/annotations/JHMDB-GT.pkl"}, 410)],
+)
+def test_clips_of_one_class_and_film_are_a_group_that_no_official_split_divides(
+    name: str, files: dict[str, str], num_groups: int, media: Path
+) -> None:
+    annotations = {key: str(media / path) for key, path in files.items()}
+    videos = read_listing(Dataset(format=name, annotations=annotations, num_splits=3)).videos
+    assert len({video.group for video in videos}) == num_groups and all(video.group for video in videos)
+    for split in range(3):
+        sides = {(video.group, video.subsets[split]) for video in videos if video.subsets[split]}
+        assert len(sides) == len(dict(sides))
+
+
 def test_kinetics_json_of_the_crawler(tmp_path: Path) -> None:
     path = tmp_path / "train.json"
     entry = {"annotations": {"label": "abseiling", "segment": [5.0, 15.0]}, "duration": 10.0, "subset": "train"}
