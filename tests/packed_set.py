@@ -115,6 +115,7 @@ def make_packed_set(
                 "shard": shard,
                 "status": "accepted",
                 "reason": "",
+                "group": "",
             }
         )
     stored = {"bound": 4.0, "quantisation": Quantisation(("u", "v"), 4.0).attributes()}

@@ -52,6 +52,7 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
             "shard": names[index % NUM_SHARDS],
             "status": "accepted",
             "reason": "",
+            "group": "",
             "num_frames": 12 + index,
         }
         for index in range(num_videos)

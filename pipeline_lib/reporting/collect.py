@@ -66,6 +66,8 @@ class DatasetSummary:
     """Id, list, status and reason of the unusable videos, at most ``NUM_REJECTS_LISTED`` of them."""
     num_rejects: int
     split: int = 1
+    groups: dict[str, str] = field(default_factory=dict)
+    """Id → group, of the videos that have one."""
 
 
 @dataclass
@@ -89,6 +91,10 @@ class Report:
             if result.name == name and protocol in (None, result.protocol):
                 return result
         return None
+
+    def groups(self, result: Result) -> dict[str, str]:
+        """Id → group, of the videos of a result's data set that have one."""
+        return next((one.groups for one in self.datasets if one.name == result.experiment.dataset), {})
 
 
 def read_curve(path: Path, split: int, seed: int) -> Curve | None:
@@ -143,7 +149,7 @@ def read_dataset(
     """
     summary = read_summary(layout.summary(name))
     maker = f"the manifest of {name} has to be built first"
-    table = read_table(layout.manifest(name), ["id", f"subset_{split}", "status", "reason"], maker).to_pandas()
+    table = read_table(layout.manifest(name), ["id", f"subset_{split}", "group", "status", "reason"], maker).to_pandas()
     below = shards_below(layout, name)
     folders = {layout.frames(below, frame_format, "x").parent: None for frame_format, _ in places}
     folders |= {layout.motion(below, frames, motion, "x").parent: None for frames, motion in places if motion}
@@ -168,6 +174,7 @@ def read_dataset(
     rejects = [
         (str(id), str(where), str(status), str(reason)) for id, where, status, reason in zip(*columns, strict=True)
     ]
+    grouped = table[table["group"] != ""]
     return DatasetSummary(
         name,
         summary.digest,
@@ -177,6 +184,7 @@ def read_dataset(
         rejects[:NUM_REJECTS_LISTED],
         len(rejects),
         split,
+        dict(zip(grouped["id"], grouped["group"], strict=True)),
     )
 
 

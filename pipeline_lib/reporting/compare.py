@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from pipeline_lib.errors import UserError
 from pipeline_lib.reporting.collect import Report
-from pipeline_lib.tasks.results import Column, Difference, EvaluatedRun, Result, load_presentation, runs_by_split
+from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, load_presentation, runs_by_split
 
 
 @dataclass(frozen=True)
@@ -73,11 +74,11 @@ def compare(report: Report) -> list[Comparison]:
             try:
                 if first.task != second.task:
                     raise UserError(f"{first_name} and {second_name} are judged by different tasks.")
-                found = []
+                found, measured = [], load_presentation(first.task).difference
                 for ours, theirs in runs_by_split(first, second):
                     paired = [run.seed for run in ours] == [run.seed for run in theirs]
                     files = [[run.predictions for run in runs] for runs in (ours, theirs)]
-                    found.append(load_presentation(first.task).difference(files[0], files[1], names, paired))
+                    found.append(measured(files[0], files[1], names, paired, report.groups(first)))
                 comparisons.append(Comparison(first, second, Difference.of_splits(found)))
             except UserError as error:
                 comparisons.append(Comparison(first, second, None, str(error)))

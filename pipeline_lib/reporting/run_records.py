@@ -1,5 +1,6 @@
 """Each run of a report as plain data: small enough to publish, and enough to compute its differences again."""
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,10 +13,11 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
 
     Beside these four it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns; shares are in
     [0, 1]), ``curves`` (each validation figure of the training's log: step → value), and of a classifier ``mistaken``
-    (the sorted ids of the videos that it does not recognise).
+    (the sorted ids of the videos that it does not recognise) and, if the data set has groups, ``groups`` (name → how
+    many of its videos are recognised, and how many mistaken).
     """
     for result in report.results:
-        presentation = load_presentation(result.task)
+        presentation, groups = load_presentation(result.task), report.groups(result)
         logs = {(curve.split, curve.seed): curve for curve in report.curves.get(result.name, [])}
         for run in result.runs:
             log, num_videos = logs.get((run.split, run.seed)), int(run.metrics["num_videos"])
@@ -35,4 +37,10 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
             mistakes = presentation.mistakes(run.predictions, num_videos)
             if mistakes.num_videos:
                 record["mistaken"] = sorted(mistake.id for mistake in mistakes.most_confident)
+                if groups:
+                    right, wrong = (
+                        Counter(groups[id] for id in ids if id in groups)
+                        for ids in (presentation.recognised(run.predictions, list(groups)), record["mistaken"])
+                    )
+                    record["groups"] = {name: [right[name], wrong[name]] for name in sorted(right | wrong)}
             yield record

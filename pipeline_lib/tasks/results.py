@@ -10,14 +10,11 @@ from typing import Any, Protocol
 
 import numpy as np
 from markupsafe import Markup
-from scipy.special import stdtrit
 
 from pipeline_lib.configuration.specification import ReportedExperiment
 from pipeline_lib.errors import UserError
+from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.drawing import Drawing
-
-NUM_RESAMPLES = 10_000
-DRAWS_AT_ONCE = 1 << 24
 
 
 @dataclass(frozen=True)
@@ -164,121 +161,6 @@ class Column:
 
 
 @dataclass(frozen=True)
-class Difference:
-    """The mean over the runs of the first minus that of the second, with its 95 % interval, in the figure's unit.
-
-    Videos and training runs are two sources of chance. What the videos do is known from a bootstrap, what the runs do
-    from their standard deviation; the two are added as Zou and Donner do ("Construction of confidence intervals about
-    effect measures", Statistics in Medicine 2008). A bootstrap over two or three runs would call a difference clear
-    where there is none in one of five cases.
-
-    Attributes:
-        mean: the difference.
-        below: from the mean to the lower end of the interval over the videos alone, ≥ 0.
-        above: from the mean to its upper end, ≥ 0.
-        num_videos: that both judged, of all splits.
-        num_first: runs of the first, on a split.
-        num_second: those of the second.
-        paired: whether they have the same seeds.
-        error: standard error of the mean over the runs; 0 where nothing is known of it: with one run each.
-        degrees: of freedom of ``error``.
-        num_splits: over which the difference is a mean.
-    """
-
-    mean: float
-    below: float
-    above: float
-    num_videos: int
-    num_first: int = 1
-    num_second: int = 1
-    paired: bool = True
-    error: float = 0.0
-    degrees: float = 0.0
-    num_splits: int = 1
-
-    @classmethod
-    def of_runs(
-        cls, first: np.ndarray, second: np.ndarray, draws: np.ndarray, num_videos: int, paired: bool = True
-    ) -> "Difference":
-        """That of two experiments on one split.
-
-        Args:
-            first: (R1,), the figure of each run on all videos.
-            second: (R2,).
-            draws: the difference of the means over the runs in a bootstrap's resamples of the videos.
-            num_videos: N.
-            paired: run k of both has the same seed (R1 = R2), so that what they share is no difference.
-        """
-        mean, (low, high) = float(first.mean() - second.mean()), interval(draws)
-        groups = [first - second] if paired else [first, second]
-        known = [(float(group.var(ddof=1)) / len(group), len(group) - 1) for group in groups if len(group) > 1]
-        return cls(
-            mean=mean,
-            below=max(0.0, mean - low),
-            above=max(0.0, high - mean),
-            num_videos=num_videos,
-            num_first=len(first),
-            num_second=len(second),
-            paired=paired,
-            error=math.sqrt(sum(squared for squared, _ in known)),
-            degrees=_degrees_of_sum(known),
-        )
-
-    @classmethod
-    def of_splits(cls, found: "Sequence[Difference]") -> "Difference":
-        """The mean over the splits of a data set, which are all that there are.
-
-        Each is taken to judge videos of its own.
-        """
-        if len(found) == 1:
-            return found[0]
-        return cls(
-            mean=float(np.mean([one.mean for one in found])),
-            below=math.hypot(*(one.below for one in found)) / len(found),
-            above=math.hypot(*(one.above for one in found)) / len(found),
-            num_videos=sum(one.num_videos for one in found),
-            num_first=min(one.num_first for one in found),
-            num_second=min(one.num_second for one in found),
-            paired=all(one.paired for one in found),
-            error=math.hypot(*(one.error for one in found)) / len(found),
-            degrees=_degrees_of_sum([(one.error**2, one.degrees) for one in found]),
-            num_splits=len(found),
-        )
-
-    @property
-    def of_training(self) -> float:
-        """Half the interval over the training runs alone: Student's quantile times their standard error."""
-        return float(stdtrit(self.degrees, 0.975)) * self.error if self.degrees else 0.0
-
-    @property
-    def low(self) -> float:
-        """The lower end of the 95 % interval."""
-        return self.mean - math.hypot(self.below, self.of_training)
-
-    @property
-    def high(self) -> float:
-        """Its upper end."""
-        return self.mean + math.hypot(self.above, self.of_training)
-
-    @property
-    def over(self) -> str:
-        """What the interval is over."""
-        fewer, more = sorted((self.num_first, self.num_second))
-        if more == 1:
-            found = "videos; one training run each"
-        elif fewer > 1:
-            found = "training runs and videos"
-        else:
-            found = f"videos and the {more} training runs of one; one run of the other"
-        return found if self.num_splits == 1 else f"{found}; mean of {self.num_splits} splits"
-
-    def as_data(self) -> dict[str, Any]:
-        """Plain data for JSON."""
-        names = ("mean", "low", "high", "num_videos", "num_first", "num_second", "paired", "num_splits")
-        return {name: getattr(self, name) for name in names}
-
-
-@dataclass(frozen=True)
 class PredictionComparison:
     """Two files of predictions side by side: ``data`` for programs, ``text`` with that many details for people."""
 
@@ -356,11 +238,16 @@ class Presentation(Protocol):
         ...
 
     def difference(
-        self, first: Sequence[Path], second: Sequence[Path], names: tuple[str, str], paired: bool
+        self,
+        first: Sequence[Path],
+        second: Sequence[Path],
+        names: tuple[str, str],
+        paired: bool,
+        groups: Mapping[str, str],
     ) -> Difference:
         """The difference of the first column between two experiments; each run has a file of predictions.
 
-        ``paired``: run k of both has the same seed.
+        ``paired``: run k of both has the same seed. ``groups``: id → group, of the videos that have one.
 
         Raises:
             UserError: the files do not judge the same videos.
@@ -410,54 +297,3 @@ def presentation_module(task: str) -> str:
 def signed(value: float, places: int = 1) -> str:
     """A difference with so many decimals and a true minus sign (−, not a hyphen)."""
     return f"{value:+.{places}f}".replace("-", "−")
-
-
-def _degrees_of_sum(known: Sequence[tuple[float, float]]) -> float:
-    """Welch's and Satterthwaite's degrees of freedom of a sum of squared standard errors, each with its own.
-
-    Of two runs beside five, or of splits on one of which runs differ most, less is known than all runs together say.
-    """
-    total = sum(squared for squared, _ in known)
-    if not total:
-        return float(sum(degrees for _, degrees in known))
-    return total**2 / sum(squared**2 / degrees for squared, degrees in known if squared)
-
-
-def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]:
-    """The percentile interval of a bootstrap's resamples; draws without a figure (NaN) are left out."""
-    low, high = np.nanquantile(draws, [(1 - confidence) / 2, (1 + confidence) / 2])
-    return float(low), float(high)
-
-
-def difference_of_videos(first: np.ndarray, second: np.ndarray, paired: bool = True) -> Difference:
-    """mean(first) − mean(second), with its interval over videos and training runs.
-
-    Args:
-        first: (R1, N) one figure per run and video.
-        second: (R2, N) on the same videos.
-        paired: run k of both has the same seed.
-    """
-    values = first.mean(axis=0) - second.mean(axis=0)
-    return Difference.of_runs(first.mean(axis=1), second.mean(axis=1), resampled_means(values), len(values), paired)
-
-
-def resampled_means(values: np.ndarray, num_resamples: int = NUM_RESAMPLES, seed: int = 0) -> np.ndarray:
-    """The mean in bootstrap resamples of the videos, (num_resamples,).
-
-    Args:
-        values: (N,) one per video.
-        num_resamples: bootstrap samples.
-        seed: of the generator; equal input gives equal means.
-    """
-    # Videos with equal values are alike, so that memory is needed for the distinct ones alone.
-    distinct, counts = np.unique(values, return_counts=True)
-    random, num_videos = np.random.default_rng(seed), len(values)
-    # Some resamples at a time: figures that are no mere right or wrong have a value for each video.
-    at_once = max(1, DRAWS_AT_ONCE // len(distinct))
-    means: np.ndarray = np.concatenate(
-        [
-            random.multinomial(num_videos, counts / num_videos, size=min(at_once, num_resamples - done)) @ distinct
-            for done in range(0, num_resamples, at_once)
-        ]
-    )
-    return means / num_videos

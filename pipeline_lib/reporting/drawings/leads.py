@@ -8,8 +8,8 @@ from matplotlib.figure import Figure
 
 from pipeline_lib.reporting.collect import Curve
 from pipeline_lib.reporting.drawings.material import Material
+from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.drawing import COLOURS, INK, STYLE, Drawing, Drawn
-from pipeline_lib.tasks.results import Difference
 
 RECOGNISED = "validation_top1"
 COLUMNS = 3

@@ -1,6 +1,6 @@
 """Compares two evaluations: difference with its interval, and the distance of student and teacher."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -9,7 +9,7 @@ import numpy as np
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax
 from pipeline_lib.tasks.classification.scores import Scores, of_common_videos, pieces, same_clips
-from pipeline_lib.tasks.results import Difference, difference_of_videos
+from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
 
 
 def paired_difference(
@@ -17,6 +17,7 @@ def paired_difference(
     second: Sequence[Scores],
     names: tuple[str, str] = ("the first", "the second"),
     paired: bool = True,
+    groups: Mapping[str, str] | None = None,
 ) -> Difference:
     """Video@1 of the first minus that of the second on the videos that all have: each the mean over its runs.
 
@@ -27,6 +28,7 @@ def paired_difference(
         second: those of the other.
         names: of the experiments, for messages.
         paired: run k of both has the same seed.
+        groups: id → group; the videos of a group are drawn together.
 
     Raises:
         UserError: the files are of different manifests, or have no video in common.
@@ -36,7 +38,8 @@ def paired_difference(
         raise ValueError(f"{len(first)} runs beside {len(second)}")
     both = of_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
     correct = np.stack([Evaluation(one).correct.astype(float) for one in both])
-    return difference_of_videos(correct[: len(first)], correct[len(first) :], paired)
+    clusters = Clusters.of([video.id for video in both[0].videos], groups)
+    return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, clusters)
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,8 @@ from pipeline_lib.tasks.classification.drawings import DRAWINGS, accuracies
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognised
 from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.tasks.results import Column, Difference, Mistakes, PredictionComparison, Result, Section, signed
+from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.results import Column, Mistakes, PredictionComparison, Result, Section, signed
 from pipeline_lib.templates import templates
 from pipeline_lib.text_table import text_table
 
@@ -64,11 +65,16 @@ class ClassificationPresentation:
         return f"{figures} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
 
     def difference(
-        self, first: Sequence[Path], second: Sequence[Path], names: tuple[str, str], paired: bool
+        self,
+        first: Sequence[Path],
+        second: Sequence[Path],
+        names: tuple[str, str],
+        paired: bool,
+        groups: Mapping[str, str],
     ) -> Difference:
         """The difference of Video@1."""
         ours, theirs = [ScoreFile(path) for path in first], [ScoreFile(path) for path in second]
-        return paired_difference(ours, theirs, names, paired)
+        return paired_difference(ours, theirs, names, paired, groups)
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
         """The distance of the logits on the same clips."""

@@ -1,6 +1,6 @@
 """Compares detectors that judged the same videos: the difference of their mean average precisions, per class too."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -10,8 +10,8 @@ import numpy as np
 from pipeline_lib.detection.average_precision import mean_average_precision
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.detection.metrics import Evaluation
+from pipeline_lib.tasks.differences import Clusters, Difference
 from pipeline_lib.tasks.files import judged_manifest
-from pipeline_lib.tasks.results import Difference
 
 NUM_DRAWS = 200
 """Each draw ranks all detections anew, so that there are fewer than for accuracies."""
@@ -29,8 +29,8 @@ class Compared(NamedTuple):
         return found
 
 
-def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compared], int]:
-    """The evaluations of some files, and how many videos all have: one stage may have rejected what another could use.
+def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compared], list[str]]:
+    """The evaluations of some files, and the videos that all have: one stage may have rejected what another could use.
 
     Raises:
         UserError: they are of different manifests, have no video in common, judge other keyframes or classes, or are
@@ -58,7 +58,7 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
     number = {id: place for place, id in enumerate(common)}
     places = [np.array([number.get(video.id, -1) for video in one.file.videos]) for one in found]
     compared = [Compared(one, place[one.video_of_keyframe]) for one, place in zip(found, places, strict=True)]
-    return compared, len(common)
+    return compared, common
 
 
 def _drawn(random: np.random.Generator, count: int) -> np.ndarray:
@@ -67,7 +67,12 @@ def _drawn(random: np.random.Generator, count: int) -> np.ndarray:
 
 
 def difference(
-    first: Sequence[Path], second: Sequence[Path], names: tuple[str, str], paired: bool, num_draws: int = NUM_DRAWS
+    first: Sequence[Path],
+    second: Sequence[Path],
+    names: tuple[str, str],
+    paired: bool,
+    groups: Mapping[str, str] | None = None,
+    num_draws: int = NUM_DRAWS,
 ) -> Difference:
     """Frame-mAP of the first minus that of the second on the videos that all have, with a 95 % interval.
 
@@ -81,12 +86,14 @@ def difference(
         second: those of the other.
         names: of the experiments, for messages.
         paired: run k of both has the same seed.
+        groups: id → group; the videos of a group are drawn together.
         num_draws: of the bootstrap.
 
     Raises:
         UserError: the files cannot be compared (``_compared``).
     """
-    compared, num_videos = _compared([*first, *second], names)
+    compared, ids = _compared([*first, *second], names)
+    clusters = Clusters.of(ids, groups)
     judged = [one.evaluation.judged() for one in compared]
     random = np.random.default_rng(0)
 
@@ -94,10 +101,10 @@ def difference(
         both = zip(judged, compared, strict=True)
         return np.array([mean_average_precision(own.average_precisions(one.weights(counts))) for own, one in both])
 
-    drawn = np.stack([means(_drawn(random, num_videos)) for _ in range(num_draws)])
+    drawn = np.stack([means(_drawn(random, len(clusters.names))[clusters.of_videos]) for _ in range(num_draws)])
     draws = drawn[:, : len(first)].mean(axis=1) - drawn[:, len(first) :].mean(axis=1)
-    runs = means(np.ones(num_videos, np.int64))
-    return Difference.of_runs(runs[: len(first)], runs[len(first) :], draws, num_videos, paired)
+    runs = means(np.ones(len(ids), np.int64))
+    return Difference.of_runs(runs[: len(first)], runs[len(first) :], draws, len(ids), paired, clusters)
 
 
 @dataclass(frozen=True)
@@ -125,8 +132,8 @@ def class_differences(
     Raises:
         UserError: the files cannot be compared (``_compared``).
     """
-    compared, num_videos = _compared([*first, *second], names)
-    weights = [one.weights(np.ones(num_videos, np.int64)) for one in compared]
+    compared, ids = _compared([*first, *second], names)
+    weights = [one.weights(np.ones(len(ids), np.int64)) for one in compared]
     values = np.array(
         [one.evaluation.judged().average_precisions(own) for one, own in zip(compared, weights, strict=True)]
     )

@@ -13,7 +13,8 @@ from pipeline_lib.tasks.detection.comparison import class_differences, differenc
 from pipeline_lib.tasks.detection.drawings import DRAWINGS
 from pipeline_lib.tasks.detection.pictures import chosen_keyframes, shown_keyframes
 from pipeline_lib.tasks.detection.scores import DetectionFile
-from pipeline_lib.tasks.results import Column, Difference, Mistakes, PredictionComparison, Result, Section, signed
+from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.results import Column, Mistakes, PredictionComparison, Result, Section, signed
 from pipeline_lib.templates import templates
 from pipeline_lib.text_table import text_table
 
@@ -58,10 +59,15 @@ class DetectionPresentation:
         return f"Frame-mAP {value:.2f} % by the rules of `{metrics['evaluator']}` {counts}"
 
     def difference(
-        self, first: Sequence[Path], second: Sequence[Path], names: tuple[str, str], paired: bool
+        self,
+        first: Sequence[Path],
+        second: Sequence[Path],
+        names: tuple[str, str],
+        paired: bool,
+        groups: Mapping[str, str],
     ) -> Difference:
         """The difference of Frame-mAP."""
-        return difference(first, second, names, paired)
+        return difference(first, second, names, paired, groups)
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
         """The distance of the scores of the same boxes."""

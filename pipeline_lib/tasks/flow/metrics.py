@@ -4,16 +4,16 @@ The end-point error is the mean distance of two flow vectors (D3D, section 3.2),
 The paper prints no unit; docs/probes.md says why it is most likely this one.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from pipeline_lib.errors import UserError
+from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
 from pipeline_lib.tasks.files import judged_manifest
 from pipeline_lib.tasks.flow.scores import FlowScores, common_ids
-from pipeline_lib.tasks.results import Difference, difference_of_videos
 
 READINGS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros": "end_point_error_zeros"}
 """How a prediction is read → its figure."""
@@ -39,15 +39,20 @@ def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
     return error.mean, error.low, error.high
 
 
-def error_difference(first: Sequence[Path], second: Sequence[Path], paired: bool) -> Difference:
+def error_difference(
+    first: Sequence[Path], second: Sequence[Path], paired: bool, groups: Mapping[str, str] | None = None
+) -> Difference:
     """The end-point error of the first minus that of the second on common videos, each the mean over its runs, pixels.
+
+    ``groups``: id → group; the videos of a group are drawn together.
 
     Raises:
         UserError: the files are of different manifests, or have no video in common.
     """
     both = [FlowScores(path) for path in (*first, *second)]
-    errors = errors_of_runs(both, common_ids(both))
-    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired)
+    ids = common_ids(both)
+    errors = errors_of_runs(both, ids)
+    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, Clusters.of(ids, groups))
 
 
 def figures(predictions: Path) -> dict[str, Any]:

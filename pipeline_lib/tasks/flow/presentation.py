@@ -7,12 +7,12 @@ from typing import Any
 from markupsafe import Markup
 
 from pipeline_lib.errors import UserError
+from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.drawing import Drawing
 from pipeline_lib.tasks.flow.drawings import DRAWINGS
 from pipeline_lib.tasks.flow.metrics import error_difference
 from pipeline_lib.tasks.results import (
     Column,
-    Difference,
     Mistakes,
     PredictionComparison,
     Presentation,
@@ -66,10 +66,15 @@ class FlowPresentation:
         )
 
     def difference(
-        self, first: Sequence[Path], second: Sequence[Path], _names: tuple[str, str], paired: bool
+        self,
+        first: Sequence[Path],
+        second: Sequence[Path],
+        _names: tuple[str, str],
+        paired: bool,
+        groups: Mapping[str, str],
     ) -> Difference:
         """The difference of the end-point error, pixels."""
-        return error_difference(first, second, paired)
+        return error_difference(first, second, paired, groups)
 
     def distance(self, _student: Path, _teacher: Path) -> dict[str, float]:
         """Fields of flow are not kept, so that two of them cannot be compared."""

@@ -10,7 +10,8 @@ import pytest
 from pipeline_lib.planning.plan import load_plan
 from pipeline_lib.reporting.collect import Curve
 from pipeline_lib.reporting.drawings.leads import RECOGNISED, leads
-from pipeline_lib.tasks.results import Difference, difference_of_videos, signed
+from pipeline_lib.tasks.differences import Difference, difference_of_videos
+from pipeline_lib.tasks.results import signed
 
 HALFWAY = 200
 ROWS = {

@@ -37,8 +37,9 @@ from pipeline_lib.tasks.classification.comparison import ClassDifference
 from pipeline_lib.tasks.classification.drawings import class_accuracy, counts
 from pipeline_lib.tasks.classification.presentation import _class_tables
 from pipeline_lib.tasks.detection.presentation import _class_tables as tables_of_actions
+from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.drawing import STYLE, svg
-from pipeline_lib.tasks.results import Difference, EvaluatedRun, Result, TaskResults
+from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
 
 PROTOCOLS = {f"clips_{n}": Protocol(num_clips=n) for n in (1, 5, 10)} | {"whole": Protocol(num_clips="all_frames")}
 

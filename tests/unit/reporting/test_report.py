@@ -18,6 +18,7 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.artefacts.layout import Layout
 from pipeline_lib.artefacts.records import beside_digests, content_digest, read_record
 from pipeline_lib.artefacts.sealing import write_sealed_json
+from pipeline_lib.artefacts.tables import read_table, write_table
 from pipeline_lib.configuration.specification import (
     ReportedExperiment,
     ReportSpecification,
@@ -261,6 +262,24 @@ def test_the_record_of_a_run_has_its_own_curve_and_all_its_mistakes(tree: Layout
         wrong = [video.id for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True) if not right]
         assert wrong and record["mistaken"] == sorted(wrong)
         assert record["metrics"]["video_top1"] == pytest.approx(1 - len(wrong) / record["num_videos"])
+
+
+def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "output")
+    shutil.copytree(tree.root, layout.root)
+    path = layout.manifest(SPECIFICATION.experiments[0].dataset)
+    table = read_table(path)
+    groups = {id: f"film{place // 2}" for place, id in enumerate(table["id"].to_pylist())}
+    write_table(path, table.set_column(table.column_names.index("group"), "group", [list(groups.values())]))
+    report = collect(SPECIFICATION, layout.root)
+    for record in run_records(report):
+        scores = ScoreFile(layout.scores(*(record[key] for key in ("experiment", "split", "seed", "protocol"))))
+        expected = {groups[video.id]: [0, 0] for video in scores.videos}
+        for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True):
+            expected[groups[video.id]][not right] += 1
+        assert record["groups"] == expected
+    assert f"{len(expected)} groups of videos" in text_of(page(report))
+    assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
 
 
 def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:

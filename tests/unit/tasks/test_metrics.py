@@ -35,7 +35,7 @@ from pipeline_lib.tasks.classification.scores import (
     pieces,
     same_clips,
 )
-from pipeline_lib.tasks.results import Difference, difference_of_videos
+from pipeline_lib.tasks.differences import Difference, difference_of_videos
 
 
 def random_scores(

@@ -1,0 +1,75 @@
+"""Intervals of differences where videos come in groups, and where splits share videos."""
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
+
+
+def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Difference:
+    """The difference of one run each, in which all videos of group ``first + k`` gain ``gains[k]``."""
+    numbers = np.repeat(np.arange(len(gains)), sizes)
+    groups = {f"{first + number}_{place}": f"{first + number}" for place, number in enumerate(numbers)}
+    values = gains[numbers][None]
+    return difference_of_videos(values, np.zeros_like(values), clusters=Clusters.of(list(groups), groups))
+
+
+@pytest.mark.parametrize("num_groups", [6, 40])
+def test_groups_of_equal_videos_have_students_interval_over_the_groups(num_groups: int) -> None:
+    gains = stats.norm.ppf((np.arange(num_groups) + 0.5) / num_groups)
+    found = gained(gains, 25)
+    expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
+    # The bootstrap of six groups alone is 30 % narrower.
+    assert (found.low, found.high) == pytest.approx(tuple(expected), rel=0.06)
+    assert found.over == f"{num_groups} groups of videos; one training run each"
+
+
+def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
+    random = np.random.default_rng(0)
+    sizes = random.integers(1, 12, size=300)
+    gains = random.normal(sizes / 4)
+    found = gained(gains, sizes)
+    expected = stats.bootstrap(
+        (gains, sizes), lambda a, b: np.average(a, weights=b), paired=True, method="percentile", random_state=1
+    )
+    assert found.mean == pytest.approx(np.average(gains, weights=sizes))
+    assert (found.low, found.high) == pytest.approx(tuple(expected.confidence_interval), abs=0.015)
+
+
+@pytest.mark.parametrize(("num_groups", "num_splits"), [(5, 1), (4, 4), (30, 1)])
+def test_equal_methods_are_seldom_told_apart_by_some_lucky_groups(num_groups: int, num_splits: int) -> None:
+    random = np.random.default_rng(0)
+
+    def is_clear() -> bool:
+        found = Difference.of_splits(
+            [gained(random.normal(size=num_groups), 10, split * num_groups) for split in range(num_splits)]
+        )
+        return found.low > 0 or found.high < 0
+
+    # A bootstrap over single videos would be wrong in half of the cases.
+    assert np.mean([is_clear() for _ in range(150)]) <= 0.1
+
+
+def test_splits_that_judge_the_same_videos_are_no_surer_than_one() -> None:
+    gains = np.random.default_rng(0).normal(size=200)
+    one = gained(gains, 3)
+    widths = {
+        shared: (both := Difference.of_splits([one, gained(gains, 3, 200 - shared)])).high - both.low
+        for shared in (200, 100, 0)
+    }
+    # The mean of two equal errors with the correlation r has (1 + r) / 2 of their variance.
+    expected = {shared: (one.high - one.low) * np.sqrt((1 + shared / 200) / 2) for shared in widths}
+    assert widths == pytest.approx(expected, rel=0.01)
+    assert Difference.of_splits([one, one]).over.startswith("200 groups of videos")
+
+
+def test_videos_without_a_group_and_those_of_the_only_group_are_drawn_alone() -> None:
+    ids = ["a", "b", "c"]
+    some = Clusters.of(ids, {"a": "film", "c": "film", "unjudged": "other"})
+    assert (some.names, some.of_videos.tolist()) == (("film", "b"), [0, 1, 0])
+    values = np.array([[1.0, 0.0, 0.5]])
+    alone = difference_of_videos(values, 0 * values)
+    for groups in (None, dict.fromkeys(ids, "film")):
+        found = difference_of_videos(values, 0 * values, clusters=Clusters.of(ids, groups))
+        assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos; one training run each")
