@@ -14,12 +14,12 @@ inside a margin of 4 zero pixels.
 from typing import Any
 
 import numpy as np
-from numba import config, njit
+from llvmlite import ir
+from numba import njit, types
+from numba.core import cgutils
+from numba.extending import intrinsic
 
 from pipeline_lib.flow.tvl1.parameters import CUBIC_A, FLT_EPSILON
-
-# `warp_level` sums the four numbers of a packed pixel in one vector, if the compiler may look for such sums.
-config.SLP_VECTORIZE = 1  # type: ignore[attr-defined]
 
 MARGIN = 4
 LEFT = 16
@@ -100,11 +100,38 @@ def _within(position, size):  # type: ignore[no-untyped-def]
     return position, np.floor(position)
 
 
-@njit(**_INLINED)
-def _taps(packed, row, column, i, w):  # type: ignore[no-untyped-def]
-    """The i-th numbers of four pixels of a row, weighted."""
-    left = packed[row, column, i] * w[0] + packed[row, column + 1, i] * w[1]
-    return left + packed[row, column + 2, i] * w[2] + packed[row, column + 3, i] * w[3]
+@intrinsic
+def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type: ignore[no-untyped-def]
+    """Write the weighted sum of the 4×4 packed pixels from (row, column) on to ``samples[x]``; a pixel is one vector.
+
+    It is written in LLVM's instructions, because the compiler finds these vectors only with a switch (SLP) that holds
+    for all functions, and with which warp and median take two to four times as long on a Xeon.
+    """
+    signature = types.void(packed, row, column, along_y, along_x, samples, x)
+
+    def generate(context, builder, _signature, arguments):  # type: ignore[no-untyped-def]
+        source, top, left, of_rows, of_columns, target, place = arguments
+        pixel, index = ir.VectorType(ir.FloatType(), 4), cgutils.intp_t
+
+        def address(kind, array, *indices):  # type: ignore[no-untyped-def]
+            array = context.make_array(kind)(context, builder, array)
+            first = cgutils.get_item_pointer(context, builder, kind, array, [*indices, index(0)])
+            return builder.bitcast(first, pixel.as_pointer())
+
+        def weighted(pixels, weights):  # type: ignore[no-untyped-def]
+            total = pixel([0.0] * 4)
+            for values, weight in zip(pixels, cgutils.unpack_tuple(builder, weights), strict=True):
+                in_first = builder.insert_element(pixel(ir.Undefined), weight, index(0))
+                in_all = builder.shuffle_vector(in_first, in_first, ir.VectorType(ir.IntType(32), 4)([0] * 4))
+                total = builder.fadd(total, builder.fmul(values, in_all, flags=["fast"]), flags=["fast"])
+            return total
+
+        rows, columns = ([builder.add(first, index(step)) for step in range(4)] for first in (top, left))
+        window = [[builder.load(address(packed, source, i, j), align=4) for j in columns] for i in rows]
+        total = weighted([weighted(pixels, of_columns) for pixels in window], of_rows)
+        builder.store(total, address(samples, target, place), align=4)
+
+    return signature, generate
 
 
 @njit(**_OPTIONS)
@@ -127,38 +154,9 @@ def warp_level(first, packed, u, constants, places, weights, samples):  # type: 
             places[1, x] = np.int32(floor) + np.int32(MARGIN - 1)
             weights[4, x], weights[5, x], weights[6, x], weights[7, x] = _cubic(position - floor)
         for x in range(width):
-            column, row = places[0, x], places[1, x]
-            w = weights[0, x], weights[1, x], weights[2, x], weights[3, x]
-            v0, v1, v2, v3 = weights[4, x], weights[5, x], weights[6, x], weights[7, x]
-            # Four equal sums, written out: only so does the compiler see that one vector holds them.
-            sample0 = (
-                _taps(packed, row, column, 0, w) * v0
-                + _taps(packed, row + 1, column, 0, w) * v1
-                + _taps(packed, row + 2, column, 0, w) * v2
-                + _taps(packed, row + 3, column, 0, w) * v3
-            )
-            sample1 = (
-                _taps(packed, row, column, 1, w) * v0
-                + _taps(packed, row + 1, column, 1, w) * v1
-                + _taps(packed, row + 2, column, 1, w) * v2
-                + _taps(packed, row + 3, column, 1, w) * v3
-            )
-            sample2 = (
-                _taps(packed, row, column, 2, w) * v0
-                + _taps(packed, row + 1, column, 2, w) * v1
-                + _taps(packed, row + 2, column, 2, w) * v2
-                + _taps(packed, row + 3, column, 2, w) * v3
-            )
-            sample3 = (
-                _taps(packed, row, column, 3, w) * v0
-                + _taps(packed, row + 1, column, 3, w) * v1
-                + _taps(packed, row + 2, column, 3, w) * v2
-                + _taps(packed, row + 3, column, 3, w) * v3
-            )
-            samples[x, 0] = sample0
-            samples[x, 1] = sample1
-            samples[x, 2] = sample2
-            samples[x, 3] = sample3
+            along_x = weights[0, x], weights[1, x], weights[2, x], weights[3, x]
+            along_y = weights[4, x], weights[5, x], weights[6, x], weights[7, x]
+            _sample(packed, np.intp(places[1, x]), np.intp(places[0, x]), along_y, along_x, samples, x)
         for x in range(width):
             ix, iy = samples[x, 1], samples[x, 2]
             constants[0, y, x] = ix
