@@ -6,34 +6,36 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
-from scipy.special import ndtri, stdtrit
+from scipy.special import stdtrit
 
 NUM_RESAMPLES = 10_000
 DRAWS_AT_ONCE = 1 << 24
+LEAST_GROUPS = 3
+"""Two groups often gain equally many videos by chance, which would give an interval without any width."""
 
 
 @dataclass(frozen=True)
-class Clusters:
+class ResampledGroups:
     """What a bootstrap draws: whole groups of videos, because videos of one source are recognised or mistaken together.
 
     Attributes:
-        names: of the groups; a video without one is a cluster of its own, under its id.
-        of_videos: int (N,), the place of each video's cluster among the names.
+        names: of the groups; a video without one is a group of its own, under its id.
+        of_videos: int (N,), the place of each video's group among the names.
     """
 
     names: tuple[str, ...]
     of_videos: np.ndarray
 
     @classmethod
-    def of(cls, ids: Sequence[str], groups: Mapping[str, str] | None = None) -> "Clusters":
-        """Those of some videos. If all are of one group, each is drawn alone: one group shows nothing of another.
+    def of(cls, ids: Sequence[str], groups: Mapping[str, str] | None = None) -> "ResampledGroups":
+        """Those of some videos. With fewer than ``LEAST_GROUPS`` groups each video is drawn alone.
 
         Args:
             ids: of the videos.
             groups: id → group, of the videos that have one.
         """
         own = [groups.get(id, id) for id in ids] if groups else ids
-        if len(set(own)) == 1:
+        if len(set(own)) < LEAST_GROUPS:
             own = ids
         places = {name: place for place, name in enumerate(dict.fromkeys(own))}
         return cls(tuple(places), np.array([places[name] for name in own], dtype=np.int64))
@@ -59,7 +61,8 @@ class Difference:
         error: standard error of the mean over the runs; 0 where nothing is known of it: with one run each.
         degrees: of freedom of ``error``.
         num_splits: over which the difference is a mean.
-        clusters: of each split the names of what the bootstrap drew; empty where they are not known.
+        degrees_of_groups: of freedom of ``below`` and ``above``; infinite where single videos were drawn.
+        resampled: the names of what the bootstrap drew; empty where they are not known.
     """
 
     mean: float
@@ -72,7 +75,8 @@ class Difference:
     error: float = 0.0
     degrees: float = 0.0
     num_splits: int = 1
-    clusters: tuple[frozenset[str], ...] = field(default=(), repr=False)
+    degrees_of_groups: float = math.inf
+    resampled: frozenset[str] = field(default=frozenset(), repr=False)
 
     @classmethod
     def of_runs(
@@ -82,7 +86,7 @@ class Difference:
         draws: np.ndarray,
         num_videos: int,
         paired: bool = True,
-        clusters: Clusters | None = None,
+        resampled: ResampledGroups | None = None,
     ) -> "Difference":
         """That of two experiments on one split.
 
@@ -92,37 +96,42 @@ class Difference:
             draws: the difference of the means over the runs in a bootstrap's resamples of the videos.
             num_videos: N.
             paired: run k of both has the same seed (R1 = R2), so that what they share is no difference.
-            clusters: what the bootstrap drew; None: single videos, which no other split has.
+            resampled: what the bootstrap drew; None: single videos, which no other split has.
         """
         mean, (low, high) = float(first.mean() - second.mean()), interval(draws)
         samples = [first - second] if paired else [first, second]
         known = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) > 1]
+        names = frozenset(resampled.names if resampled else ())
+        degrees = len(names) - 1 if 0 < len(names) < num_videos else math.inf
+        # A bootstrap's variance divides by the number of groups, and the unbiased one by one less.
+        unbiased = math.sqrt(1 + 1 / degrees)
         return cls(
             mean=mean,
-            below=max(0.0, mean - low),
-            above=max(0.0, high - mean),
+            below=unbiased * max(0.0, mean - low),
+            above=unbiased * max(0.0, high - mean),
             num_videos=num_videos,
             num_first=len(first),
             num_second=len(second),
             paired=paired,
             error=math.sqrt(sum(squared for squared, _ in known)),
             degrees=_degrees_of_sum(known),
-            clusters=() if clusters is None else (frozenset(clusters.names),),
+            degrees_of_groups=degrees,
+            resampled=names,
         )
 
     @classmethod
     def of_splits(cls, found: "Sequence[Difference]") -> "Difference":
         """The mean over the splits of a data set, which are all that there are.
 
-        Splits that judge some of the same videos err together. A cluster is taken to favour the first experiment
+        Splits that judge some of the same videos err together. A group is taken to favour the first experiment
         equally in every split that has it, which is the most that it can do.
         """
         if len(found) == 1:
             return found[0]
-        clusters = tuple(names for one in found for names in one.clusters)
-        correlation = np.eye(len(found))
-        if len(clusters) == len(found):
-            correlation = np.array([[len(a & b) / math.sqrt(len(a) * len(b)) for a in clusters] for b in clusters])
+        names = [one.resampled for one in found]
+        correlation = np.array([[len(a & b) / math.sqrt(len(a) * len(b) or 1) for a in names] for b in names])
+        np.fill_diagonal(correlation, 1.0)
+        degrees = _degrees_of_sum([((one.below + one.above) ** 2, one.degrees_of_groups) for one in found])
         below, above = np.array([[one.below, one.above] for one in found]).T / len(found)
         return cls(
             mean=float(np.mean([one.mean for one in found])),
@@ -135,28 +144,19 @@ class Difference:
             error=math.hypot(*(one.error for one in found)) / len(found),
             degrees=_degrees_of_sum([(one.error**2, one.degrees) for one in found]),
             num_splits=len(found),
-            clusters=clusters,
+            # Splits that share all their groups know no more than one of them.
+            degrees_of_groups=max(1.0, degrees * len(found) / correlation.sum()),
+            resampled=frozenset().union(*names),
         )
 
     @property
-    def num_groups(self) -> int | None:
-        """How many different groups the bootstrap drew from; None if it drew single videos."""
-        is_grouped = 0 < sum(map(len, self.clusters)) < self.num_videos
-        return len(frozenset().union(*self.clusters)) if is_grouped else None
-
-    @property
     def _expansion(self) -> float:
-        """By how much a bootstrap over few groups is too narrow: it has their plain deviation and a normal quantile.
+        """Student's quantile over the normal one, which is that of a bootstrap: few groups say little of others.
 
         Hesterberg, "What teachers should know about the bootstrap", The American Statistician 2015: the expanded
         percentile interval.
         """
-        if (num_groups := self.num_groups) is None:
-            return 1.0
-        # Each split spends a degree of freedom on its own mean.
-        drawn = sum(map(len, self.clusters))
-        share = max(1, drawn - self.num_splits) / drawn
-        return float(stdtrit(share * num_groups, 0.975) / ndtri(0.975)) / math.sqrt(share)
+        return float(stdtrit(self.degrees_of_groups, 0.975) / stdtrit(math.inf, 0.975))
 
     @property
     def of_training(self) -> float:
@@ -177,7 +177,7 @@ class Difference:
     def over(self) -> str:
         """What the interval is over."""
         fewer, more = sorted((self.num_first, self.num_second))
-        videos = "videos" if self.num_groups is None else f"{self.num_groups} groups of videos"
+        videos = "videos" if math.isinf(self.degrees_of_groups) else "groups of videos"
         if more == 1:
             found = f"{videos}; one training run each"
         elif fewer > 1:
@@ -198,9 +198,8 @@ def _degrees_of_sum(known: Sequence[tuple[float, float]]) -> float:
     Of two runs beside five, or of splits on one of which runs differ most, less is known than all runs together say.
     """
     total = sum(squared for squared, _ in known)
-    if not total:
-        return float(sum(degrees for _, degrees in known))
-    return total**2 / sum(squared**2 / degrees for squared, degrees in known if squared)
+    doubt = sum(squared**2 / degrees for squared, degrees in known if squared)
+    return total**2 / doubt if doubt else float(sum(degrees for _, degrees in known))
 
 
 def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]:
@@ -210,7 +209,7 @@ def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]
 
 
 def difference_of_videos(
-    first: np.ndarray, second: np.ndarray, paired: bool = True, clusters: Clusters | None = None
+    first: np.ndarray, second: np.ndarray, paired: bool = True, resampled: ResampledGroups | None = None
 ) -> Difference:
     """mean(first) − mean(second), with its interval over videos and training runs.
 
@@ -218,29 +217,29 @@ def difference_of_videos(
         first: (R1, N) one figure per run and video.
         second: (R2, N) on the same videos.
         paired: run k of both has the same seed.
-        clusters: of these videos; None draws each alone.
+        resampled: of these videos; None draws each alone.
     """
     values = first.mean(axis=0) - second.mean(axis=0)
-    draws = _resampled_means(values, np.arange(len(values)) if clusters is None else clusters.of_videos)
-    return Difference.of_runs(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, clusters)
+    draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
+    return Difference.of_runs(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled)
 
 
 def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:
-    """The mean over the videos in bootstrap resamples of their clusters, (NUM_RESAMPLES,); the seed is fixed.
+    """The mean over the videos in bootstrap resamples of their groups, (NUM_RESAMPLES,); the seed is fixed.
 
     Args:
         values: (N,) one per video.
-        of_videos: int (N,), the number of each video's cluster, from 0 and without gaps.
+        of_videos: int (N,), the number of each video's group, from 0 and without gaps.
     """
-    clusters = np.stack([np.bincount(of_videos, values), np.bincount(of_videos)], axis=1)
-    # Clusters of equal sum and size are alike, so that memory is needed for the distinct ones alone.
-    distinct, counts = np.unique(clusters, axis=0, return_counts=True)
-    random, shares = np.random.default_rng(0), counts / len(clusters)
+    groups = np.stack([np.bincount(of_videos, values), np.bincount(of_videos)], axis=1)
+    # Groups of equal sum and size are alike, so that memory is needed for the distinct ones alone.
+    distinct, counts = np.unique(groups, axis=0, return_counts=True)
+    random, shares = np.random.default_rng(0), counts / len(groups)
     # Some resamples at a time: figures that are no mere right or wrong have a value for each video.
     at_once = max(1, DRAWS_AT_ONCE // len(distinct))
     totals = np.concatenate(
         [
-            random.multinomial(len(clusters), shares, size=min(at_once, NUM_RESAMPLES - done)) @ distinct
+            random.multinomial(len(groups), shares, size=min(at_once, NUM_RESAMPLES - done)) @ distinct
             for done in range(0, NUM_RESAMPLES, at_once)
         ]
     )

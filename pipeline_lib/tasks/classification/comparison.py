@@ -9,7 +9,7 @@ import numpy as np
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax
 from pipeline_lib.tasks.classification.scores import Scores, of_common_videos, pieces, same_clips
-from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 
 
 def paired_difference(
@@ -38,8 +38,8 @@ def paired_difference(
         raise ValueError(f"{len(first)} runs beside {len(second)}")
     both = of_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
     correct = np.stack([Evaluation(one).correct.astype(float) for one in both])
-    clusters = Clusters.of([video.id for video in both[0].videos], groups)
-    return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, clusters)
+    resampled = ResampledGroups.of([video.id for video in both[0].videos], groups)
+    return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import numpy as np
 from pipeline_lib.detection.average_precision import mean_average_precision
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.detection.metrics import Evaluation
-from pipeline_lib.tasks.differences import Clusters, Difference
+from pipeline_lib.tasks.differences import Difference, ResampledGroups
 from pipeline_lib.tasks.files import judged_manifest
 
 NUM_DRAWS = 200
@@ -93,7 +93,7 @@ def difference(
         UserError: the files cannot be compared (``_compared``).
     """
     compared, ids = _compared([*first, *second], names)
-    clusters = Clusters.of(ids, groups)
+    resampled = ResampledGroups.of(ids, groups)
     judged = [one.evaluation.judged() for one in compared]
     random = np.random.default_rng(0)
 
@@ -101,10 +101,10 @@ def difference(
         both = zip(judged, compared, strict=True)
         return np.array([mean_average_precision(own.average_precisions(one.weights(counts))) for own, one in both])
 
-    drawn = np.stack([means(_drawn(random, len(clusters.names))[clusters.of_videos]) for _ in range(num_draws)])
+    drawn = np.stack([means(_drawn(random, len(resampled.names))[resampled.of_videos]) for _ in range(num_draws)])
     draws = drawn[:, : len(first)].mean(axis=1) - drawn[:, len(first) :].mean(axis=1)
     runs = means(np.ones(len(ids), np.int64))
-    return Difference.of_runs(runs[: len(first)], runs[len(first) :], draws, len(ids), paired, clusters)
+    return Difference.of_runs(runs[: len(first)], runs[len(first) :], draws, len(ids), paired, resampled)
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from pipeline_lib.errors import UserError
-from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.files import judged_manifest
 from pipeline_lib.tasks.flow.scores import FlowScores, common_ids
 
@@ -52,7 +52,7 @@ def error_difference(
     both = [FlowScores(path) for path in (*first, *second)]
     ids = common_ids(both)
     errors = errors_of_runs(both, ids)
-    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, Clusters.of(ids, groups))
+    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, ResampledGroups.of(ids, groups))
 
 
 def figures(predictions: Path) -> dict[str, Any]:

@@ -278,7 +278,7 @@ def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout,
         for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True):
             expected[groups[video.id]][not right] += 1
         assert record["groups"] == expected
-    assert f"{len(expected)} groups of videos" in text_of(page(report))
+    assert "groups of videos" in text_of(page(report))
     assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
 
 

@@ -215,8 +215,8 @@ def test_detectors_are_compared_on_the_films_that_both_could_use(tmp_path: Path)
 def test_films_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
     ours = write_films(tmp_path / "ours.h5", [right] * 12)
-    theirs = write_films(tmp_path / "theirs.h5", [right] * 6 + [wrong] * 6)
-    groups = {f"film{number}": f"camera{number // 6}" for number in range(12)}
+    theirs = write_films(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
+    groups = {f"film{number}": f"camera{number // 4}" for number in range(12)}
     alone, grouped = (
         DetectionPresentation().difference([ours], [theirs], ("a", "b"), True, one) for one in ({}, groups)
     )

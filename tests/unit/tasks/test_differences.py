@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from pipeline_lib.tasks.differences import Clusters, Difference, difference_of_videos
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 
 
 def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Difference:
@@ -12,7 +12,7 @@ def gained(gains: np.ndarray, sizes: np.ndarray | int, first: int = 0) -> Differ
     numbers = np.repeat(np.arange(len(gains)), sizes)
     groups = {f"{first + number}_{place}": f"{first + number}" for place, number in enumerate(numbers)}
     values = gains[numbers][None]
-    return difference_of_videos(values, np.zeros_like(values), clusters=Clusters.of(list(groups), groups))
+    return difference_of_videos(values, np.zeros_like(values), resampled=ResampledGroups.of(list(groups), groups))
 
 
 @pytest.mark.parametrize("num_groups", [6, 40])
@@ -22,7 +22,7 @@ def test_groups_of_equal_videos_have_students_interval_over_the_groups(num_group
     expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
     # The bootstrap of six groups alone is 30 % narrower.
     assert (found.low, found.high) == pytest.approx(tuple(expected), rel=0.06)
-    assert found.over == f"{num_groups} groups of videos; one training run each"
+    assert found.over == "groups of videos; one training run each"
 
 
 def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
@@ -61,15 +61,22 @@ def test_splits_that_judge_the_same_videos_are_no_surer_than_one() -> None:
     # The mean of two equal errors with the correlation r has (1 + r) / 2 of their variance.
     expected = {shared: (one.high - one.low) * np.sqrt((1 + shared / 200) / 2) for shared in widths}
     assert widths == pytest.approx(expected, rel=0.01)
-    assert Difference.of_splits([one, one]).over.startswith("200 groups of videos")
+    few = gained(gains[:4], 3)
+    assert Difference.of_splits([few, few]).low == pytest.approx(few.low)
 
 
-def test_videos_without_a_group_and_those_of_the_only_group_are_drawn_alone() -> None:
-    ids = ["a", "b", "c"]
-    some = Clusters.of(ids, {"a": "film", "c": "film", "unjudged": "other"})
-    assert (some.names, some.of_videos.tolist()) == (("film", "b"), [0, 1, 0])
-    values = np.array([[1.0, 0.0, 0.5]])
+def test_a_split_of_few_groups_keeps_its_doubt_beside_one_of_many_videos() -> None:
+    few, many = gained(np.array([-1.0, 0.0, 0.5, 2.0]), 10), gained(np.linspace(-0.01, 0.01, 500), 1, 4)
+    both = Difference.of_splits([few, many])
+    assert both.high - both.low == pytest.approx((few.high - few.low) / 2, rel=0.01)
+
+
+def test_videos_without_a_group_and_those_of_too_few_groups_are_drawn_alone() -> None:
+    ids = ["a", "b", "c", "d"]
+    some = ResampledGroups.of(ids, {"a": "film", "c": "film", "unjudged": "other"})
+    assert (some.names, some.of_videos.tolist()) == (("film", "b", "d"), [0, 1, 0, 2])
+    values = np.array([[1.0, 0.0, 1.0, 0.0]])
     alone = difference_of_videos(values, 0 * values)
-    for groups in (None, dict.fromkeys(ids, "film")):
-        found = difference_of_videos(values, 0 * values, clusters=Clusters.of(ids, groups))
+    for groups in (None, dict.fromkeys(ids, "film"), {"a": "film", "b": "film", "c": "other", "d": "other"}):
+        found = difference_of_videos(values, 0 * values, resampled=ResampledGroups.of(ids, groups))
         assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos; one training run each")

@@ -142,7 +142,8 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     difference = error_difference([first], [second], paired=True)
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
-    assert error_difference([first], [first], paired=True, groups={"a": "film", "b": "film"}).num_groups == 2
+    four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
+    assert error_difference([four], [four], paired=True, groups={"a": "film", "b": "film"}).degrees_of_groups == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="different manifests"):
         error_difference([first], [other], paired=True)
