@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
-from scipy.special import stdtrit
+from scipy.special import ndtri, stdtrit
 
 NUM_RESAMPLES = 10_000
 DRAWS_AT_ONCE = 1 << 24
@@ -156,7 +156,8 @@ class Difference:
         Hesterberg, "What teachers should know about the bootstrap", The American Statistician 2015: the expanded
         percentile interval.
         """
-        return float(stdtrit(self.degrees_of_groups, 0.975) / stdtrit(math.inf, 0.975))
+        degrees = self.degrees_of_groups
+        return 1.0 if math.isinf(degrees) else float(stdtrit(degrees, 0.975) / ndtri(0.975))
 
     @property
     def of_training(self) -> float:
