@@ -171,6 +171,7 @@ frame_formats:
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}
   short64_8fps: {short_side: 64, frames_per_second: 8.0, jpeg_quality: 90}
+  short48_native: {short_side: 48, jpeg_quality: 90}
   short48_8fps: {short_side: 48, frames_per_second: 8.0, jpeg_quality: 90}
 
 motions:
@@ -184,6 +185,13 @@ motions:
     method: tvl1
     gap: 1
     bound: 8.0
+    jpeg_quality: 95
+    parameters: {num_scales: 4, num_warps: 3, iterations: 20}
+  # People in frames of 48 px move by a fraction of a pixel a frame, which 8 bits over ±8 px hardly hold (docs/claim_trainings.md).
+  tvl1_small_gap3:
+    method: tvl1
+    gap: 3
+    bound: 2.0
     jpeg_quality: 95
     parameters: {num_scales: 4, num_warps: 3, iterations: 20}
   # MoDist's motion: Sobel edges of RAFT's flow to five frames back, clamped to 10; and what it compares them with. Only its

@@ -148,13 +148,30 @@ claim_egogestar_modist:
     - [egogestar_modist_full, egogestar_rgb_only_full]
     - [egogestar_modist_full, egogestar_56_baseline]
 claim_jhmdb:
-  description: Does an RGB network learn motion from flow? JHMDB's actions, from ImageNet
+  description: Does an RGB network learn motion from flow? JHMDB's actions, from random weights
   experiments: [
-    jhmdb_clips_teacher, jhmdb_clips_baseline, jhmdb_clips_two_stream, jhmdb_clips_two_rgb, jhmdb_clips_d3d_res4,
-    jhmdb_clips_hinton_both
+    jhmdb_teacher, jhmdb_baseline, jhmdb_two_stream, jhmdb_d3d_res4, jhmdb_d3d_logits, jhmdb_hinton, jhmdb_mars,
+    jhmdb_baseline_long, jhmdb_res4_of_rgb
   ]
   compare:
-    - [jhmdb_clips_d3d_res4, jhmdb_clips_baseline]
-    - [jhmdb_clips_hinton_both, jhmdb_clips_baseline]
-    - [jhmdb_clips_two_stream, jhmdb_clips_two_rgb]
-    - [jhmdb_clips_d3d_res4, jhmdb_clips_teacher]
+    - [jhmdb_d3d_res4, jhmdb_baseline]
+    - [jhmdb_d3d_logits, jhmdb_baseline]
+    - [jhmdb_hinton, jhmdb_baseline]
+    - [jhmdb_mars, jhmdb_baseline]
+    - [jhmdb_teacher, jhmdb_baseline]
+    - [jhmdb_two_stream, jhmdb_baseline]
+    - [jhmdb_baseline_long, jhmdb_baseline]
+    - [jhmdb_res4_of_rgb, jhmdb_baseline]
+    - [jhmdb_d3d_res4, jhmdb_baseline_long]
+    - [jhmdb_d3d_res4, jhmdb_res4_of_rgb]
+claim_jhmdb_imagenet:
+  description: Does an RGB network learn motion from flow? JHMDB's actions, from ImageNet
+  experiments: [
+    jhmdb_imagenet_teacher, jhmdb_imagenet_baseline, jhmdb_imagenet_two_stream, jhmdb_imagenet_two_rgb,
+    jhmdb_imagenet_d3d_res4, jhmdb_imagenet_hinton_both
+  ]
+  compare:
+    - [jhmdb_imagenet_d3d_res4, jhmdb_imagenet_baseline]
+    - [jhmdb_imagenet_hinton_both, jhmdb_imagenet_baseline]
+    - [jhmdb_imagenet_two_stream, jhmdb_imagenet_two_rgb]
+    - [jhmdb_imagenet_d3d_res4, jhmdb_imagenet_teacher]

@@ -220,64 +220,133 @@ egogestar_rgb_only_full:
   stage: finetune
   start: egogestar_rgb_only
 
-# On actions of which a single picture tells much, from ImageNet's weights.
+# On actions in films and on YouTube. A narrow ResNet, because the narrow S3D-G hardly learns them in so few steps.
 _jhmdb: &jhmdb
+  <<: *common
   dataset: jhmdb
+  frame_format: short48_native
+  model:
+    name: modist_r18
+    options: &narrow {width: 16, stem_kernel: 3, temporal_kernels: [1, 1, 3, 1], stem_start: differences}
+  recipe: claim_jhmdb
+  splits: [1, 2, 3]
+  protocols: [one_clip]
+
+jhmdb_teacher:
+  <<: *jhmdb
+  description: Temporal stream (TV-L1 flow), the teacher
+  stage: train_teacher
+  modality: flow
+  motion: tvl1_small_gap3
+  model: {name: modist_r18, options: {<<: *narrow, stem_start: random}}
+  # In the search twice the steps helped the teacher, and not the baseline.
+  recipe_changes: {steps: 1200}
+
+jhmdb_baseline:
+  <<: *jhmdb
+  description: Spatial stream (RGB), trained on the labels alone
+  stage: train_baseline
+
+# With twice the steps alone the baseline learns its clips by heart, and does worse.
+jhmdb_baseline_long:
+  <<: *jhmdb
+  description: The baseline with twice the steps, stronger crops and dropout
+  stage: train_baseline
+  recipe_changes: {steps: 1200, dropout: 0.3, sampling: {area: [0.4, 1.0]}}
+
+jhmdb_two_stream:
+  description: "Two-stream: spatial + temporal"
+  members: [jhmdb_baseline, jhmdb_teacher]
+  protocols: [one_clip]
+
+_jhmdb_student: &jhmdb_student
+  <<: *jhmdb
+  stage: distill
+  teacher: jhmdb_teacher
+
+# res4 is to a ResNet what Mixed_4f is to Inception: the last layer with 16 pixels a position.
+jhmdb_d3d_res4:
+  <<: *jhmdb_student
+  description: "D3D at res4, λ = 10"
+  objective: &res4 {name: distillation, endpoint: res4, weight: 10.0}
+
+# Is it the flow, or would any teacher do? The baseline is the best RGB teacher that there is.
+jhmdb_res4_of_rgb:
+  <<: *jhmdb_student
+  description: The same loss, taught by an RGB network
+  teacher: jhmdb_baseline
+  objective: *res4
+
+jhmdb_d3d_logits:
+  <<: *jhmdb_student
+  description: "D3D at the logits, λ = 1"
+  objective: *logits
+
+jhmdb_hinton:
+  <<: *jhmdb_student
+  description: Hinton's loss on softened predictions
+  objective: *hinton
+
+jhmdb_mars:
+  <<: *jhmdb_student
+  description: "MARS: distillation of the pooled features"
+  objective: {<<: *mars, endpoint: res5}
+
+# The same actions from ImageNet's weights, to which a single picture tells much.
+_jhmdb_imagenet: &jhmdb_imagenet
+  <<: *jhmdb
   frame_format: short90_native
   model: {name: modist_r18}
   start: timm/resnet18
-  recipe: claim_jhmdb
-  splits: [1, 2, 3]
-  seeds: [0, 1, 2, 3, 4]
-  protocols: [one_clip]
+  recipe: claim_jhmdb_imagenet
 
-jhmdb_clips_teacher:
-  <<: *jhmdb
+jhmdb_imagenet_teacher:
+  <<: *jhmdb_imagenet
   description: Temporal stream (TV-L1 flow), the teacher
   stage: train_teacher
   modality: flow
   motion: tvl1_small
 
-jhmdb_clips_baseline:
-  <<: *jhmdb
+jhmdb_imagenet_baseline:
+  <<: *jhmdb_imagenet
   description: Spatial stream (RGB), trained on the labels alone
   stage: train_baseline
 
-jhmdb_clips_two_stream:
+jhmdb_imagenet_two_stream:
   description: "Two-stream: spatial + temporal"
-  members: [jhmdb_clips_baseline, jhmdb_clips_teacher]
+  members: [jhmdb_imagenet_baseline, jhmdb_imagenet_teacher]
   average: logits
   protocols: [one_clip]
 
 # What two networks gain without flow.
-jhmdb_clips_two_rgb:
+jhmdb_imagenet_two_rgb:
   description: Two spatial streams
-  members: [jhmdb_clips_baseline@0, jhmdb_clips_baseline@1]
+  members: [jhmdb_imagenet_baseline@0, jhmdb_imagenet_baseline@1]
   average: logits
   protocols: [one_clip]
 
 # λ = 1 makes the two losses equal at the beginning (3.1 each).
-jhmdb_clips_d3d_res4:
-  <<: *jhmdb
+jhmdb_imagenet_d3d_res4:
+  <<: *jhmdb_imagenet
   description: "D3D at res4, λ = 1"
   stage: distill
-  teacher: jhmdb_clips_teacher
+  teacher: jhmdb_imagenet_teacher
   objective: {name: distillation, endpoint: res4, weight: 1.0}
 
 # A teacher that sees both: the two streams as one network, without a training of its own.
-jhmdb_clips_both:
-  <<: *jhmdb
+jhmdb_imagenet_both:
+  <<: *jhmdb_imagenet
   description: Both streams as one network
   stage: train_teacher
   modality: rgb+flow
   motion: tvl1_small
-  start: jhmdb_clips_baseline
-  flow_start: jhmdb_clips_teacher
+  start: jhmdb_imagenet_baseline
+  flow_start: jhmdb_imagenet_teacher
   recipe_changes: {steps: 0, schedule: {warmup_steps: 0}}
 
-jhmdb_clips_hinton_both:
-  <<: *jhmdb
+jhmdb_imagenet_hinton_both:
+  <<: *jhmdb_imagenet
   description: Hinton's loss, taught by both streams
   stage: distill
-  teacher: jhmdb_clips_both
+  teacher: jhmdb_imagenet_both
   objective: *hinton

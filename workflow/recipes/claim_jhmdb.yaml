@@ -1,11 +1,13 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on a fold of the training list of the first split (docs/claim_trainings.md)."
-optimiser: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0}
-schedule: {name: cosine, base_rate: 0.0005, warmup_steps: 30}
-steps: 360
+source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
+optimiser: {name: adamw, weight_decay: 0.05}
+schedule: {name: cosine, base_rate: 0.003, warmup_steps: 40}
+# The search's 400 steps on two thirds of the list are as many epochs.
+steps: 600
 global_batch: 16
 batch_norm_momentum: 0.1
-reestimate_batch_norm: 20
-sampling: {num_frames: 8, spacing: segments, crop: 80, short_side: [80, 100]}
-dropout: 0.5
-checkpoint_steps: 60
+sampling: {num_frames: 8, spacing: segments, crop: 40, resize: [48, 48]}
+dropout: 0.0
+# For the curve alone: the last weights are kept.
+validation_steps: 100
+checkpoint_steps: 200
