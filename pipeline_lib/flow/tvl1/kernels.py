@@ -109,19 +109,19 @@ def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type
     """
     signature = types.void(packed, row, column, along_y, along_x, samples, x)
 
-    def generate(context, builder, _signature, arguments):  # type: ignore[no-untyped-def]
+    def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
         source, top, left, of_rows, of_columns, target, place = arguments
         pixel, index = ir.VectorType(ir.FloatType(), 4), cgutils.intp_t
 
-        def address(kind, array, *indices):  # type: ignore[no-untyped-def]
+        def address(kind: Any, array: Any, *indices: Any) -> Any:
             array = context.make_array(kind)(context, builder, array)
-            first = cgutils.get_item_pointer(context, builder, kind, array, [*indices, index(0)])
+            first = cgutils.get_item_pointer(context, builder, kind, array, [*indices, index(0)])  # type: ignore[no-untyped-call]
             return builder.bitcast(first, pixel.as_pointer())
 
-        def weighted(pixels, weights):  # type: ignore[no-untyped-def]
+        def weighted(pixels: list[Any], weights: Any) -> Any:
             total = pixel([0.0] * 4)
-            for values, weight in zip(pixels, cgutils.unpack_tuple(builder, weights), strict=True):
-                in_first = builder.insert_element(pixel(ir.Undefined), weight, index(0))
+            for tap, values in enumerate(pixels):
+                in_first = builder.insert_element(pixel(ir.Undefined), builder.extract_value(weights, tap), index(0))
                 in_all = builder.shuffle_vector(in_first, in_first, ir.VectorType(ir.IntType(32), 4)([0] * 4))
                 total = builder.fadd(total, builder.fmul(values, in_all, flags=["fast"]), flags=["fast"])
             return total
@@ -156,7 +156,7 @@ def warp_level(first, packed, u, constants, places, weights, samples):  # type: 
         for x in range(width):
             along_x = weights[0, x], weights[1, x], weights[2, x], weights[3, x]
             along_y = weights[4, x], weights[5, x], weights[6, x], weights[7, x]
-            _sample(packed, np.intp(places[1, x]), np.intp(places[0, x]), along_y, along_x, samples, x)
+            _sample(packed, np.intp(places[1, x]), np.intp(places[0, x]), along_y, along_x, samples, x)  # type: ignore[call-arg]
         for x in range(width):
             ix, iy = samples[x, 1], samples[x, 2]
             constants[0, y, x] = ix
