@@ -123,6 +123,13 @@ class PaddedConv3d(nn.Conv3d):
                 return self._convolve_time(input)
             if self._over_space and channels_last:
                 return self._convolve_frames(input)
+            # On some processors with AVX-512 oneDNN 3.x gets the weight's gradient wrong, or crashes, if it pads five
+            # to seven frames itself for a kernel of 7 with stride 2.
+            strided = self.stride[0] > 1 and not self._explicit
+            if strided and torch.is_grad_enabled() and input.shape[2] <= self.kernel_size[0]:
+                frames, rows, columns = cast(Triple, self.padding)
+                padded = F.pad(input, (0, 0, 0, 0, frames, frames))
+                return F.conv3d(padded, self.weight, self.bias, self.stride, (0, rows, columns), self.dilation)
         if not self._explicit:
             return super().forward(input)
         pads = [same_padding(n, k, s) for n, k, s in zip(input.shape[2:], self.kernel_size, self.stride, strict=True)]

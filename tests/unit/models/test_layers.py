@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from small_networks import built, small
 
@@ -272,22 +272,32 @@ def test_folded_convolutions_are_the_3d_convolution(
         assert torch.allclose(one, other, rtol=1e-3, atol=1e-4)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=100)
 @given(
-    kernel=st.sampled_from([3, 5, 7]), stride=st.integers(1, 3), num_frames=st.integers(1, 9), seed=st.integers(0, 99)
+    kernel=st.sampled_from([3, 5, 7]),
+    side=st.sampled_from([1, 3]),
+    stride=st.integers(1, 3),
+    num_frames=st.integers(1, 9),
+    seed=st.integers(0, 99),
 )
-def test_gradients_of_a_convolution_over_time_are_the_3d_convolutions(
-    kernel: int, stride: int, num_frames: int, seed: int
+@example(kernel=7, side=1, stride=2, num_frames=6, seed=0)
+@example(kernel=7, side=7, stride=2, num_frames=6, seed=0)
+def test_gradients_over_few_frames_are_those_in_double_precision(
+    kernel: int, side: int, stride: int, num_frames: int, seed: int
 ) -> None:
-    """Also where a tap of the kernel meets no frame."""
+    """Also where a tap of the kernel meets no frame.
+
+    In float32 ``conv3d`` is no reference: on some processors oneDNN gets the two examples wrong.
+    """
     torch.manual_seed(seed)
-    convolution = PaddedConv3d(3, 4, (kernel, 1, 1), (stride, 1, 1), bias=True)
+    convolution = PaddedConv3d(3, 4, (kernel, side, side), (stride, 1, 1), bias=True)
     x = torch.randn(2, 3, num_frames, 2, 3, requires_grad=True)
     wanted = [x, convolution.weight, convolution.bias]
+    exact = [tensor.detach().double().requires_grad_() for tensor in wanted if tensor is not None]
     found = convolution(x)
-    expected = F.conv3d(x, convolution.weight, convolution.bias, (stride, 1, 1), (kernel // 2, 0, 0))
-    factor = torch.randn_like(expected)
+    expected = F.conv3d(exact[0], exact[1], exact[2], (stride, 1, 1), (kernel // 2, side // 2, side // 2))
+    factor = torch.randn_like(found)
     for one, other in zip(
-        torch.autograd.grad(found, wanted, factor), torch.autograd.grad(expected, wanted, factor), strict=True
+        torch.autograd.grad(found, wanted, factor), torch.autograd.grad(expected, exact, factor.double()), strict=True
     ):
-        assert torch.allclose(one, other, rtol=1e-4, atol=1e-5)
+        assert torch.allclose(one, other.float(), rtol=1e-4, atol=1e-5)
