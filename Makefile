@@ -49,7 +49,8 @@ check: lint ## lint, and the documents' code blocks
 
 .PHONY: pytest
 pytest: $(STAMP) ## every test but the soak tests, in PROCESSES processes (3)
-	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope
+	@# A process that crashed ends the run: xdist can wait for ever for the one that it starts in its place.
+	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
 .PHONY: test
 test: lint pytest ## lint, then every test but the soak tests
