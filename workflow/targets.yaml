@@ -140,13 +140,13 @@ claim_egogestar_modist:
   description: Does an RGB network learn motion without labels? Gestures before a head-worn camera
   experiments: [
     egogestar_modist_linear, egogestar_rgb_only_linear, egogestar_random_linear, egogestar_modist_full,
-    egogestar_rgb_only_full, egogestar_56_baseline, egogestar_modist, egogestar_rgb_only
+    egogestar_rgb_only_full, egogestar_random_full, egogestar_modist, egogestar_rgb_only
   ]
   compare:
     - [egogestar_modist_linear, egogestar_rgb_only_linear]
     - [egogestar_modist_linear, egogestar_random_linear]
     - [egogestar_modist_full, egogestar_rgb_only_full]
-    - [egogestar_modist_full, egogestar_56_baseline]
+    - [egogestar_modist_full, egogestar_random_full]
 claim_jhmdb:
   description: Does an RGB network learn motion from flow? JHMDB's actions, from random weights
   experiments: [
@@ -164,6 +164,17 @@ claim_jhmdb:
     - [jhmdb_res4_of_rgb, jhmdb_baseline]
     - [jhmdb_d3d_res4, jhmdb_baseline_long]
     - [jhmdb_d3d_res4, jhmdb_res4_of_rgb]
+claim_jhmdb_modist:
+  description: Does an RGB network learn motion without labels? JHMDB's actions
+  experiments: [
+    jhmdb_modist_linear, jhmdb_rgb_only_linear, jhmdb_random_linear, jhmdb_modist_full,
+    jhmdb_rgb_only_full, jhmdb_baseline, jhmdb_modist, jhmdb_rgb_only
+  ]
+  compare:
+    - [jhmdb_modist_linear, jhmdb_rgb_only_linear]
+    - [jhmdb_modist_linear, jhmdb_random_linear]
+    - [jhmdb_modist_full, jhmdb_rgb_only_full]
+    - [jhmdb_modist_full, jhmdb_baseline]
 claim_jhmdb_imagenet:
   description: Does an RGB network learn motion from flow? JHMDB's actions, from ImageNet
   experiments: [

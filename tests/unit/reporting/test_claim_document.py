@@ -153,3 +153,34 @@ def test_the_figure_is_what_the_runs_give(repository: Path, tmp_path: Path) -> N
     drawn, shown = (imread(folder / "claim.png") for folder in (tmp_path, repository / "docs" / "images"))
     # Edges may be smoothed differently elsewhere; a line that moves changes more pixels.
     assert (np.abs(drawn - shown).max(axis=2) > 0.5).mean() < 0.001
+
+
+STARTS = {"modist": "MoDist", "rgb_only": "RGB-only", "random": "random weights"}
+
+
+def table_of_starts(records: Records, protocol: str, step: int | None) -> str:
+    """Video@1 after each pre-training and MoDist's lead: in the end and, before that, at ``step``."""
+    runs, rows = by_experiment(records), []
+    modist = runs[f"modist_{protocol}"]
+    for name, label in STARTS.items():
+        own = runs[f"{name}_{protocol}"]
+        gain = None if own is modist else difference(modist, own)
+        columns = [cells([run["metrics"]["video_top1"] for run in own], gain)]
+        if step is not None:
+            lead = None if own is modist else leads(curves(modist), curves(own))[step]
+            columns.insert(0, cells([curve.logged(RECOGNISED)[step] for curve in curves(own)], lead))
+        rows.append(f"| {label} | {' | '.join(columns)} |")
+    return "\n".join(rows)
+
+
+@pytest.mark.parametrize(("protocol", "step"), [("linear", None), ("full", 150)])
+def test_a_table_of_modist_is_what_its_runs_give(protocol: str, step: int | None, repository: Path) -> None:
+    page = (repository / "docs" / "claim_modist.md").read_text(encoding="utf-8")
+    records = published(repository, "egogestar_modist")
+    assert table_of_starts(records, protocol, step) in page
+    runs = by_experiment(records)
+    num_seeds = len(runs[f"modist_{protocol}"]) // 4
+    assert f"{protocol.capitalize()}, 4 folds × {num_seeds} seeds" in page
+    for name in STARTS:
+        found = [(run["split"], run["seed"]) for run in runs[f"{name}_{protocol}"]]
+        assert found == [(split, seed) for split in (1, 2, 3, 4) for seed in range(num_seeds)]
