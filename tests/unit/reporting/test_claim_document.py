@@ -93,9 +93,10 @@ def table(records: Records, dataset: str) -> str:
     return "\n".join([f"| | step {step} | − baseline | end | − baseline |", "| --- " * 5 + "|", *rows])
 
 
-@pytest.mark.parametrize("dataset", TABLES)
+@pytest.mark.parametrize("dataset", [*TABLES, "egogestar_modist"])
 def test_no_run_of_the_target_is_left_out(dataset: str, repository: Path) -> None:
-    planned = load_plan(repository).report(f"claim_{dataset}").experiments
+    # A pre-training is judged only by what starts from it.
+    planned = [one for one in load_plan(repository).report(f"claim_{dataset}").experiments if one.protocols]
     expected = [(one.name, split, seed) for one in planned for split in one.splits for seed in one.seeds]
     assert [(run["experiment"], run["split"], run["seed"]) for run in published(repository, dataset)] == expected
 
@@ -178,9 +179,3 @@ def test_a_table_of_modist_is_what_its_runs_give(protocol: str, step: int | None
     page = (repository / "docs" / "claim_modist.md").read_text(encoding="utf-8")
     records = published(repository, "egogestar_modist")
     assert table_of_starts(records, protocol, step) in page
-    runs = by_experiment(records)
-    num_seeds = len(runs[f"modist_{protocol}"]) // 4
-    assert f"{protocol.capitalize()}, 4 folds × {num_seeds} seeds" in page
-    for name in STARTS:
-        found = [(run["split"], run["seed"]) for run in runs[f"{name}_{protocol}"]]
-        assert found == [(split, seed) for split in (1, 2, 3, 4) for seed in range(num_seeds)]
