@@ -101,24 +101,26 @@ _jhmdb_pretrain: &jhmdb_pretrain
   stage: pretrain
   recipe: claim_modist
   # As of gestures, a clip is most of its video.
-  recipe_changes: {sampling: {num_frames: 8, stride: 4, crop: 40, resize: [48, 48]}}
+  recipe_changes: {steps: 600, sampling: {num_frames: 8, stride: 4, crop: 40, resize: [48, 48]}}
   protocols: []
 
 jhmdb_modist:
   <<: *jhmdb_pretrain
   description: MoDist on JHMDB, no labels
   motion: tvl1_small_gap3
-  objective: *modist
+  # In the search this bank and temperature suited MoDist and RGB-only better than the gestures' did.
+  objective:
+    <<: [&actions {bank_size: 512, temperature: 0.2}, *modist]
 
 jhmdb_rgb_only:
   <<: *jhmdb_pretrain
   description: RGB-only on JHMDB, no labels
-  objective: *rgb_only
+  objective: {<<: [*actions, *rgb_only]}
 
 _jhmdb_linear: &jhmdb_linear
   <<: *jhmdb
   recipe: claim_linear
-  recipe_changes: {sampling: {num_frames: 8, crop: 40, resize: [48, 48]}}
+  recipe_changes: {steps: 200, sampling: {num_frames: 8, crop: 40, resize: [48, 48]}}
   objective: *linear
 
 jhmdb_modist_linear:

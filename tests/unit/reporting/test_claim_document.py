@@ -93,7 +93,7 @@ def table(records: Records, dataset: str) -> str:
     return "\n".join([f"| | step {step} | − baseline | end | − baseline |", "| --- " * 5 + "|", *rows])
 
 
-@pytest.mark.parametrize("dataset", [*TABLES, "egogestar_modist"])
+@pytest.mark.parametrize("dataset", [*TABLES, "egogestar_modist", "jhmdb_modist"])
 def test_no_run_of_the_target_is_left_out(dataset: str, repository: Path) -> None:
     # A pre-training is judged only by what starts from it.
     planned = [one for one in load_plan(repository).report(f"claim_{dataset}").experiments if one.protocols]
@@ -126,6 +126,11 @@ def test_the_intervals_of_the_causes_are_what_the_runs_give(
     page = (repository / "docs" / "claim_trainings.md").read_text(encoding="utf-8")
     found = by_experiment(published(repository, runs))
     assert with_interval(difference(found[first], found[second])).partition(" ")[2] in page
+
+
+def test_modist_and_the_students_are_compared_with_the_same_baseline(repository: Path) -> None:
+    first, second = (by_experiment(published(repository, runs))["baseline"] for runs in ("jhmdb", "jhmdb_modist"))
+    assert first == second
 
 
 def test_a_hierarchical_bootstrap_gives_the_reports_interval(repository: Path) -> None:
@@ -164,7 +169,8 @@ def table_of_starts(records: Records, protocol: str, step: int | None) -> str:
     runs, rows = by_experiment(records), []
     modist = runs[f"modist_{protocol}"]
     for name, label in STARTS.items():
-        own = runs[f"{name}_{protocol}"]
+        # On JHMDB the whole network from random weights is the students' baseline.
+        own = runs.get(f"{name}_{protocol}") or runs["baseline"]
         gain = None if own is modist else difference(modist, own)
         columns = [cells([run["metrics"]["video_top1"] for run in own], gain)]
         if step is not None:
@@ -174,8 +180,13 @@ def table_of_starts(records: Records, protocol: str, step: int | None) -> str:
     return "\n".join(rows)
 
 
-@pytest.mark.parametrize(("protocol", "step"), [("linear", None), ("full", 150)])
-def test_a_table_of_modist_is_what_its_runs_give(protocol: str, step: int | None, repository: Path) -> None:
+@pytest.mark.parametrize(
+    ("dataset", "protocol", "step"),
+    [("egogestar", "linear", None), ("egogestar", "full", 150), ("jhmdb", "linear", None), ("jhmdb", "full", 100)],
+)
+def test_a_table_of_modist_is_what_its_runs_give(
+    dataset: str, protocol: str, step: int | None, repository: Path
+) -> None:
     page = (repository / "docs" / "claim_modist.md").read_text(encoding="utf-8")
-    records = published(repository, "egogestar_modist")
+    records = published(repository, f"{dataset}_modist")
     assert table_of_starts(records, protocol, step) in page
