@@ -119,7 +119,7 @@ claim_egogestar:
   description: Does an RGB network learn motion from flow? Gestures before a head-worn camera
   experiments: [
     egogestar_teacher, egogestar_baseline, egogestar_two_stream, egogestar_d3d_mixed4f, egogestar_d3d_logits,
-    egogestar_hinton, egogestar_mars, egogestar_baseline_long
+    egogestar_hinton, egogestar_mars, egogestar_baseline_long, egogestar_d3d_mixed4f_long
   ]
   compare:
     - [egogestar_d3d_mixed4f, egogestar_baseline]
@@ -130,6 +130,7 @@ claim_egogestar:
     - [egogestar_two_stream, egogestar_baseline]
     - [egogestar_baseline_long, egogestar_baseline]
     - [egogestar_d3d_mixed4f, egogestar_baseline_long]
+    - [egogestar_d3d_mixed4f_long, egogestar_baseline_long]
     - [egogestar_d3d_mixed4f, egogestar_teacher]
 claim_egogestar_56:
   description: Does an RGB network with a random stem learn motion from flow? Gestures before a head-worn camera

@@ -23,8 +23,12 @@ def draw_panel(axes: Axes, dataset: str) -> None:
         (student, "student (RGB, D3D at a middle layer)", COLOURS[2], "-"),
         ("baseline", "baseline (RGB, labels alone)", COLOURS[1], "-"),
         ("baseline_long", "long baseline", COLOURS[1], "--"),
+        (f"{student}_long", "long student", COLOURS[2], "--"),
     ):
         logs = runs.curves[runs.experiment == f"{dataset}_{name}"]
+        # On JHMDB more steps do not help the baseline, so no student has them.
+        if logs.empty:
+            continue
         curves = 100 * pd.DataFrame([log["validation_top1"] for log in logs]).rename(columns=int)
         axes.fill_between(curves.columns, *curves.quantile([0.25, 0.75]).values, color=colour, alpha=0.15, linewidth=0)
         axes.plot(curves.mean(), dash, color=colour, label=label, marker="o", markersize=4, markevery=[-1])
@@ -42,7 +46,7 @@ def main() -> None:
         figure = Figure(figsize=(10, 3.6), layout="constrained")
         for axes, dataset in zip(figure.subplots(1, len(PANELS)), PANELS, strict=True):
             draw_panel(axes, dataset)
-        figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=4)
+        figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=5)
         figure.savefig(out, dpi=130)
 
 

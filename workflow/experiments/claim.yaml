@@ -110,6 +110,13 @@ egogestar_d3d_mixed4f:
   description: "D3D at Mixed_4f, λ = 100"
   objective: *mixed4f
 
+# After 400 steps the baseline is not trained out, so only this student can tell whether it ends higher.
+egogestar_d3d_mixed4f_long:
+  <<: *egogestar_student
+  description: "D3D at Mixed_4f with the long baseline's steps"
+  objective: *mixed4f
+  recipe_changes: {steps: 800}
+
 egogestar_d3d_logits:
   <<: *egogestar_student
   description: "D3D at the logits, λ = 1"

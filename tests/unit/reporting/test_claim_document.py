@@ -29,6 +29,7 @@ ROWS = {
     "teacher": "teacher",
     "two_stream": "RGB + flow",
     "baseline_long": "long baseline",
+    "d3d_mixed4f_long": "long student, D3D at `Mixed_4f`",
 }
 Records = list[dict[str, Any]]
 
@@ -111,6 +112,7 @@ def test_a_table_is_what_its_runs_give(dataset: str, repository: Path) -> None:
     ("runs", "first", "second"),
     [
         ("egogestar", "d3d_mixed4f", "baseline_long"),
+        ("egogestar", "d3d_mixed4f_long", "baseline_long"),
         ("egogestar", "teacher", "baseline_long"),
         ("egogestar", "hinton", "d3d_logits"),
         ("egogestar", "d3d_mixed4f", "d3d_logits"),
