@@ -24,7 +24,7 @@ help: ## this list
 install: $(STAMP) ## make .venv with the pinned dependencies
 
 .PHONY: demo
-demo: $(STAMP) ## the whole chain on a small generated data set; ends with the result table and the report's path
+demo: $(STAMP) ## the whole chain on a small generated dataset; ends with the result table and the report's path
 	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --cores $(CORES) demo
 	@$(BIN)/python -m pipeline_lib results demo
 

@@ -3,7 +3,7 @@
 # Keep your own paths in a file of your own, which replaces single values of this one:
 #   snakemake --cores all distill_k400 --configfile my.yaml
 
-# Every artefact lies below this folder.
+# Every artifact lies below this folder.
 output: output
 
 hardware:
@@ -51,7 +51,7 @@ datasets:
     annotations: {train: null, validation: null}
     videos: []
     # The frames stage decodes every video anyway, and damage that only decoding finds is rejected and counted there. With
-    # `decode` the manifest knows it beforehand, for 42 % more work on the videos. All published data sets have this.
+    # `decode` the manifest knows it beforehand, for 42 % more work on the videos. All published datasets have this.
     probe: headers
     maximum_loss_share: 0.1
   # Parts of Kinetics-400. They take its lists, its videos, and the frames and motion that are extracted from the whole;
@@ -241,10 +241,10 @@ protocols:
   all_frames_64: {num_clips: all_frames, at_least: 64, at_most: 64}
   all_frames_64_reversed: {num_clips: all_frames, at_least: 64, at_most: 64, reverse: true}
   # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not judged.
-  all_frames_64_unlabelled: {num_clips: all_frames, at_least: 64, at_most: 64, subset: unlabelled}
+  all_frames_64_unlabeled: {num_clips: all_frames, at_least: 64, at_most: 64, subset: unlabeled}
   # PySlowFast, MoDist: 10 clips × 3 crops of 256.
   thirty_views: {num_clips: 10, num_crops: 3, crop: 256}
-  # PySlowFast's Something-Something v2 (configs/SSv2/SLOWFAST_16x8_R50.yaml, TEST): one view, one centre crop of 256.
+  # PySlowFast's Something-Something v2 (configs/SSv2/SLOWFAST_16x8_R50.yaml, TEST): one view, one center crop of 256.
   one_view_256: {num_clips: 1, num_crops: 1, crop: 256}
   # The same for networks trained on 128².
   thirty_views_128: {num_clips: 10, num_crops: 3, crop: 128}

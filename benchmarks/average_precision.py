@@ -93,7 +93,7 @@ def plain_average_precisions(
 
 
 def draw(num_keyframes: int, per_keyframe: int, num_classes: int) -> tuple[Boxes, Boxes]:
-    """Truth and detections of the size of AVA's: 7 labelled rows a keyframe, detections around them and elsewhere."""
+    """Truth and detections of the size of AVA's: 7 labeled rows a keyframe, detections around them and elsewhere."""
     generator = np.random.default_rng(0)
     persons = np.sort(generator.uniform(0, 1, (num_keyframes, 3, 2, 2)), axis=2).reshape(num_keyframes, 3, 4)
     # A share of the classes is common, as in AVA.
@@ -121,7 +121,7 @@ def main() -> None:
     arguments = parser.parse_args()
     say(f"{arguments.keyframes} keyframes with {arguments.detections} detections in {arguments.classes} classes")
     truth, detections = draw(arguments.keyframes, arguments.detections, arguments.classes)
-    status = np.full(arguments.keyframes, "labelled")
+    status = np.full(arguments.keyframes, "labeled")
 
     def seconds(count: int, plain: bool) -> tuple[float, float]:
         few = [boxes.take(boxes.keyframe < count) if count < len(status) else boxes for boxes in (truth, detections)]

@@ -16,7 +16,7 @@ import av
 import simplejpeg
 from common import emit, say
 
-from pipeline_lib.artefacts import journal
+from pipeline_lib.artifacts import journal
 from pipeline_lib.media.shards import ShardPart
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))

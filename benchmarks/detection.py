@@ -24,8 +24,8 @@ from common import emit, say
 REPOSITORY = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(REPOSITORY))
 
-from pipeline_lib.artefacts.layout import Layout  # noqa: E402
-from pipeline_lib.artefacts.stage import read_sidecar  # noqa: E402
+from pipeline_lib.artifacts.layout import Layout  # noqa: E402
+from pipeline_lib.artifacts.stage import read_sidecar  # noqa: E402
 from pipeline_lib.evaluation.results import read_metrics  # noqa: E402
 
 BATCH = 12
@@ -74,7 +74,7 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
     """The configuration that lies over the project's."""
     recipe: dict[str, Any] = {
         "source": "chosen for two CPU cores",
-        "optimiser": {"name": "sgd", "momentum": 0.9, "weight_decay": 1.0e-7},
+        "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1.0e-7},
         "global_batch": BATCH,
         "batch_norm_momentum": 0.1,
         "reestimate_batch_norm": 20,

@@ -1,4 +1,4 @@
-"""The whole motion stage (decoding, flow, quantisation, JPEGs, the shard) against the device's own rate of flow."""
+"""The whole motion stage (decoding, flow, quantization, JPEGs, the shard) against the device's own rate of flow."""
 
 import argparse
 import os

@@ -1,7 +1,7 @@
 """Clips per second and core from packed shards, against decoding the same clips from mp4 (torchcodec, PyAV).
 
 Real clips are brought to a short side of 256 once, as mp4 (H.264) and as a packed shard; then the same random clips of
-64 frames are read from each, on one core. The mp4s are already small, which favours them: users decode larger ones.
+64 frames are read from each, on one core. The mp4s are already small, which favors them: users decode larger ones.
 """
 
 import argparse

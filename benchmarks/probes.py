@@ -20,7 +20,7 @@ from common import emit, machine, say
 REPOSITORY = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(REPOSITORY))
 
-from pipeline_lib.artefacts.atomic import write_json  # noqa: E402
+from pipeline_lib.artifacts.atomic import write_json  # noqa: E402
 from pipeline_lib.configuration.objectives import FlowRegression  # noqa: E402
 from pipeline_lib.evaluation.results import read_metrics  # noqa: E402
 from pipeline_lib.evaluation.runner import evaluate  # noqa: E402

@@ -31,14 +31,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from pipeline_lib.__main__ import keep_freed_memory
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.importing.publishers import convert
 from pipeline_lib.models.importing.sources import SOURCES
 
 NUM_CLASSES = 400
 # Differences of the losses, as shares of the first: of any step, and of the mean over all. In float64 both networks
 # give the same losses. In float32 torchvision's own first gradient is 2 % off its float64 one (a ReLU or a maximum that
-# rounding tips over, magnified by normalisation over few samples): single steps scatter, their mean must not.
+# rounding tips over, magnified by normalization over few samples): single steps scatter, their mean must not.
 STEP_TOLERANCE, MEAN_TOLERANCE = 0.1, 0.02
 VIEWS = {"view", "_unsafe_view", "t", "expand", "slice", "select", "detach", "permute", "unsqueeze", "squeeze", "alias"}
 
@@ -65,7 +65,7 @@ def built(name: str) -> nn.Module:
     return network
 
 
-def synchronise(device: torch.device) -> None:
+def synchronize(device: torch.device) -> None:
     if device.type == "cuda":
         torch.cuda.synchronize()
 
@@ -102,10 +102,10 @@ class Case:
         (free_memory if self.is_reference else keep_freed_memory)()
         run: Callable[[], Any] = getattr(self, what)
         run()
-        synchronise(self.clip.device)
+        synchronize(self.clip.device)
         start = clock()
         run()
-        synchronise(self.clip.device)
+        synchronize(self.clip.device)
         self.times[what].append(clock() - start)
 
     def peak_memory(self) -> float | None:
@@ -209,10 +209,10 @@ def best(run: Callable[[], Any], device: torch.device, clock: Callable[[], float
     run()
     times = []
     for _ in range(repeats):
-        synchronise(device)
+        synchronize(device)
         start = clock()
         run()
-        synchronise(device)
+        synchronize(device)
         times.append(clock() - start)
     return min(times)
 
@@ -282,7 +282,7 @@ def loss_curves(
     ]
     curves: list[list[float]] = []
     for case in cases:
-        optimiser = torch.optim.SGD(case.network.parameters(), 1e-3)
+        optimizer = torch.optim.SGD(case.network.parameters(), 1e-3)
         curve = []
         for step in range(steps):
             chosen = torch.arange(step * 4, step * 4 + 4, device=device) % 8
@@ -290,7 +290,7 @@ def loss_curves(
             if case.name == "ours":
                 case.clip = case.clip.to(memory_format=torch.channels_last_3d)
             curve.append(case.step())
-            optimiser.step()
+            optimizer.step()
         curves.append(curve)
     return curves[0], curves[1]
 

@@ -17,7 +17,7 @@ from common import emit, say
 
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.motions import TVL1Parameters
-from pipeline_lib.flow.endpoint_error import summarise
+from pipeline_lib.flow.endpoint_error import summarize
 from pipeline_lib.flow.tvl1.method import create, opencv_object
 from pipeline_lib.flow.tvl1.parameters import MANY_ITERATIONS, level_sizes
 
@@ -30,7 +30,7 @@ TILED_BYTES = 10.0
 
 
 def frames_of(clip: Path, count: int) -> np.ndarray:
-    """Grey frames (count, 256, 340) of a clip, or a moving texture where there is none."""
+    """Gray frames (count, 256, 340) of a clip, or a moving texture where there is none."""
     if not clip.is_file():
         noise = cv2.GaussianBlur(np.random.default_rng(0).random((HEIGHT + 80, WIDTH + 80)), (0, 0), 3)
         noise = np.round((noise - noise.min()) / np.ptp(noise) * 255).astype(np.uint8)
@@ -74,7 +74,7 @@ def main() -> None:
     figures = {}
     for name, method in methods.items():
         method.motion(frames[:3], 1)
-        agreement = summarise(method.motion(frames, 1)[: len(wanted)].cpu().numpy(), wanted)
+        agreement = summarize(method.motion(frames, 1)[: len(wanted)].cpu().numpy(), wanted)
         figures[name] = {key: round(value, 4) for key, value in agreement.items()}
     # In turns, and the fastest time of each: what else runs on the machine then slows down all alike.
     reference_times = np.full(len(pairs), np.inf)

@@ -16,7 +16,7 @@ from typing import Any
 from pipeline_lib import cli
 from pipeline_lib.errors import UserError, file_of, machine_fault
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 # What a path that cannot be opened is to people.
 _OF_PATHS = {

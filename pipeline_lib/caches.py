@@ -6,7 +6,7 @@ import stat
 import tempfile
 from pathlib import Path
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 PACKAGE = Path(__file__).resolve().parent
 

@@ -22,8 +22,8 @@ from typing import NoReturn
 
 from pipeline_lib.errors import UserError
 
-# Where something is computed changes no artefact.
-SHAPES_NO_ARTEFACT = True
+# Where something is computed changes no artifact.
+SHAPES_NO_ARTIFACT = True
 
 CONTROL_GROUP = Path("/sys/fs/cgroup")
 

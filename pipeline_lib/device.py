@@ -9,8 +9,8 @@ import torch
 from pipeline_lib.cards import CORES_PER_CARD, cards, cores
 from pipeline_lib.errors import UserError
 
-# Each record says on which device its artefact was computed.
-SHAPES_NO_ARTEFACT = True
+# Each record says on which device its artifact was computed.
+SHAPES_NO_ARTIFACT = True
 
 
 # What torch says on a machine without a GPU, and some of it also on others.

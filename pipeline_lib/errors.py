@@ -4,7 +4,7 @@ import errno
 import os
 import re
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 _AGAIN = (
     "run the same command again: what is finished stays, and a stage that can be interrupted goes on from where it was"
@@ -25,7 +25,7 @@ _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
 # before a job begins, its very first call fails with "CUDA error: out of memory". But for nccl's only the first line
 # counts: below it a loader's process may say the same of the machine's own memory, which it locks.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")
-# The temporary names of artefacts.atomic.
+# The temporary names of artifacts.atomic.
 _PARTIAL = re.compile(r"\.([^/]+)\.[0-9a-f]{8}\.partial$")
 
 

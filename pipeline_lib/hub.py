@@ -12,7 +12,7 @@ import huggingface_hub
 from pipeline_lib.errors import UserError
 
 # What is computed with the file has its digest in its record.
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 WEIGHTS = "model.safetensors"
 """The file of a model's weights."""

@@ -10,7 +10,7 @@ import torchvision
 from pipeline_lib.errors import UserError
 
 # What is computed with the file has its digest in its record.
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 
 def fetch(model: str, name: str) -> Path:

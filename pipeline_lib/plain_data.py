@@ -5,7 +5,7 @@ from typing import Any
 
 import yaml
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 MAXIMUM_VALUES = 1_000_000
 """How many values a YAML file may stand for. Aliases that name aliases stand for millions in a few lines."""

@@ -31,7 +31,7 @@ shell._process_prefix = (
     f"export PYTHONPATH={shlex.quote(PROJECT)}${{PYTHONPATH:+:$PYTHONPATH}}; "
 )
 
-from pipeline_lib.artefacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.fingerprint import code_fingerprint
 from pipeline_lib.cards import CORES_PER_CARD, cards, cores, outdated_driver
 from pipeline_lib.configuration.presence import check_data
 from pipeline_lib.detection.code import file_digests

@@ -29,7 +29,7 @@ rule extract_motion:
     resources:
         local_gpus=int(CARDS > 0),
         launcher=launcher(1),
-        # This is not a parameter, because it changes no artefact; so a change reruns nothing.
+        # This is not a parameter, because it changes no artifact; so a change reruns nothing.
         maximum_loss_share=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].maximum_loss_share),
         same_flow=same_flow,
     params:

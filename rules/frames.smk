@@ -12,7 +12,7 @@ rule extract_frames:
         "../envs/media.yaml"
     threads: shard_threads
     resources:
-        # This is not a parameter, because it changes no artefact; so a change reruns nothing.
+        # This is not a parameter, because it changes no artifact; so a change reruns nothing.
         maximum_loss_share=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].maximum_loss_share),
     params:
         specification=lambda wildcards: PLAN.frames(wildcards.dataset, wildcards.frame_format).model_dump_json(),

@@ -1,4 +1,4 @@
-"""The videos of the generated data sets, and their lists."""
+"""The videos of the generated datasets, and their lists."""
 
 
 rule generate_videos:

@@ -1,4 +1,4 @@
-"""One table per data set, and one small list per shard."""
+"""One table per dataset, and one small list per shard."""
 
 
 # This is a checkpoint, so that later rules look at a shard's list only after it is written. A list that is rewritten with

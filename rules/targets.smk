@@ -39,7 +39,7 @@ for _name, _entry in _asked.items():
         workflow.get_rule(_given).docstring = _entry.description
 
 
-# Of a misspelt target Snakemake says only that no rule produces it.
+# Of a misspelled target Snakemake says only that no rule produces it.
 if workflow.is_main_process:
     _targets = [rule.name for rule in workflow.rules]
     for _word in sys.argv[1:]:

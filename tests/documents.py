@@ -88,7 +88,7 @@ def commands(text: str) -> Iterator[list[str]]:
 def settings(path: Path) -> dict[str, Any]:
     """What a document's YAML blocks configure together, as the overlay ``my.yaml`` of a reader who copied them all.
 
-    docs/configuration.md comes first, because other documents take its data sets for known. Its output root counts
+    docs/configuration.md comes first, because other documents take its datasets for known. Its output root counts
     there alone.
     """
     merged: dict[str, Any] = {}

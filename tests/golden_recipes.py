@@ -49,7 +49,7 @@ def lines(run: Run) -> Iterator[str]:
     else:
         training = run.training
         recipe = training.recipe
-        optimiser = recipe.optimiser.model_dump(exclude={"beta2"} if recipe.optimiser.name == "sgd" else set())
+        optimizer = recipe.optimizer.model_dump(exclude={"beta2"} if recipe.optimizer.name == "sgd" else set())
         yield f"data       {entry.dataset}, {entry.frame_format}, {entry.modality}" + (
             f", {training.motion}" if training.motion else ""
         )
@@ -61,9 +61,9 @@ def lines(run: Run) -> Iterator[str]:
             yield f"teacher    {entry.teacher}"
         yield f"objective  {_values(entry.objective.model_dump(mode='json'))}"
         yield f"clip       {_values(recipe.sampling.model_dump(mode='json'))}"
-        yield f"optimiser  {_values(optimiser)}"
-        yield f"batch      {recipe.global_batch} clips, normalised by {recipe.batch_norm_batch}" + (
-            ", synchronised" if recipe.synchronise_batch_norm else ""
+        yield f"optimizer  {_values(optimizer)}"
+        yield f"batch      {recipe.global_batch} clips, normalized by {recipe.batch_norm_batch}" + (
+            ", synchronized" if recipe.synchronize_batch_norm else ""
         )
         yield f"schedule   {recipe.schedule.name}, {recipe.steps:,} steps: {_rates(run)}"
         yield f"clips      {recipe.steps * recipe.global_batch:,} in all"

@@ -26,7 +26,7 @@ class Resource:
         num_drops: how many requests are dropped so.
         delay: seconds before the answer.
         stall_after: bytes after which the server falls silent.
-        ranges: whether range requests are honoured.
+        ranges: whether range requests are honored.
         validator: whether an ETag is sent.
         retry_after: the header of an error answer.
         claims: bytes that the header announces; None tells the truth.

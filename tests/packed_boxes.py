@@ -1,4 +1,4 @@
-"""A small packed data set for detectors: squares whose colours, and whose flow, are their classes, with exact boxes."""
+"""A small packed dataset for detectors: squares whose colors, and whose flow, are their classes, with exact boxes."""
 
 from pathlib import Path
 
@@ -7,14 +7,14 @@ import pandas as pd
 import pyarrow as pa
 from packed_set import PackedSet, jpeg, motion_jpeg, tiny_training
 
-from pipeline_lib.artefacts.layout import Layout, shard_names
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 from pipeline_lib.media.shards import ShardPart
 
-COLOURS = {"blue": (30, 60, 230), "green": (40, 220, 60), "red": (230, 50, 40)}
+COLORS = {"blue": (30, 60, 230), "green": (40, 220, 60), "red": (230, 50, 40)}
 FLOW = {"blue": (3.0, 0.0), "green": (-3.0, 0.0), "red": (0.0, 3.0)}
 SIDE = 16
 
@@ -30,7 +30,7 @@ def make_packed_boxes(
 ) -> PackedSet:
     """Films ``f000`` … with a keyframe every second frame; the last keyframe is empty, the first one excluded.
 
-    A third square, grey, has a box and no class.
+    A third square, gray, has a box and no class.
     """
     layout, random = Layout(root), np.random.default_rng(seed)
     height, width = shape
@@ -39,7 +39,7 @@ def make_packed_boxes(
     films, keyframes, boxes = [], [], []
     for number in range(num_train + num_validation):
         id, shard = f"f{number:03d}", shard_names(2)[number % 2]
-        labels = [str(label) for label in random.choice(list(COLOURS), 2)] + [""]
+        labels = [str(label) for label in random.choice(list(COLORS), 2)] + [""]
         tops = random.integers(0, height - SIDE, 3)
         lefts = [int(random.integers(place * width // 3, (place + 1) * width // 3 - SIDE + 1)) for place in range(3)]
         background = random.integers(0, 60, (*shape, 3)).astype(np.uint8)
@@ -49,7 +49,7 @@ def make_packed_boxes(
             for label, top, left in zip(labels, tops.tolist(), lefts, strict=True):
                 there = t < num_frames - 2
                 if there:
-                    image[top : top + SIDE, left : left + SIDE] = COLOURS.get(label, (128, 128, 128))
+                    image[top : top + SIDE, left : left + SIDE] = COLORS.get(label, (128, 128, 128))
                     flow[top : top + SIDE, left : left + SIDE] = FLOW.get(label, (0.0, 0.0))
                 if there and t % 2 == 0:
                     corners = (left / width, top / height, (left + SIDE) / width, (top + SIDE) / height)
@@ -57,14 +57,14 @@ def make_packed_boxes(
             frames.append(jpeg(image))
             flows.append(motion_jpeg(flow, 4.0))
             if t % 2 == 0:
-                status = "excluded" if t == 0 else "empty" if t >= num_frames - 2 else "labelled"
+                status = "excluded" if t == 0 else "empty" if t >= num_frames - 2 else "labeled"
                 keyframes.append((id, float(t), status, t / 25.0))
         parts[shard].append(id, frames, *shape, 25.0)
         motion[shard].append(id, flows, *shape, 25.0)
         known = sorted(set(labels) - {""})
         subset = "train" if number < num_train else "validation"
         films.append({"id": id, "labels": known, "subset_1": subset, "shard": shard, "status": "accepted"})
-    stored = {"bound": 4.0, "quantisation": Quantisation(("u", "v"), 4.0).attributes()}
+    stored = {"bound": 4.0, "quantization": Quantization(("u", "v"), 4.0).attributes()}
     for written, parameters in ((parts, {}), (motion, stored)):
         for part in written.values():
             part.finish({"digest": "test", "parameters": parameters}, sorted(part.done))
@@ -77,7 +77,7 @@ def make_packed_boxes(
     )
     for path, rows, columns in tables:
         write_table(path, pa.Table.from_pandas(pd.DataFrame(rows, columns=columns)))
-    write_sealed_json(layout.summary(name), {"classes": sorted(COLOURS), "digest": "test"})
+    write_sealed_json(layout.summary(name), {"classes": sorted(COLORS), "digest": "test"})
     return PackedSet(root, name, 2)
 
 

@@ -1,4 +1,4 @@
-"""A small packed data set, written without the stages that normally make one: frames, exact flow, manifest."""
+"""A small packed dataset, written without the stages that normally make one: frames, exact flow, manifest."""
 
 import json
 import math
@@ -10,16 +10,16 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
-from pipeline_lib.artefacts.layout import Layout, shard_names
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 from pipeline_lib.flow.strength_stage import measure_strength
 from pipeline_lib.media.shards import ShardPart
 
 CLASSES = ("down", "left", "right", "up")
-MODIST_COLOURS = {"brightness": 0.4, "contrast": 0.4, "saturation": 0.4, "jitter": 0.8, "grey": 0.2, "blur": 0.5}
+MODIST_COLORS = {"brightness": 0.4, "contrast": 0.4, "saturation": 0.4, "jitter": 0.8, "gray": 0.2, "blur": 0.5}
 VELOCITIES = {"down": (0.0, 2.0), "left": (-2.0, 0.0), "right": (2.0, 0.0), "up": (0.0, -2.0)}
 
 
@@ -38,8 +38,8 @@ class PackedSet:
 
 
 def jpeg(image: np.ndarray, quality: int = 90) -> bytes:
-    colour, subsampling = ("RGB", "420") if image.shape[2] == 3 else ("GRAY", "gray")
-    encoded: bytes = simplejpeg.encode_jpeg(np.ascontiguousarray(image), quality, colour, subsampling)
+    color, subsampling = ("RGB", "420") if image.shape[2] == 3 else ("GRAY", "gray")
+    encoded: bytes = simplejpeg.encode_jpeg(np.ascontiguousarray(image), quality, color, subsampling)
     return encoded
 
 
@@ -57,7 +57,7 @@ def moving_square(
     label: str, num_frames: int, height: int, width: int, random: np.random.Generator
 ) -> tuple[list[bytes], list[bytes]]:
     background = random.integers(20, 90, size=(height, width, 3)).astype(np.uint8)
-    colour = random.integers(150, 255, size=3)
+    color = random.integers(150, 255, size=3)
     x0, y0 = random.uniform(0, width), random.uniform(0, height)
     u, v = VELOCITIES[label]
     side = 14
@@ -67,7 +67,7 @@ def moving_square(
         flow = np.zeros((height, width, 2), dtype=np.float32)
         rows = (np.arange(side) + int(y0 + v * t)) % height
         columns = (np.arange(side) + int(x0 + u * t)) % width
-        image[np.ix_(rows, columns)] = colour
+        image[np.ix_(rows, columns)] = color
         flow[np.ix_(rows, columns)] = (u, v)
         frames.append(jpeg(image))
         motion.append(motion_jpeg(flow, 4.0))
@@ -118,7 +118,7 @@ def make_packed_set(
                 "group": "",
             }
         )
-    stored = {"bound": 4.0, "quantisation": Quantisation(("u", "v"), 4.0).attributes()}
+    stored = {"bound": 4.0, "quantization": Quantization(("u", "v"), 4.0).attributes()}
     for parts, parameters in ((frames, {"frames": FRAME_FORMAT}), (motion, stored)):
         for part in parts.values():
             order = sorted(part.done)
@@ -134,7 +134,7 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpecification
     """A specification that trains on ``packed`` in seconds; ``recipe`` changes are merged, others replace."""
     recipe = {
         "source": "test",
-        "optimiser": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
+        "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
         "schedule": {"name": "step", "base_rate": 0.05, "milestones": [6]},
         "steps": 8,
         "global_batch": 4,
@@ -205,8 +205,8 @@ def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpecification:
     kind = {"method": "tvl1", "gap": 1, "bound": 4.0}
     given = {"experiment": "modist_tiny", "stage": "pretrain", "motion": "exact", "motion_kind": kind, **changes}
     given["objective"] = {**objective, **changes.get("objective", {})}  # type: ignore[dict-item]
-    recipe = {"dropout": 0.0, "synchronise_batch_norm": True, "batch_norm_momentum": None}
-    sampling = {"num_frames": 4, "stride": 2, "crop": 32, "short_side": [36, 40], "colours": MODIST_COLOURS}
+    recipe = {"dropout": 0.0, "synchronize_batch_norm": True, "batch_norm_momentum": None}
+    sampling = {"num_frames": 4, "stride": 2, "crop": 32, "short_side": [36, 40], "colors": MODIST_COLORS}
     given["recipe"] = {**recipe, "sampling": sampling, **changes.get("recipe", {})}  # type: ignore[dict-item]
     model = {"name": "modist_r18", "options": {"width": 8, "zero_init_final_norm": False}}
     return tiny_training(packed, **{"model": model, **given})

@@ -11,16 +11,16 @@ import pyarrow as pa
 import simplejpeg
 import torch
 
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.layout import Layout, shard_names
-from pipeline_lib.artefacts.records import beside_digests, content_digest, contents_digest
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.records import beside_digests, content_digest, contents_digest
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.objectives import Classification, Distillation, Objective
 from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.configuration.training import Optimiser, Recipe, Sampling, Schedule
+from pipeline_lib.configuration.training import Optimizer, Recipe, Sampling, Schedule
 from pipeline_lib.manifests.shard_lists import write_shard_list
 from pipeline_lib.media.shards import ShardPart
 from pipeline_lib.training.networks import build_network
@@ -40,7 +40,7 @@ def frames_of(seed: int, num_frames: int, height: int, width: int) -> np.ndarray
 
 
 def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
-    """Manifest and shards of the data set ``tiny``: the first half trains, the rest validates, one is portrait."""
+    """Manifest and shards of the dataset ``tiny``: the first half trains, the rest validates, one is portrait."""
     layout = Layout(root)
     names = shard_names(NUM_SHARDS)
     rows: list[dict[str, Any]] = [
@@ -104,8 +104,8 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
                 flow_part.append(str(row["id"]), [jpeg] * count, height, width, 25.0)
         part.finish(record, ids)
         if flow_part is not None:
-            quantisation = {"channels": ["u", "v"], "bound": 20.0, "zero": 128, "scale": 127, "unit": "px"}
-            parameters = {"bound": 20.0, "quantisation": quantisation, "motion": {"method": "tvl1"}}
+            quantization = {"channels": ["u", "v"], "bound": 20.0, "zero": 128, "scale": 127, "unit": "px"}
+            parameters = {"bound": 20.0, "quantization": quantization, "motion": {"method": "tvl1"}}
             frames_shard = layout.frames("tiny", "small", name)
             inputs = {layout.key(frames_shard): content_digest(frames_shard)}
             record = {"stage": "extract_motion", "digest": f"motion {number}", "parameters": parameters}
@@ -121,7 +121,7 @@ def training_specification(
     stage: str = "train_baseline",
     teacher: TrainingSpecification | None = None,
 ) -> TrainingSpecification:
-    """A specification on the data set ``tiny``."""
+    """A specification on the dataset ``tiny``."""
     return TrainingSpecification(
         experiment=experiment,
         stage=stage,
@@ -137,7 +137,7 @@ def training_specification(
         model=Model(name="s3dg_slim", options={"depth_multiplier": 0.1}),
         recipe=Recipe(
             source="test",
-            optimiser=Optimiser(),
+            optimizer=Optimizer(),
             schedule=Schedule(base_rate=0.1),
             steps=2,
             global_batch=2,

@@ -20,8 +20,8 @@ def check_scores(path: Path) -> None:
     Raises:
         UserError: it is there, and holds no predictions.
     """
-    from pipeline_lib.artefacts.layout import SCORES
-    from pipeline_lib.artefacts.records import read_record
+    from pipeline_lib.artifacts.layout import SCORES
+    from pipeline_lib.artifacts.records import read_record
     from pipeline_lib.errors import UserError
 
     record = read_record(path) if path.suffix == ".h5" else {}

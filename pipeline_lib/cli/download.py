@@ -1,4 +1,4 @@
-"""``python -m pipeline_lib download``: fetch the videos of a data set."""
+"""``python -m pipeline_lib download``: fetch the videos of a dataset."""
 
 import argparse
 import json
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
 
-HELP = "fetch a data set's videos from mirrors, tar archives or YouTube (optional)"
+HELP = "fetch a dataset's videos from mirrors, tar archives or YouTube (optional)"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

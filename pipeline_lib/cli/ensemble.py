@@ -13,7 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.cli.evaluate import describe
     from pipeline_lib.configuration.specification import EnsembleSpecification
     from pipeline_lib.evaluation.ensemble import evaluate_ensemble

@@ -8,11 +8,11 @@ from typing import Any
 
 from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
 
-HELP = "list the experiments: stage, data set, network, recipe, and the paper's table and numbers"
+HELP = "list the experiments: stage, dataset, network, recipe, and the paper's table and numbers"
 
-COLUMNS = ("experiment", "stage", "data set", "network", "recipe", "starts from", "paper", "description")
+COLUMNS = ("experiment", "stage", "dataset", "network", "recipe", "starts from", "paper", "description")
 LEFT_OUT_FIRST = (6, 5, 4, 3, 2)
-"""Columns that a narrow terminal does not show: the papers' numbers first, then sources, recipe, network, data set."""
+"""Columns that a narrow terminal does not show: the papers' numbers first, then sources, recipe, network, dataset."""
 GAP = 2
 LEAST_DESCRIPTION = 24
 
@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="experiments, targets, or words that occur in an experiment's line (default: all experiments)",
     )
     parser.add_argument("--stage", help="only those of a stage: distill, finetune, train_teacher, …")
-    parser.add_argument("--dataset", help="only those on a data set")
+    parser.add_argument("--dataset", help="only those on a dataset")
     add_configuration_arguments(parser)
     parser.add_argument("--json", action="store_true", help="print a list of objects instead of the table")
 

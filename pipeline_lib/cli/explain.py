@@ -1,4 +1,4 @@
-"""``explain``: where a trained network looks in a few videos of its data set, which a report shows."""
+"""``explain``: where a trained network looks in a few videos of its dataset, which a report shows."""
 
 import argparse
 from pathlib import Path

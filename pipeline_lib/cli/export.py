@@ -28,9 +28,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.atomic import write_bytes
-    from pipeline_lib.artefacts.layout import Layout
-    from pipeline_lib.artefacts.records import read_metadata
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.artifacts.layout import Layout
+    from pipeline_lib.artifacts.records import read_metadata
     from pipeline_lib.configuration.data import FrameFormat
     from pipeline_lib.evaluation.prediction import find_weights, stored_frame_format
     from pipeline_lib.evaluation.trained import load_trained
@@ -85,7 +85,7 @@ def _export_onnx(network: Any, metadata: dict[str, Any], path: Path) -> tuple[fl
         raise UserError(
             f"ONNX needs onnx, onnxscript and onnxruntime ({error}): pip install 'pipeline_lib[export]', or --no-onnx"
         ) from error
-    from pipeline_lib.artefacts.atomic import atomic_path
+    from pipeline_lib.artifacts.atomic import atomic_path
 
     described = metadata["input"]
     frames, side = int(described["num_frames"]), int(described["crop"])
@@ -253,7 +253,7 @@ def _data(specification: Mapping[str, Any], metadata: Mapping[str, Any]) -> str:
 
 
 def _teacher(specification: Mapping[str, Any]) -> str:
-    """Whom the network learnt from, in words."""
+    """Whom the network learned from, in words."""
     teacher = specification.get("teacher")
     if not teacher:
         return "none"
@@ -349,7 +349,7 @@ def _resized(described: Mapping[str, Any], area: Sequence[float] | None) -> str:
 
 def _metric_lines(options: argparse.Namespace) -> list[str]:
 
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
 
     lines: list[str] = []
     for path in Layout(options.root).evaluated(options.experiment, options.split, options.seed):

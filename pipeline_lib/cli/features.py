@@ -18,7 +18,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.configuration.specification import FeaturesSpecification
     from pipeline_lib.errors import UserError
     from pipeline_lib.evaluation.features import store_features

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from pipeline_lib.planning.by_name import add_configuration_arguments, output_root, plan_of
 
 if TYPE_CHECKING:
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
 
 HELP = "draw a figure of a target's report (.png, .svg); without a name, list the figures and what each needs"
 WEIGHTS = "temporal-weights"

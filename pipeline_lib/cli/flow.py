@@ -94,8 +94,8 @@ def _film(options: argparse.Namespace, video: Path) -> int:
             "method": options.method,
             "parameters": json.dumps(method.parameters, sort_keys=True),
             "gap": options.gap,
-            "channels": json.dumps(method.quantisation.channels),
-            "unit": method.quantisation.unit,
+            "channels": json.dumps(method.quantization.channels),
+            "unit": method.quantization.unit,
             "frames_per_second": rate,
         }
         write_numbers(out, fields, attributes)
@@ -107,7 +107,7 @@ def _compare(options: argparse.Namespace, video: Path) -> int:
     import cv2
     import numpy as np
 
-    from pipeline_lib.artefacts.atomic import write_bytes
+    from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.configuration.motions import METHODS
     from pipeline_lib.errors import UserError
     from pipeline_lib.flow.film import comparison, comparison_picture, read_video
@@ -137,7 +137,7 @@ def _compare(options: argparse.Namespace, video: Path) -> int:
         own = dict(parameters.get(name, parameters.get(method, {}))) | ({"mode": mode} if mode else {})
         made, field = _fields(options, method, own, frames)
         fields.append(field)
-        units.append(made.quantisation.unit)
+        units.append(made.quantization.unit)
     # Only flow has an end-point; of other motion the size is told.
     is_flow = [METHODS[name.partition(":")[0]].is_flow for name in names]
     flows = [place for place, yes in enumerate(is_flow) if yes]

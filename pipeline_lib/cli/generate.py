@@ -1,9 +1,9 @@
-"""``python -m pipeline_lib generate``: make a generated data set's videos and lists."""
+"""``python -m pipeline_lib generate``: make a generated dataset's videos and lists."""
 
 import argparse
 from pathlib import Path
 
-HELP = "make the videos and lists of a generated data set"
+HELP = "make the videos and lists of a generated dataset"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -16,7 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--out", type=Path, required=True, help="the file to write, for example my.yaml")
     parser.add_argument("--list", type=Path, dest="chosen", help="the CSV that lists the videos (default: looked for)")
-    parser.add_argument("--name", help="of the data set and the target (default: the folder's)")
+    parser.add_argument("--name", help="of the dataset and the target (default: the folder's)")
     parser.add_argument("--teacher", choices=TEACHERS, default="flow", help="what it sees (default: flow, by TV-L1)")
     parser.add_argument(
         "--start", default="random", help="of the student: random, imagenet, or public weights (torchvision/s3d, …)"
@@ -26,7 +26,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.atomic import write_bytes
+    from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.configuration.references import RULES
     from pipeline_lib.configuration.root import SELECTED
     from pipeline_lib.errors import UserError

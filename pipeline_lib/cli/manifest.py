@@ -1,9 +1,9 @@
-"""``manifest build`` makes a data set's manifest; ``manifest check`` shows what is usable and what is not, and why."""
+"""``manifest build`` makes a dataset's manifest; ``manifest check`` shows what is usable and what is not, and why."""
 
 import argparse
 from pathlib import Path
 
-HELP = "list a data set's videos, look for their files, and say which are usable and why the others are not"
+HELP = "list a dataset's videos, look for their files, and say which are usable and why the others are not"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

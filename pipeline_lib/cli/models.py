@@ -13,12 +13,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.models import catalogue
+    from pipeline_lib.models import catalog
     from pipeline_lib.models.complexity import describe, rows
     from pipeline_lib.text_table import text_table
 
     for name in options.names:
-        catalogue.resolve(name)
+        catalog.resolve(name)
     table = [describe(row) for row in rows() if not options.names or row.name in options.names]
     if options.json:
         print(json.dumps(table, indent=1, ensure_ascii=False))

@@ -249,7 +249,7 @@ def _of_stream(options: argparse.Namespace, experiment: "TrainedExperiment") -> 
 
 def _show(options: argparse.Namespace, names: Sequence[str], rows: Iterator[Row]) -> int:
     """Print or write rows as they come; 1 if a video could not be used or nothing came, 130 if Ctrl-C left some out."""
-    from pipeline_lib.artefacts.atomic import atomic_path
+    from pipeline_lib.artifacts.atomic import atomic_path
 
     num_good = num_bad = 0
     is_cut = False

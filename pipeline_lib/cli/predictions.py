@@ -1,4 +1,4 @@
-"""``predictions``: what an evaluation predicts, as a list for a spreadsheet or for somebody else's judgement."""
+"""``predictions``: what an evaluation predicts, as a list for a spreadsheet or for somebody else's judgment."""
 
 import argparse
 import sys
@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.atomic import atomic_path
+    from pipeline_lib.artifacts.atomic import atomic_path
     from pipeline_lib.errors import UserError
     from pipeline_lib.tasks.files import Wanted, write_text
 

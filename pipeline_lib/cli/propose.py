@@ -9,7 +9,7 @@ HELP = "make the table of proposals of one shard: the boxes in which a detector 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--specification", required=True, help="ProposalsSpecification as JSON")
     parser.add_argument("--frames", required=True, type=Path, help="frames shard to read (.h5)")
-    parser.add_argument("--manifest", required=True, type=Path, help="folder of the data set's manifest")
+    parser.add_argument("--manifest", required=True, type=Path, help="folder of the dataset's manifest")
     parser.add_argument("--output", required=True, type=Path, help="table to write (.parquet)")
 
 

@@ -4,7 +4,7 @@ import argparse
 import json
 from pathlib import Path
 
-HELP = "print what an artefact was made from, back to the annotation file; exit status 1 if an input changed since"
+HELP = "print what an artifact was made from, back to the annotation file; exit status 1 if an input changed since"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -13,7 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.configuration.specification import ReportSpecification
     from pipeline_lib.reporting.report import write_report
     from pipeline_lib.reporting.tables import results_text

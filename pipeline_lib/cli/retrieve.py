@@ -1,4 +1,4 @@
-"""``retrieve``: nearest-neighbour retrieval and k-NN accuracy with one trained network's features."""
+"""``retrieve``: nearest-neighbor retrieval and k-NN accuracy with one trained network's features."""
 
 import argparse
 from pathlib import Path

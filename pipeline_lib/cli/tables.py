@@ -20,7 +20,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.atomic import write_bytes
+    from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.configuration.messages import nearest
     from pipeline_lib.errors import UserError
     from pipeline_lib.planning.paper_tables import counted, figure_names, lacking, missing, with_tables

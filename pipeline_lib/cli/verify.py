@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pipeline_lib.cards import cores
 
-HELP = "check that all artefacts are as they were written; exit status 1 if any is damaged or missing"
+HELP = "check that all artifacts are as they were written; exit status 1 if any is damaged or missing"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -51,7 +51,7 @@ def _list() -> int:
 
 
 def _import(options: argparse.Namespace) -> int:
-    from pipeline_lib.artefacts.layout import Layout
+    from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.models.importing.availability import fetched
     from pipeline_lib.models.importing.sources import find_source
     from pipeline_lib.training.public_weights import import_checkpoint

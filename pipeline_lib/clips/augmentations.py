@@ -37,7 +37,7 @@ def _transform(num_ops: int, magnitude: int, operations: str) -> "v2.RandAugment
     from torchvision.transforms import v2
 
     transform = v2.RandAugment(num_ops, magnitude)
-    if operations == "colours":
+    if operations == "colors":
         space = transform._AUGMENTATION_SPACE
         transform._AUGMENTATION_SPACE = {name: value for name, value in space.items() if name not in _MOVES_PIXELS}
     return transform

@@ -1,11 +1,11 @@
-"""From uint8 batches to a network's input: move to the device, flip, normalise."""
+"""From uint8 batches to a network's input: move to the device, flip, normalize."""
 
 from collections.abc import Mapping
 
 import torch
 
 from pipeline_lib.clips.augmentations import Mixture, erase, mix
-from pipeline_lib.clips.colours import change_colours
+from pipeline_lib.clips.colors import change_colors
 from pipeline_lib.clips.gpu_decoding import decoded
 from pipeline_lib.configuration.tasks import streams
 
@@ -19,7 +19,7 @@ def seen_clip(batch: Mapping[str, torch.Tensor], modality: str) -> torch.Tensor:
     return clips[0] if len(clips) == 1 else torch.cat(clips, dim=1)
 
 
-def normalise_rgb(clip: torch.Tensor) -> torch.Tensor:
+def normalize_rgb(clip: torch.Tensor) -> torch.Tensor:
     """uint8 (B, T, H, W, 3) → float32 (B, 3, T, H, W) in [-1, 1], stored channels last.
 
     The range is that of the released D3D and I3D graphs (princeton-vl/d3dhelper).
@@ -27,11 +27,11 @@ def normalise_rgb(clip: torch.Tensor) -> torch.Tensor:
     return clip.permute(0, 4, 1, 2, 3).to(torch.float32).mul_(1 / 127.5).sub_(1.0)
 
 
-def normalise_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> torch.Tensor:
+def normalize_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> torch.Tensor:
     """uint8 (B, T, H, W, 2) → float32 (B, 2, T, H, W) in [-1, 1], stored channels last; 128 gives exactly 0.
 
     Args:
-        clip: quantised motion, q = round(127 · clip(value / bound, −1, 1)) + 128.
+        clip: quantized motion, q = round(127 · clip(value / bound, −1, 1)) + 128.
         scale: float32 (B, 2), factors of u and v after a resize; longer displacements than the bound are clipped.
     """
     flow = clip.permute(0, 4, 1, 2, 3).to(torch.float32).sub_(128.0).mul_(1 / 127.0)
@@ -40,11 +40,11 @@ def normalise_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> tor
     return flow
 
 
-def normalise_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
+def normalize_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
     """uint8 (B, T, H, W, C) of any motion kind → float32 (B, C, T, H, W), value / bound.
 
     Args:
-        clip: quantised motion other than flow, whose values a resize does not change.
+        clip: quantized motion other than flow, whose values a resize does not change.
         zero: the byte of the value 0.
         scale: bytes from there to the bound.
     """
@@ -60,7 +60,7 @@ def flip_clips(clip: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
 def blank(clip: torch.Tensor, padding: torch.Tensor) -> torch.Tensor:
     """Zero the frames of the clips (B, C, T, H, W) where ``padding`` (B, T) is set.
 
-    This is done to the network's input, because no byte stands for zero there: normalised RGB has its zero at 127.5.
+    This is done to the network's input, because no byte stands for zero there: normalized RGB has its zero at 127.5.
     """
     return clip.masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
 
@@ -75,7 +75,7 @@ def to_network_input(batch: dict[str, torch.Tensor], device: torch.device) -> di
     Returns:
         ``rgb`` (B, 3, T, H, W) and ``flow`` (B, 2, T, H, W; other motion kinds have one channel), float32 in [-1, 1],
         ``channels_last_3d``, mirrored and u negated where ``flip`` is set (for flow ``flow_flip``, if there is one);
-        frames beyond the end of a video are exactly 0 with ``past_end: pad`` (mid-grey, no motion);
+        frames beyond the end of a video are exactly 0 with ``past_end: pad`` (mid-gray, no motion);
         erased rectangles are 0; clips are mixed as ``mixing`` says. ``flow_scale`` (B, 2) is by how much a resize has
         made u and v longer. ``labels``, ``videos`` and ``samples`` as they are;
         of mixed clips also ``other_labels`` (B,) and ``share`` (), λ of ``labels``.
@@ -89,20 +89,20 @@ def to_network_input(batch: dict[str, torch.Tensor], device: torch.device) -> di
     moved.pop("flow_stored", None)
     flow_flip = moved.pop("flow_flip", flip)
     any_flow_flip = bool(batch.get("flow_flip", batch["flip"]).any())
-    colours = moved.pop("colours", None)
+    colors = moved.pop("colors", None)
     paddings = {name: moved.pop(f"{name}_padding", None) for name in CHANNELS}
     if "rgb" in moved:
-        if colours is not None:
-            moved["rgb"] = change_colours(moved["rgb"], batch["colours"])
-        clip = normalise_rgb(moved["rgb"])
+        if colors is not None:
+            moved["rgb"] = change_colors(moved["rgb"], batch["colors"])
+        clip = normalize_rgb(moved["rgb"])
         moved["rgb"] = flip_clips(clip, flip) if any_flip else clip
     if "flow" in moved:
         assert scale is not None
         is_flow = "flow_stored" not in batch
         if is_flow:
-            clip = normalise_flow(moved["flow"], scale)
+            clip = normalize_flow(moved["flow"], scale)
         else:
-            clip = normalise_motion(moved["flow"], *batch["flow_stored"].tolist())
+            clip = normalize_motion(moved["flow"], *batch["flow_stored"].tolist())
         if any_flow_flip:
             clip = flip_clips(clip, flow_flip)
             if is_flow:

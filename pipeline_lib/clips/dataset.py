@@ -1,7 +1,7 @@
 """Batches of clips: of given requests, and for the global sample indices of a training.
 
 Both give uint8 batches, decoded in worker processes; ``pipeline_lib.clips.batches.to_network_input`` flips and
-normalises them on the device.
+normalizes them on the device.
 """
 
 import multiprocessing
@@ -20,14 +20,14 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from pipeline_lib.clips.augmentations import draw_erased, draw_mixture, rand_augment
 from pipeline_lib.clips.class_names import as_words
-from pipeline_lib.clips.colours import draw_colours
+from pipeline_lib.clips.colors import draw_colors
 from pipeline_lib.clips.columns import shared_folder
 from pipeline_lib.clips.decoding import Encoded, decode_frames, decode_motion, read_encoded
 from pipeline_lib.clips.gpu_decoding import EncodedClips
 from pipeline_lib.clips.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.clips.sampling import (
     AUGMENTATION,
-    COLOURS,
+    COLORS,
     ClipRequest,
     epoch_order,
     generator,
@@ -251,7 +251,7 @@ class TrainingClips(Dataset[Batch]):
         """A micro-batch of one step at once, so that nothing has to be copied together.
 
         Returns:
-            As ``ClipReader.read``; besides, where the sampling asks for them: ``colours`` (B, 5); ``erased`` int64
+            As ``ClipReader.read``; besides, where the sampling asks for them: ``colors`` (B, 5); ``erased`` int64
             (B, 4), top, left, height and width. With ``mixing`` further clips follow the B of the samples: those of
             the same step that are mixed with them and lie in another pass. ``partners`` int64 (B,) is the place of
             each one's other clip, ``mixing`` float64 (5,) λ and the box of ``draw_mixture`` (−1 without one).
@@ -268,9 +268,9 @@ class TrainingClips(Dataset[Batch]):
         if sampling.rand_augment is not None and "rgb" in batch:
             for clip, sample in zip(batch["rgb"].numpy(), read, strict=True):
                 clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
-        if sampling.colours is not None and "rgb" in self.reader.modalities:
-            drawn = [draw_colours(generator(self.seed, COLOURS, sample), sampling.colours) for sample in read]
-            batch["colours"] = torch.tensor(drawn, dtype=torch.float32)
+        if sampling.colors is not None and "rgb" in self.reader.modalities:
+            drawn = [draw_colors(generator(self.seed, COLORS, sample), sampling.colors) for sample in read]
+            batch["colors"] = torch.tensor(drawn, dtype=torch.float32)
         if sampling.erasing is not None:
             rectangles = [draw_erased(sampling.erasing, sampling.crop, self.seed, sample) for sample in read]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
@@ -303,7 +303,7 @@ class MicroBatchSampler(Sampler[list[int]]):
     Args:
         first_step: step at which a resumed run continues.
         last_step: one past the last step.
-        global_batch: clips per optimiser step over all processes.
+        global_batch: clips per optimizer step over all processes.
         places: first place in the global batch and number of clips of each forward pass of this process.
     """
 

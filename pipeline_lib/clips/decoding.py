@@ -98,7 +98,7 @@ def _enough(height: int, width: int, requests: Sequence[ClipRequest]) -> tuple[i
 
 
 def _decoded(
-    clips: Sequence[Encoded], colour: str, what: str, requests: Sequence[ClipRequest] = ()
+    clips: Sequence[Encoded], color: str, what: str, requests: Sequence[ClipRequest] = ()
 ) -> Iterator[tuple[list[Place], np.ndarray, tuple[int, int]]]:
     """Yield each frame once, with all its places in the clips and its stored shape; its pixels hold until the next one.
 
@@ -121,9 +121,9 @@ def _decoded(
                 least = _enough(height, width, requests) if requests else least
                 rows, columns, _, _ = simplejpeg.decode_jpeg_header(piece, *least)
                 # One buffer for all frames, because new memory for each would cost page faults.
-                scratch = np.empty((rows, columns, 3 if colour == "RGB" else 1), dtype=np.uint8)
+                scratch = np.empty((rows, columns, 3 if color == "RGB" else 1), dtype=np.uint8)
             image = simplejpeg.decode_jpeg(
-                piece, colorspace=colour, min_height=least[0], min_width=least[1], buffer=scratch
+                piece, colorspace=color, min_height=least[0], min_width=least[1], buffer=scratch
             )
             yield places, image, shape
     except ValueError as error:
@@ -177,7 +177,7 @@ def decode_motion(
     out: Sequence[np.ndarray],
     what: str,
 ) -> None:
-    """Decode, resize and crop motion frames (channels over each other in one grey JPEG) of clips of one video.
+    """Decode, resize and crop motion frames (channels over each other in one gray JPEG) of clips of one video.
 
     Args:
         clips: the frames of each clip, as for ``decode_frames``.

@@ -12,11 +12,11 @@ import numpy as np
 import pandas as pd
 import pyarrow.parquet as pq
 
-from pipeline_lib.artefacts.digest import canonical_json, digest
-from pipeline_lib.artefacts.layout import Layout, shard_names
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.records import contents_digest
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.digest import canonical_json, digest
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.records import contents_digest
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.clips.columns import Labels, SharedArrays, Texts
 from pipeline_lib.clips.keyframes import Keyframes, read_keyframes
 from pipeline_lib.clips.motion_strength import Strengths, read_strengths
@@ -26,7 +26,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.media.shards import Shard
 
 FLOW_STORED = (2, 128, 127)
-"""How flow is stored: (u, v), zero at 128, the bound 127 bytes from there (``pipeline_lib.flow.quantisation``)."""
+"""How flow is stored: (u, v), zero at 128, the bound 127 bytes from there (``pipeline_lib.flow.quantization``)."""
 
 
 _COLUMNS = (
@@ -42,7 +42,7 @@ _OPEN_FILES, _OTHER_FILES = 8192 + 256, 256
 
 @dataclass(frozen=True)
 class ClipIndex:
-    """The readable videos of one list of a data set, in columns, which the processes of one machine share.
+    """The readable videos of one list of a dataset, in columns, which the processes of one machine share.
 
     A forked worker sees the columns of the process that started it. When an index is pickled for another process, its
     columns go into one file that every process maps (``SharedArrays``): so ten million videos take a gigabyte per
@@ -53,11 +53,11 @@ class ClipIndex:
     """
 
     classes: tuple[str, ...]
-    """The data set's classes, sorted; labels are positions in it."""
+    """The dataset's classes, sorted; labels are positions in it."""
     ids: Texts
     """Video ids (N)."""
     labels: Labels
-    """Labels per video (N); most data sets give one."""
+    """Labels per video (N); most datasets give one."""
     shards: np.ndarray
     """Index into ``frames_paths`` per video, int32 (N,)."""
     frames_first: np.ndarray
@@ -208,15 +208,15 @@ def build_index(
 
     Args:
         layout: the output root's layout.
-        dataset: name of the data set.
+        dataset: name of the dataset.
         frame_format: name of the frame format.
         motion: name of the motion kind, or None if only RGB is read.
-        num_shards: the data set's number of shards.
+        num_shards: the dataset's number of shards.
         split: official split, from 1.
         subset: ``train`` or ``validation``.
         with_strengths: read the strength tables beside the motion shards too.
         share: of the videos of each class that is kept, in (0, 1]; see ``kept_share``.
-        with_keyframes: read the keyframes and boxes of a detection data set too.
+        with_keyframes: read the keyframes and boxes of a detection dataset too.
         proposals: name of the proposals at these keyframes; None takes the annotated boxes.
 
     Raises:
@@ -249,9 +249,9 @@ def build_index(
         frames_parameters = frames.record.get("parameters", {}).get("frames")
         if flow is not None:
             origins.append(str(flow.record["content"]))
-            quantisation = flow.record["parameters"]["quantisation"]
-            bound = float(quantisation["bound"])
-            stored = (len(quantisation["channels"]), int(quantisation["zero"]), int(quantisation["scale"]))
+            quantization = flow.record["parameters"]["quantization"]
+            bound = float(quantization["bound"])
+            stored = (len(quantization["channels"]), int(quantization["zero"]), int(quantization["scale"]))
         parts.append(_rows_of_shard(position, group, frames, flow))
         frames.close()
         if flow is not None:

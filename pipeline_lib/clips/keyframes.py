@@ -8,15 +8,15 @@ from typing import NamedTuple
 import numpy as np
 import pandas as pd
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import ContentDigest
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import ContentDigest
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.clips.sampling import frame_offsets
 from pipeline_lib.configuration.keyframes import KEYFRAME_STATUSES
 from pipeline_lib.errors import UserError
 
 _CORNERS = ["x1", "y1", "x2", "y2"]
-_MAKER = "`manifest build` makes it, for data sets with boxes"
+_MAKER = "`manifest build` makes it, for datasets with boxes"
 
 
 class People(NamedTuple):
@@ -38,7 +38,7 @@ class Candidates(NamedTuple):
 
 @dataclass(frozen=True)
 class Keyframes:
-    """K keyframes of N videos with M labelled boxes and P proposals; all columns are flat.
+    """K keyframes of N videos with M labeled boxes and P proposals; all columns are flat.
 
     Rows are sorted by video and time. ``first``, ``box_first`` and ``proposal_first`` say where the rows of a video or
     a keyframe begin; each has one entry more than there are videos or keyframes.
@@ -92,7 +92,7 @@ class Keyframes:
         return People(corners, targets)
 
     def candidates(self, keyframe: int, minimum_score: float = 0.0) -> Candidates:
-        """The proposals of a keyframe; if none were read for the data set, the annotated boxes with the score 1."""
+        """The proposals of a keyframe; if none were read for the dataset, the annotated boxes with the score 1."""
         if not self.reads_proposals[0]:
             corners = np.unique(self.corners[self.boxes(keyframe)], axis=0)
             return Candidates(corners, np.ones(len(corners)))
@@ -126,7 +126,7 @@ def frame_of(seconds: np.ndarray, frames_per_second: np.ndarray | float) -> np.n
 def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tuple[int, ...]:
     """The frames of the clip around a keyframe, which is its element T/2; beyond an end the last frame is repeated.
 
-    As PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(centre − T·τ/2, centre + T·τ/2, τ), clamped.
+    As PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ), clamped.
 
     Args:
         frame: the keyframe, 0 ≤ frame < video_frames.

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pipeline_lib.artefacts.records import content_digest
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.clips.sampling import PADDING, frame_indices, frame_offsets, latest_start
 from pipeline_lib.configuration.training import PastEnd
 from pipeline_lib.errors import UserError
@@ -52,7 +52,7 @@ def strong_starts(
 
     MoDist takes clips only from "temporal regions with strong motion cues" and for that samples only frames with
     Σ P_i / K > γ (section 3.1). It does not say what happens to a video without such frames. Leaving it out would
-    shrink the data set, so it gives its strongest region, by the mean over a clip; two starts, because the two motion
+    shrink the dataset, so it gives its strongest region, by the mean over a clip; two starts, because the two motion
     views of a video are to be different clips.
 
     Args:

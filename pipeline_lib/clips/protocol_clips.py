@@ -33,7 +33,7 @@ Place = tuple[int, int]
 
 
 def crop_places(num_crops: int, height: int, width: int) -> list[tuple[float, float]]:
-    """Places (vertical, horizontal) of the crops in [0, 1]: the centre, or three along the longer side.
+    """Places (vertical, horizontal) of the crops in [0, 1]: the center, or three along the longer side.
 
     ``height`` and ``width`` are those of the resized frame.
 

@@ -11,10 +11,10 @@ from pipeline_lib.configuration.training import PastEnd, Sampling
 from pipeline_lib.errors import UserError
 
 # Purposes of the random streams: one seed gives each purpose independent numbers.
-ORDER, AUGMENTATION, DROPOUT, INITIALISATION, COLOURS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
+ORDER, AUGMENTATION, DROPOUT, INITIALIZATION, COLORS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
 RAND_AUGMENT, ERASING, MIXING, BOX_JITTER, ANCHORS = 8, 9, 10, 11, 12
 
-# After so many rectangles that do not fit, the centre is taken, as in torchvision's RandomResizedCrop.
+# After so many rectangles that do not fit, the center is taken, as in torchvision's RandomResizedCrop.
 RECTANGLE_TRIES = 10
 
 # Numbers of a sample's AUGMENTATION stream: start, short side, vertical, horizontal, flip, label, then area and aspect
@@ -80,7 +80,7 @@ def stored_stride(stride: int, frames_per_second: float | None, video: StoredVid
         raise UserError(
             f"video {video.id or video.row}: nothing says how many frames a second it has, and the recipe's "
             f"`sampling.frames_per_second: {frames_per_second:g}` counts its stride in seconds. Set it to null, or, "
-            "for a data set of images, set its `frames_per_second`."
+            "for a dataset of images, set its `frames_per_second`."
         )
     return stride * video.frames_per_second / frames_per_second
 
@@ -320,7 +320,7 @@ def random_request(
     """A training clip at a random place in time and space.
 
     Args:
-        sampling: which frames and pixels; without augmentation the crop is the centre's and nothing is mirrored.
+        sampling: which frames and pixels; without augmentation the crop is the center's and nothing is mirrored.
         uniform: ``num_uniform`` numbers in [0, 1).
         video: of which the clip is.
         sample: the global sample index.

@@ -16,10 +16,10 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from pipeline_lib.artefacts.atomic import named_faults
+from pipeline_lib.artifacts.atomic import named_faults
 from pipeline_lib.errors import UserError
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 SHARED_MEMORY = "/dev/shm"
 _said = False

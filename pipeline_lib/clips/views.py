@@ -2,8 +2,8 @@
 
 MoDist (section 3.1) takes a query and a key from the same video, each from a random clip. The motion clips are drawn
 independently of the visual ones, so that they need not be "in temporal synchronization", and only where there is
-motion. Visual clips are cropped, mirrored and changed in colour (section 4.1). Motion clips get no augmentation, so
-they take the centre. The two motion clips of a video are different ones if it has two starts to choose from: equal
+motion. Visual clips are cropped, mirrored and changed in color (section 4.1). Motion clips get no augmentation, so
+they take the center. The two motion clips of a video are different ones if it has two starts to choose from: equal
 ones would teach the motion pathway nothing.
 """
 
@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from pipeline_lib.clips.colours import draw_colours
+from pipeline_lib.clips.colors import draw_colors
 from pipeline_lib.clips.dataset import Batch, ClipReader, EpochOrders
 from pipeline_lib.clips.motion_strength import MotionStarts, strong_starts
 from pipeline_lib.clips.sampling import (
     AUGMENTATION,
-    COLOURS,
+    COLORS,
     MOTION_VIEW,
     ClipRequest,
     generator,
@@ -180,7 +180,7 @@ class PairedClips(Dataset[Batch]):
 
         Returns:
             ``rgb`` uint8 (2B, T, H, W, 3), the B queries before the B keys, with ``flip`` (2B,); ``flow`` and
-            ``flow_scale`` in the same order (never mirrored: ``flow_flip``); ``colours``; ``labels``, ``videos`` and
+            ``flow_scale`` in the same order (never mirrored: ``flow_flip``); ``colors``; ``labels``, ``videos`` and
             ``samples`` (B,).
         """
         pairs = [self.requests(sample) for sample in samples]
@@ -193,8 +193,8 @@ class PairedClips(Dataset[Batch]):
             read = self.reader.read(motion, ["flow"])
             batch |= {name: tensor for name, tensor in read.items() if name.startswith("flow")}
             batch["flow_flip"] = read["flip"]
-        colours = self.sampling.colours
-        if colours is not None:
-            streams = [generator(self.seed, COLOURS, s, 1 + view) for view in range(NUM_VIEWS) for s in samples]
-            batch["colours"] = torch.tensor([draw_colours(random, colours) for random in streams], dtype=torch.float32)
+        colors = self.sampling.colors
+        if colors is not None:
+            streams = [generator(self.seed, COLORS, s, 1 + view) for view in range(NUM_VIEWS) for s in samples]
+            batch["colors"] = torch.tensor([draw_colors(random, colors) for random in streams], dtype=torch.float32)
         return batch

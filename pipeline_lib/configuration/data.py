@@ -1,4 +1,4 @@
-"""Data sets, frame formats and motion kinds: what the first stages read."""
+"""Datasets, frame formats and motion kinds: what the first stages read."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -21,11 +21,11 @@ from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import METHODS, FlowEdgesParameters, MethodKind, MotionParameters
 
 MOST_SHARDS = 256
-"""Shards of a data set whose number nobody has set, at most."""
+"""Shards of a dataset whose number nobody has set, at most."""
 
 
 class Generated(Section):
-    """Parameters of the generated data set (pipeline_lib/generation/videos.py)."""
+    """Parameters of the generated dataset (pipeline_lib/generation/videos.py)."""
 
     family: Literal["directions", "motions", "trajectories"] = "motions"
     """Which classes and textures (docs/generated.md)."""
@@ -35,14 +35,14 @@ class Generated(Section):
     short_side: int = Field(default=64, ge=32)
     num_objects: int = Field(default=1, ge=1, le=4)
     """Objects of a video. Above 1 there are two or more, up to so many; each moves in its own way, and the lists hold
-    their boxes: a data set for action detection."""
+    their boxes: a dataset for action detection."""
     misleading_share: float = Field(default=0.0, ge=0.0, le=1.0)
     """Share of training videos whose background hue follows the class; never in validation."""
     seed: int = 0
 
 
 class Filter(Section):
-    """Which of the listed videos belong to the data set; the filters apply in the order of the keys."""
+    """Which of the listed videos belong to the dataset; the filters apply in the order of the keys."""
 
     ids: PathText | None = None
     """File with one video id (or YouTube id) a line; only these are kept."""
@@ -59,7 +59,7 @@ class Filter(Section):
 
 
 OF_SUBSETS = ("subset_of", "own_shards", "filter", "class_groups")
-"""The keys that a part of another data set has of its own."""
+"""The keys that a part of another dataset has of its own."""
 
 
 def _one_of(names: Iterable[str]) -> Callable[[str], str]:
@@ -74,12 +74,12 @@ def _one_of(names: Iterable[str]) -> Callable[[str], str]:
 
 
 class Dataset(Section):
-    """One data set: where its annotations and videos lie and how they are filtered."""
+    """One dataset: where its annotations and videos lie and how they are filtered."""
 
     subset_of: str | None = None
-    """Another data set, of which these are the videos that ``filter`` leaves. Everything else is set there."""
+    """Another dataset, of which these are the videos that ``filter`` leaves. Everything else is set there."""
     own_shards: bool = False
-    """Of a part of another data set: extract frames and motion of these videos alone, not of the whole."""
+    """Of a part of another dataset: extract frames and motion of these videos alone, not of the whole."""
     format: Annotated[str, WithJsonSchema({"type": "string", "enum": list(FORMATS)})] = Field(
         default="", validate_default=True
     )
@@ -92,13 +92,13 @@ class Dataset(Section):
     """Folders with replacements of damaged videos; one is preferred, matched by its name or by the first 11
     characters of its name (the YouTube id) if those are unique."""
     filter: Filter = Filter()
-    """A reduced data set; part of the manifest's digest."""
+    """A reduced dataset; part of the manifest's digest."""
     validation_share: float = Field(default=0.2, ge=0.0, lt=1.0)
     """Share of each class that becomes the validation list if the annotations name none (``folder``, ``table``) and
     there is one split."""
     generated: Generated | None = None
     frames_per_second: float | None = Field(default=None, gt=0)
-    """The rate of a data set whose videos are folders of images; null: unknown (Something-Something v1: 12)."""
+    """The rate of a dataset whose videos are folders of images; null: unknown (Something-Something v1: 12)."""
     num_splits: int = Field(default=1, ge=1)
     """Official train/validation divisions (UCF101 and HMDB51 have 3), or folds of cross-validation where the
     annotations name no lists: each fold is the validation list of one split."""
@@ -126,11 +126,11 @@ class Dataset(Section):
     """If a larger share of the listed videos is unusable, the manifest stage fails with the counts."""
     maximum_loss_share: float = Field(default=0.05, ge=0.0, le=1.0, exclude=True)
     """If the frames or the motion stage cannot use a larger share of a shard's videos, which the manifest accepted, it
-    fails with the counts (one video alone never fails a shard). It shapes no artefact, so a change reruns nothing."""
+    fails with the counts (one video alone never fails a shard). It shapes no artifact, so a change reruns nothing."""
 
     class_groups: dict[str, list[str]] = Field(default={}, exclude=True)
-    """Groups of classes that have one colour in pictures of features: name → names of classes, in which ``*`` stands
-    for any text. It shapes no artefact but the report."""
+    """Groups of classes that have one color in pictures of features: name → names of classes, in which ``*`` stands
+    for any text. It shapes no artifact but the report."""
 
     @field_validator("format")
     @classmethod
@@ -165,7 +165,7 @@ class Dataset(Section):
         return self
 
     def shards_below(self, name: str) -> str:
-        """The data set below whose name the shards with its videos lie: its own, ``name``, or that of the whole."""
+        """The dataset below whose name the shards with its videos lie: its own, ``name``, or that of the whole."""
         return name if self.subset_of is None or self.own_shards else self.subset_of
 
     @property
@@ -206,13 +206,13 @@ def _not_zero(gap: int) -> int:
 
 
 class Motion(Section):
-    """A motion kind: method, gap and quantisation of what is stored beside the frames."""
+    """A motion kind: method, gap and quantization of what is stored beside the frames."""
 
     method: Annotated[str, AfterValidator(_one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
     gap: Annotated[int, AfterValidator(_not_zero)] = 1
     """Flow runs from frame t to t + gap; MoDist uses −5."""
     bound: float = Field(default=20.0, gt=0)
-    """Values are clipped to ± bound (px) before the 8-bit quantisation."""
+    """Values are clipped to ± bound (px) before the 8-bit quantization."""
     jpeg_quality: int = Field(default=95, ge=1, le=100)
     parameters: dict[str, Any] = Field(default={}, validate_default=True)
     """Parameters of the method (pipeline_lib/configuration/motions.py explains each)."""

@@ -29,7 +29,7 @@ class Detection(ObjectiveSettings):
     pool_size: int = Field(default=7, ge=1)
     """Cells of RoIAlign along each side of a box; the largest value of each channel is kept."""
     aligned: bool = True
-    """Whether RoIAlign takes pixel centres at half positions, as Detectron2 does since 2019 and PySlowFast does."""
+    """Whether RoIAlign takes pixel centers at half positions, as Detectron2 does since 2019 and PySlowFast does."""
     activation: Literal["sigmoid", "softmax"] = "sigmoid"
     """``sigmoid``: somebody may do several things (AVA); ``softmax``: one, or nothing (JHMDB, UCF101-24)."""
     training_boxes: TrainingBoxes = TrainingBoxes()

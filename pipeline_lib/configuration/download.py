@@ -1,4 +1,4 @@
-"""Where a data set's videos can be fetched from: the optional stage ``download``."""
+"""Where a dataset's videos can be fetched from: the optional stage ``download``."""
 
 from typing import Literal, Self
 
@@ -23,7 +23,7 @@ class Download(Section):
     path: str | None = None
     """Template of a video's path below ``destination``, with the same fields."""
     destination: PathText
-    """The folder that gets the videos; name it under the data set's ``videos`` too."""
+    """The folder that gets the videos; name it under the dataset's ``videos`` too."""
     workers: int = Field(default=4, ge=1, le=64)
     """Downloads at a time."""
     requests_per_second: float | None = Field(default=None, gt=0)

@@ -53,6 +53,6 @@ def ensemble_misfits(ensemble: Ensemble, configuration: Configuration) -> Iterat
                     f"`{protocol}`: the member {source} is evaluated with {', '.join(experiment.protocols)} only.",
                 )
     if len(datasets) > 1:
-        yield ("members",), "the members are evaluated on different data sets; an ensemble needs one."
+        yield ("members",), "the members are evaluated on different datasets; an ensemble needs one."
     elif len(tasks) > 1:
         yield ("members",), "the members are judged by different tasks; an ensemble needs one."

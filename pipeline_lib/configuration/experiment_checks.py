@@ -24,7 +24,7 @@ Networks = Mapping[str, NetworkKind]
 
 
 def unknown_name(key: Key, kind: str, name: str, valid: Iterable[str]) -> Iterator[Problem]:
-    """A problem if there is no ``kind`` (a data set, a protocol …) of this name; it names the nearest one."""
+    """A problem if there is no ``kind`` (a dataset, a protocol …) of this name; it names the nearest one."""
     names = list(valid)
     if name not in names:
         yield key, f"there is no {kind} `{name}`. {nearest(name, names)}"
@@ -59,7 +59,7 @@ class _ExperimentChecks:
 
     def names_exist(self) -> Iterator[Problem]:
         one, configuration = self.experiment, self.configuration
-        yield from unknown_name(("dataset",), "data set", one.dataset, configuration.datasets)
+        yield from unknown_name(("dataset",), "dataset", one.dataset, configuration.datasets)
         yield from unknown_name(("frame_format",), "frame format", one.frame_format, configuration.frame_formats)
         yield from unknown_name(("recipe",), "recipe", one.recipe, configuration.recipes)
         for protocol in one.protocols:
@@ -150,11 +150,11 @@ class _ExperimentChecks:
                 found |= dict.fromkeys(own)
         yield from found
 
-    def the_classifier_can_be_standardised(self) -> Iterator[Problem]:
+    def the_classifier_can_be_standardized(self) -> Iterator[Problem]:
         options, _ = self._options(self.experiment.model)
-        if getattr(self.objective, "standardised", False) and options is not None and not options.has_linear_head:
+        if getattr(self.objective, "standardized", False) and options is not None and not options.has_linear_head:
             yield (
-                ("objective", "standardised"),
+                ("objective", "standardized"),
                 f"the classifier of {self.experiment.model.name} is not one linear layer on pooled features; set "
                 "false.",
             )
@@ -279,7 +279,7 @@ class _ExperimentChecks:
             if start == RANDOM:
                 yield (
                     (key,),
-                    f"the recipe {one.recipe} keeps the first weights' statistics of batch normalisation "
+                    f"the recipe {one.recipe} keeps the first weights' statistics of batch normalization "
                     "(`frozen_batch_norm`), and random weights have none. Name an experiment"
                     f"{' that sees flow' if key == 'flow_start' else ' or public weights'}.",
                 )
@@ -379,7 +379,7 @@ class _ExperimentChecks:
         if not format.folders_of_frames:
             yield (
                 ("motion",),
-                f"`{kind.method}` flow lies beside the frames of a data set of folders (format `rawframes`); "
+                f"`{kind.method}` flow lies beside the frames of a dataset of folders (format `rawframes`); "
                 f"{one.dataset} has the format `{dataset.format}`.",
             )
         elif rate not in (None, own):
@@ -440,7 +440,7 @@ class _ExperimentChecks:
         the_rate_changes_in_time,
         the_recipe_suits_the_objective,
         the_augmentation_suits_motion,
-        the_classifier_can_be_standardised,
+        the_classifier_can_be_standardized,
         the_networks_take_the_clips,
         the_network_takes_the_clips_of_its_protocols,
         a_detector_has_keyframes_and_sees_whole_frames,

@@ -69,7 +69,7 @@ class Experiment(Section):
     protocols: list[str] = ["ten_clips"]
     """How it is evaluated; a pre-training without a classifier has none."""
     retrieval: str | None = None
-    """Protocol whose clips represent a video in nearest-neighbour retrieval (R@1, 5, 10) and k-NN; null: neither."""
+    """Protocol whose clips represent a video in nearest-neighbor retrieval (R@1, 5, 10) and k-NN; null: neither."""
     features: list[str] = []
     """Endpoints whose pooled features of every evaluated video are stored, and mapped by t-SNE in the report."""
 
@@ -150,8 +150,8 @@ class Protocol(Section):
     """Of a detector: whose rules give the frame-mAP (docs/detection.md)."""
     judged_classes: list[str] | None = None
     """Of a detector: the classes that count; null is all. AVA judges 60 of its 80."""
-    subset: Literal["validation", "train", "unlabelled"] = "validation"
-    """Which list is evaluated; ``train`` shows what a network has memorised, ``unlabelled`` is only predicted."""
+    subset: Literal["validation", "train", "unlabeled"] = "validation"
+    """Which list is evaluated; ``train`` shows what a network has memorized, ``unlabeled`` is only predicted."""
 
     @model_validator(mode="after")
     def _lengths_are_possible(self) -> "Protocol":

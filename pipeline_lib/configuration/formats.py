@@ -1,4 +1,4 @@
-"""The formats of data sets, each declared once: its importer and the annotation lists that it needs."""
+"""The formats of datasets, each declared once: its importer and the annotation lists that it needs."""
 
 from typing import NamedTuple
 
@@ -7,7 +7,7 @@ class Format(NamedTuple):
     """An annotation format."""
 
     importer: str | None
-    """Module and function, ``Dataset → Listing``; None for data sets that are generated, not read."""
+    """Module and function, ``Dataset → Listing``; None for datasets that are generated, not read."""
     lists: dict[str, str] = {}
     """The annotation lists without which it cannot be read, and what each of them is."""
     any_list: dict[str, str] = {}
@@ -21,12 +21,12 @@ class Format(NamedTuple):
     seconds_per_video: float = 10.0
     """Length of an average video, to estimate a plan."""
     frames_per_second: float | None = None
-    """The rate of such images, if the data set's readme says it; ``frames_per_second`` of a data set overrides it."""
+    """The rate of such images, if the dataset's readme says it; ``frames_per_second`` of a dataset overrides it."""
 
     @property
     def module(self) -> str:
         """The importer's module."""
-        assert self.importer is not None, "generated data sets are read as the table that `generate` wrote"
+        assert self.importer is not None, "generated datasets are read as the table that `generate` wrote"
         return self.importer.partition(":")[0]
 
 

@@ -1,6 +1,6 @@
-"""What a keyframe of an action detection data set can be."""
+"""What a keyframe of an action detection dataset can be."""
 
-LABELLED = "labelled"
+LABELED = "labeled"
 """With boxes."""
 EMPTY = "empty"
 """Looked at, and without a box: whatever is detected there is wrong."""
@@ -8,4 +8,4 @@ EXCLUDED = "excluded"
 """Not judged."""
 UNNAMED = "unnamed"
 """A second of AVA's annotated minutes that its list does not name; published evaluations judge it, or do not."""
-KEYFRAME_STATUSES = (LABELLED, EMPTY, EXCLUDED, UNNAMED)
+KEYFRAME_STATUSES = (LABELED, EMPTY, EXCLUDED, UNNAMED)

@@ -30,7 +30,7 @@ def load(
         base: config.yaml; ``workflow/`` lies beside it.
         overlays: further files, later over earlier.
         changes: values that go over all files, as Snakemake's ``--config`` gives them; its key ``set`` holds settings.
-        networks: the catalogue by name; None leaves ``model`` unchecked.
+        networks: the catalog by name; None leaves ``model`` unchecked.
         settings: ``KEY=VALUE`` with dotted keys, over everything.
 
     Raises:

@@ -185,7 +185,7 @@ class FrameDifferenceParameters(MotionParameters):
 
 
 class PrecomputedParameters(MotionParameters):
-    """Flow that lies beside the frames of a data set of folders, as 8-bit images (denseflow, MMAction2, TSN)."""
+    """Flow that lies beside the frames of a dataset of folders, as 8-bit images (denseflow, MMAction2, TSN)."""
 
     written_bound: float = Field(gt=0)
     """The bound (pixels) that the images were written with: bytes 0 … 255 stand for −bound … bound. denseflow: 20."""

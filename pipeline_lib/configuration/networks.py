@@ -38,7 +38,7 @@ class NetworkOptions(Section):
 
     @property
     def has_linear_head(self) -> bool:
-        """Whether its classifier is one linear layer on pooled features, which can be standardised."""
+        """Whether its classifier is one linear layer on pooled features, which can be standardized."""
         return True
 
     @property
@@ -77,7 +77,7 @@ class Start(NamedTuple):
     """A network whose weights another one starts from.
 
     Attributes:
-        name: in the catalogue.
+        name: in the catalog.
         options: of its family.
         modality: what it sees, ``rgb`` or ``flow``.
     """
@@ -122,7 +122,7 @@ def image_misfits(own: Start, source: Start) -> list[str]:
 
 
 class NetworkKind(NamedTuple):
-    """A network of the catalogue: the module that builds it, the model of its options, and those of its name."""
+    """A network of the catalog: the module that builds it, the model of its options, and those of its name."""
 
     module: str
     options_model: type[NetworkOptions]

@@ -1,4 +1,4 @@
-"""Objectives: what a training minimises."""
+"""Objectives: what a training minimizes."""
 
 from collections.abc import Iterator
 from typing import Annotated, ClassVar, Literal
@@ -19,14 +19,14 @@ class Classification(ObjectiveSettings):
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     frozen: bool = False
     """Train the classifier alone, on features in eval mode: the linear protocol of self-supervised learning."""
-    standardised: bool = False
+    standardized: bool = False
     """With ``frozen``: subtract the batch's mean from each feature and divide by its deviation before the classifier
     (MAE's linear protocol, He et al. 2022, appendix A.1). The final weights hold one linear layer that does this."""
 
     @model_validator(mode="after")
-    def _only_a_frozen_trunk_is_standardised(self) -> "Classification":
-        if self.standardised and not self.frozen:
-            raise ValueError("standardised: it needs a frozen trunk; set frozen to true too")
+    def _only_a_frozen_trunk_is_standardized(self) -> "Classification":
+        if self.standardized and not self.frozen:
+            raise ValueError("standardized: it needs a frozen trunk; set frozen to true too")
         return self
 
     @property
@@ -35,14 +35,14 @@ class Classification(ObjectiveSettings):
         return self.frozen
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also a clip that would be standardised alone."""
+        """Also a clip that would be standardized alone."""
         yield from super().recipe_problems(recipe)
         group = recipe.batch_norm_batch or recipe.global_batch
-        if self.standardised and 1 in (group, recipe.global_batch % group):
+        if self.standardized and 1 in (group, recipe.global_batch % group):
             yield (
                 "global_batch",
                 f"{recipe.global_batch} in groups of {group} leaves a clip alone, whose features have no deviation "
-                "to divide by (`standardised`); set a multiple of a `batch_norm_batch` above 1",
+                "to divide by (`standardized`); set a multiple of a `batch_norm_batch` above 1",
             )
 
 
@@ -171,7 +171,7 @@ class MotionDistillation(ObjectiveSettings):
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
     unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
-        ("rand_augment", "erasing", "mixing"), "changes its two views by `sampling.colours` alone, as its paper does"
+        ("rand_augment", "erasing", "mixing"), "changes its two views by `sampling.colors` alone, as its paper does"
     )
     losses: list[Literal["visual", "motion", "cross"]] = Field(default=["visual", "motion", "cross"], min_length=1)
     """Terms of equation 3: Lv, Lm, Lmv. ``[visual]`` is the paper's RGB-only baseline."""
@@ -191,7 +191,7 @@ class MotionDistillation(ObjectiveSettings):
     ``CONTRASTIVE_HIDDEN_DIM: 2048`` in the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py;
     ContrastiveCodeHead in slowfast/models/head_helper.py). null: as wide as the pathway's features."""
     projection_norm: bool = False
-    """Batch normalisation in the projection heads, as in SimCLR's; the paper does not say whether it has any."""
+    """Batch normalization in the projection heads, as in SimCLR's; the paper does not say whether it has any."""
     motion_network: Model = Model(name="modist_motion_r50")
     """The motion pathway; it is thrown away after the pre-training."""
     motion_frames: int = Field(default=16, ge=1)
@@ -258,9 +258,9 @@ class MotionDistillation(ObjectiveSettings):
                 "spacing: `segments` gives both views the whole video; the objective `modist` contrasts different "
                 "parts of it and needs `stride`",
             )
-        if not recipe.synchronise_batch_norm:
+        if not recipe.synchronize_batch_norm:
             yield (
-                "synchronise_batch_norm",
+                "synchronize_batch_norm",
                 "false would let batch statistics of a few clips tell a query which key is its own (MoCo, section "
                 "3.3); the objective `modist` needs true",
             )

@@ -11,10 +11,10 @@ DOCUMENT = "docs/configuration.md (section “Your own data”)"
 
 
 def missing_data(name: str, dataset: Dataset) -> list[str]:
-    """Why a data set cannot be read: one line per key, with what was looked for and where."""
+    """Why a dataset cannot be read: one line per key, with what was looked for and where."""
     if dataset.is_generated:
         return []
-    # What a part of another data set lacks is set there.
+    # What a part of another dataset lacks is set there.
     key = f"datasets.{dataset.subset_of or name}"
 
     def absent(value: str) -> str:
@@ -48,8 +48,8 @@ def check_data(wanted: str, names: Iterable[str], datasets: Mapping[str, Dataset
 
     Args:
         wanted: the target or rule that needs the data, for the message.
-        names: of the data sets that it needs.
-        datasets: the data sets of the configuration by name.
+        names: of the datasets that it needs.
+        datasets: the datasets of the configuration by name.
 
     Raises:
         UserError: lists or folders are not configured, or do not exist.

@@ -82,21 +82,21 @@ def _table_problems(name: str, table: PaperTable, configuration: Configuration) 
 
 
 def _subset_problems(configuration: Configuration, given: Mapping[str, Any]) -> Iterator[Problem]:
-    """What is wrong with the parts of data sets; ``given`` are the sections as they were written."""
+    """What is wrong with the parts of datasets; ``given`` are the sections as they were written."""
     for name, dataset in configuration.datasets.items():
         whole = dataset.subset_of
         if whole is None:
             if dataset.own_shards:
-                yield ("datasets", name, "own_shards"), "only a part of another data set (subset_of) has a choice."
+                yield ("datasets", name, "own_shards"), "only a part of another dataset (subset_of) has a choice."
             continue
         others = {other: one for other, one in configuration.datasets.items() if one.subset_of is None}
-        yield from unknown_name(("datasets", name, "subset_of"), "whole data set", whole, others)
+        yield from unknown_name(("datasets", name, "subset_of"), "whole dataset", whole, others)
         for key in given.get(name, {}):
             if key not in OF_SUBSETS:
                 yield (
                     ("datasets", name, key),
                     f"{name} is a part of {whole}, where this is set. Remove the key here; or write `subset_of: null` "
-                    "and a format, for a data set with lists and videos of its own.",
+                    "and a format, for a dataset with lists and videos of its own.",
                 )
 
 
@@ -105,7 +105,7 @@ def _problems(configuration: Configuration, networks: Networks | None) -> Iterat
         if dataset.is_generated != (dataset.generated is not None):
             yield (
                 ("datasets", name, "generated"),
-                "a data set has this section exactly when its format is `generated`.",
+                "a dataset has this section exactly when its format is `generated`.",
             )
         if dataset.format == "folder" and any(dataset.annotations.values()):
             yield (
@@ -202,7 +202,7 @@ def check_references(configuration: Configuration, sources: Sources, networks: N
     Args:
         configuration: what pydantic found valid.
         sources: which file each value came from, for the messages.
-        networks: the catalogue by name; None leaves ``model`` unchecked.
+        networks: the catalog by name; None leaves ``model`` unchecked.
 
     Raises:
         UserError: one message with every problem found: file, key, value and the nearest valid name.

@@ -75,7 +75,7 @@ class Configuration(Section):
     """config.yaml, merged with its overlays and with workflow/recipes and workflow/experiments."""
 
     output: PathText = "output"
-    """The output root: every artefact lies below it."""
+    """The output root: every artifact lies below it."""
     hardware: Hardware = Hardware()
     datasets: dict[Name, Dataset]
     downloads: dict[Name, Download] = {}
@@ -124,7 +124,7 @@ class Configuration(Section):
     @field_validator("datasets")
     @classmethod
     def _with_whole_subsets(cls, value: dict[str, Dataset]) -> dict[str, Dataset]:
-        """Parts of other data sets, complete; a name that does not exist is said with the other references."""
+        """Parts of other datasets, complete; a name that does not exist is said with the other references."""
         return {
             name: one.of_whole(value[one.subset_of]) if one.subset_of in value else one for name, one in value.items()
         }
@@ -139,7 +139,7 @@ class Configuration(Section):
                 other = found[normpath(one.destination)]
                 raise ValueError(
                     f"{other} and {name} have the same destination, {one.destination}, where one would take the "
-                    "other's archives for its own: name two folders, and both under the data set's `videos`"
+                    "other's archives for its own: name two folders, and both under the dataset's `videos`"
                 )
         return value
 

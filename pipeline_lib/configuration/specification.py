@@ -1,4 +1,4 @@
-"""Specifications: everything that determines a job's artefact, as the job gets it in JSON.
+"""Specifications: everything that determines a job's artifact, as the job gets it in JSON.
 
 A rule passes ``specification.model_dump_json()`` on the command line and as a parameter, so that a job needs no
 configuration file and Snakemake reruns exactly the jobs whose specification changed. Nothing that only people read
@@ -24,7 +24,7 @@ from pipeline_lib.errors import UserError
 class ManifestSpecification(Section):
     """What the manifest stage gets.
 
-    A generated data set reaches ``manifest build`` in the format ``table`` or ``boxes``, with the lists and the folder
+    A generated dataset reaches ``manifest build`` in the format ``table`` or ``boxes``, with the lists and the folder
     that ``generate`` wrote (``media/{dataset}/train.csv``, ``validation.csv``) as its annotations and videos.
     """
 
@@ -100,7 +100,7 @@ class TrainingSpecification(Section):
     def subset(self) -> str:
         """The list whose videos its training reads.
 
-        Without steps the list only says the classes, and a data set may have no videos to train on.
+        Without steps the list only says the classes, and a dataset may have no videos to train on.
         """
         return "train" if self.recipe.steps else "validation"
 
@@ -128,7 +128,7 @@ class EvaluationSpecification(Section):
     protocol_name: str
     protocol: Protocol
     generated: Generated | None = None
-    """How the data set's videos were drawn, if they are generated and the task asks for it."""
+    """How the dataset's videos were drawn, if they are generated and the task asks for it."""
 
     @property
     def place(self) -> tuple[str, int, int, str]:
@@ -177,7 +177,7 @@ class ReportedExperiment(Section):
     description: str
     stage: str
     dataset: str
-    """The data set that it (or an ensemble's members) is evaluated on."""
+    """The dataset that it (or an ensemble's members) is evaluated on."""
     modality: str
     """``rgb``, ``flow``, or of an ensemble the members' joined by ``+``."""
     frame_format: str | None = None
@@ -194,7 +194,7 @@ class ReportedExperiment(Section):
     protocols: list[str]
     retrieval: str | None = None
     objective: Objective | None = None
-    """What its training minimises; None for an ensemble."""
+    """What its training minimizes; None for an ensemble."""
     features: str | None = None
     """The protocol under which pooled features of its first run are stored."""
     gradcam: str | None = None
@@ -225,15 +225,15 @@ class ReportSpecification(Section):
     tables: dict[str, PaperTable] = {}
     """Tables of papers that are shown as printed, ours beside them."""
     class_groups: dict[str, dict[str, list[str]]] = {}
-    """Data set → its groups of classes, if it has any."""
+    """Dataset → its groups of classes, if it has any."""
     compare: list[tuple[str, str]] = []
     """Pairs of experiments whose difference is shown; empty takes each student against its baselines."""
     notes: list[str] = []
-    """Sentences under the title: what kind of run this is (a trial, a generated data set)."""
+    """Sentences under the title: what kind of run this is (a trial, a generated dataset)."""
 
     @property
     def pairs(self) -> list[tuple[str, str]]:
-        """``compare``, or else each student, and each ensemble, with the RGB baselines on the same data set."""
+        """``compare``, or else each student, and each ensemble, with the RGB baselines on the same dataset."""
         return self.compare or [
             (first.name, second.name)
             for first in self.experiments

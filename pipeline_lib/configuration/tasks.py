@@ -14,9 +14,9 @@ class TaskKind(NamedTuple):
     averages: bool = True
     """Whether an ensemble can average its members' predictions, as an evaluation stores them."""
     needs_keyframes: bool = False
-    """Whether it judges keyframes with boxes, which only some data sets have."""
+    """Whether it judges keyframes with boxes, which only some datasets have."""
     reads_drawings: bool = False
-    """Whether it asks how the videos of a generated data set were drawn, from which their true motion follows."""
+    """Whether it asks how the videos of a generated dataset were drawn, from which their true motion follows."""
 
 
 TASKS: dict[str, TaskKind] = {

@@ -10,8 +10,8 @@ from pipeline_lib.configuration.base import Section
 from pipeline_lib.configuration.tasks import streams
 
 
-class Optimiser(Section):
-    """The optimiser and its constants."""
+class Optimizer(Section):
+    """The optimizer and its constants."""
 
     name: Literal["sgd", "adamw"] = "sgd"
     momentum: float = 0.9
@@ -21,7 +21,7 @@ class Optimiser(Section):
     nesterov: bool = False
     weight_decay: float = Field(default=1e-7, ge=0)
     weight_decay_norm: float | None = Field(default=None, ge=0)
-    """Decay of normalisation weights and biases; null means the same as ``weight_decay``."""
+    """Decay of normalization weights and biases; null means the same as ``weight_decay``."""
     clip_gradient_norm: float | None = Field(default=None, gt=0)
 
 
@@ -53,8 +53,8 @@ class Schedule(Section):
         return self
 
 
-class Colours(Section):
-    """How the colours of a training clip change, all its frames alike; drawn for each clip (MoDist, section 4.1)."""
+class Colors(Section):
+    """How the colors of a training clip change, all its frames alike; drawn for each clip (MoDist, section 4.1)."""
 
     brightness: float = Field(default=0.0, ge=0, le=1)
     """Ratio: the factor is drawn from [1 − ratio, 1 + ratio]."""
@@ -64,13 +64,13 @@ class Colours(Section):
     """The same for saturation."""
     jitter: float = Field(default=0.0, ge=0, le=1)
     """Probability that brightness, contrast and saturation change; they do so together."""
-    grey: float = Field(default=0.0, ge=0, le=1)
-    """Probability that a clip turns grey."""
+    gray: float = Field(default=0.0, ge=0, le=1)
+    """Probability that a clip turns gray."""
     blur: float = Field(default=0.0, ge=0, le=1)
     """Probability of a Gaussian blur, whose σ is drawn from [0.1, 2] pixels."""
 
     @model_validator(mode="after")
-    def _jitter_has_ratios(self) -> "Colours":
+    def _jitter_has_ratios(self) -> "Colors":
         if (self.jitter > 0) != any((self.brightness, self.contrast, self.saturation)):
             raise ValueError(
                 f"jitter: {self.jitter} is the probability that brightness, contrast and saturation change by their "
@@ -86,15 +86,15 @@ class RandAugment(Section):
     """Operations that a clip goes through, one after the other."""
     magnitude: int = Field(default=9, ge=0, le=30)
     """How strong they are, of 31 levels."""
-    operations: Literal["all", "colours"] = "all"
-    """``all`` of torchvision's. ``colours`` leaves out those that move pixels (shear, translation, rotation), after
+    operations: Literal["all", "colors"] = "all"
+    """``all`` of torchvision's. ``colors`` leaves out those that move pixels (shear, translation, rotation), after
     which flow beside the clip would not be that of its frames."""
 
 
 class Erasing(Section):
     """Random erasing (Zhong et al. 2020), torchvision's: a rectangle of a training clip, the same in all its frames.
 
-    The erased pixels are zeros of the network's input (mid-grey, or no motion), in RGB and flow alike.
+    The erased pixels are zeros of the network's input (mid-gray, or no motion), in RGB and flow alike.
     """
 
     probability: float = Field(default=0.25, gt=0, le=1)
@@ -141,9 +141,9 @@ nothing, which is zeros of the network's input."""
 SHORT_SIDE = (256, 256)
 
 LEAST_BATCH = 2
-"""Clips to which a trial shrinks a batch at most: one clip has nothing to be normalised with or contrasted to."""
+"""Clips to which a trial shrinks a batch at most: one clip has nothing to be normalized with or contrasted to."""
 LEAST_SHARED_BATCH = 8
-"""The same where the GPUs of a machine share each batch normalisation: one clip for each of eight."""
+"""The same where the GPUs of a machine share each batch normalization: one clip for each of eight."""
 
 
 class Sampling(Section):
@@ -161,7 +161,7 @@ class Sampling(Section):
     ``frames_per_second``."""
     past_end: PastEnd = "loop"
     """What a clip holds beyond the end of a video that is shorter: ``loop`` the video again, ``clamp`` its last frame,
-    ``pad`` zeros of the network's input (mid-grey, or no motion)."""
+    ``pad`` zeros of the network's input (mid-gray, or no motion)."""
     crop: int = Field(default=224, ge=16)
     """Side of the square crop, pixels."""
     resize: tuple[int, int] | None = None
@@ -171,18 +171,18 @@ class Sampling(Section):
     """The frame's short side is resized to a value drawn from this range before the crop, aspect kept; evaluation takes
     the lower one. Null is [256, 256], or nothing with ``resize``."""
     flip: bool = True
-    """Whether training clips are mirrored at random, where the data set's ``horizontal_flip`` allows it."""
+    """Whether training clips are mirrored at random, where the dataset's ``horizontal_flip`` allows it."""
     area: tuple[float, float] | None = None
     """Training clips are random resized crops whose share of the stored frame's area lies in this range; training then
     uses neither ``short_side`` nor ``resize``, which evaluation follows all the same."""
     aspect: tuple[float, float] = (3 / 4, 4 / 3)
     """Range of the width over the height of what ``area`` cuts out, drawn on a logarithmic scale."""
     augmentation: Literal["standard", "none"] = "standard"
-    """``standard`` crops and mirrors at random, ``none`` takes the centre."""
-    colours: Colours | None = None
-    """How the colours of RGB training clips change; null leaves them."""
+    """``standard`` crops and mirrors at random, ``none`` takes the center."""
+    colors: Colors | None = None
+    """How the colors of RGB training clips change; null leaves them."""
     rand_augment: RandAugment | None = None
-    """RandAugment of RGB training clips, before ``colours``; null leaves it out."""
+    """RandAugment of RGB training clips, before ``colors``; null leaves it out."""
     erasing: Erasing | None = None
     """Random erasing of training clips; null leaves it out."""
 
@@ -211,8 +211,8 @@ class Sampling(Section):
         return self
 
     @model_validator(mode="after")
-    def _colours_are_an_augmentation(self) -> "Sampling":
-        for name in ("colours", "rand_augment", "erasing"):
+    def _colors_are_an_augmentation(self) -> "Sampling":
+        for name in ("colors", "rand_augment", "erasing"):
             if getattr(self, name) is not None and self.augmentation == "none":
                 raise ValueError(f"{name}: drawn at random, but augmentation is `none`; leave one of them out")
         return self
@@ -228,7 +228,7 @@ class Sampling(Section):
         if not 0 < low <= high <= 1:
             raise ValueError(f"area: {[low, high]} is no range of shares of the frame, 0 < smaller ≤ larger ≤ 1")
         if self.augmentation == "none":
-            raise ValueError("area: drawn at random, but augmentation `none` takes the centre; leave one of them out")
+            raise ValueError("area: drawn at random, but augmentation `none` takes the center; leave one of them out")
         return self
 
 
@@ -237,22 +237,22 @@ class Recipe(Section):
 
     source: str
     """Where the constants come from (paper and section)."""
-    optimiser: Optimiser
+    optimizer: Optimizer
     schedule: Schedule
     steps: int = Field(ge=0)
     """0 trains nothing: the network stays its ``start``, to be judged, to be compared with others, or to teach."""
     global_batch: int = Field(ge=1)
-    """Clips per optimiser step over all devices."""
+    """Clips per optimizer step over all devices."""
     batch_norm_batch: int | None = Field(default=None, ge=1)
-    """Clips that one batch normalisation sees; also the size of a micro-batch. Null takes all clips of a device."""
-    synchronise_batch_norm: bool = False
-    """Batch normalisation sees the micro-batches of all processes together."""
+    """Clips that one batch normalization sees; also the size of a micro-batch. Null takes all clips of a device."""
+    synchronize_batch_norm: bool = False
+    """Batch normalization sees the micro-batches of all processes together."""
     batch_norm_momentum: float | None = Field(default=None, gt=0, le=1)
     """Overrides the network's; short runs need a larger one than the papers' 0.001."""
     reestimate_batch_norm: int = Field(default=0, ge=0)
     """Training batches over which the running statistics are computed again at the end; 0 keeps them."""
     frozen_batch_norm: bool = False
-    """Normalise by the statistics of the first weights, and keep their scales and shifts too, as detectors with few
+    """Normalize by the statistics of the first weights, and keep their scales and shifts too, as detectors with few
     clips a device do."""
     sampling: Sampling
     mixing: Mixing | None = None
@@ -298,7 +298,7 @@ class Recipe(Section):
 
     @model_validator(mode="after")
     def _frozen_statistics_stay(self) -> "Recipe":
-        for name in ("synchronise_batch_norm", "batch_norm_momentum", "reestimate_batch_norm"):
+        for name in ("synchronize_batch_norm", "batch_norm_momentum", "reestimate_batch_norm"):
             if self.frozen_batch_norm and getattr(self, name):
                 raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")
         return self
@@ -313,7 +313,7 @@ class Recipe(Section):
         """The recipe with every number of steps, and the batch, multiplied by ``trial``; its shape stays.
 
         The rates follow the batch in proportion (Goyal et al. 2017, section 2.1). A batch of more than one group of
-        batch normalisation keeps whole groups.
+        batch normalization keeps whole groups.
 
         Args:
             trial: in (0, 1]; 1 gives the recipe itself.
@@ -325,7 +325,7 @@ class Recipe(Section):
             return max(1, round(steps * trial))
 
         schedule, size = self.schedule, self.batch_norm_batch
-        least = LEAST_SHARED_BATCH if self.synchronise_batch_norm else LEAST_BATCH
+        least = LEAST_SHARED_BATCH if self.synchronize_batch_norm else LEAST_BATCH
         batch = min(self.global_batch, max(least, round(self.global_batch * trial)))
         if size is not None:
             batch -= batch % size if batch > size else 0
@@ -363,14 +363,14 @@ def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tup
     if modality == "flow":
         yield (
             "sampling",
-            "rand_augment: flow has no colours, and turned or stretched flow would need other vectors; leave it out, "
+            "rand_augment: flow has no colors, and turned or stretched flow would need other vectors; leave it out, "
             "or use `erasing` and `mixing`, which suit flow",
         )
     elif (beside or "flow" in streams(modality)) and asked.operations == "all":
         yield (
             "sampling",
             "rand_augment.operations: `all` moves the pixels of the RGB clip, and the flow of the same frames stays "
-            "where it is; set `colours`",
+            "where it is; set `colors`",
         )
 
 

@@ -154,7 +154,7 @@ def judge(
         truth: boxes on K keyframes, a row per box and action.
         detections: with scores, a row per box and class, on the same keyframes.
         num_classes: C; labels lie below it.
-        status: (K,), what each keyframe is: ``labelled``, ``empty``, ``unnamed`` or ``excluded``.
+        status: (K,), what each keyframe is: ``labeled``, ``empty``, ``unnamed`` or ``excluded``.
         variant: a name in :data:`VARIANTS`.
         threshold: smallest overlap (IoU) of a true positive.
     """

@@ -3,12 +3,12 @@
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.proposals import BoxFile, PersonDetector, Proposals
 from pipeline_lib.errors import UserError
 
 # Only names: the fingerprint covers the person detector where it is used.
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 _DETECTORS = {
     "torchvision": "pipeline_lib.detection.torchvision_detector",

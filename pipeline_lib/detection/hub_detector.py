@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from pipeline_lib import hub
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.proposals import HubDetector
 from pipeline_lib.detection.boxes import Doubles
 from pipeline_lib.device import choose_device

@@ -10,13 +10,13 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.layout import BOXES, KEYFRAMES, SUMMARY
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest, distribution_versions
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import read_table, write_table
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, SUMMARY
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.clips.keyframes import frame_of
 from pipeline_lib.configuration.keyframes import EXCLUDED
 from pipeline_lib.configuration.proposals import BoxFile, JitteredBoxes, PersonDetector
@@ -53,10 +53,10 @@ def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
     """The keyframes of some videos and the people at them, from the tables of a manifest.
 
     Raises:
-        UserError: the data set has no boxes.
+        UserError: the dataset has no boxes.
     """
     if not (manifest / KEYFRAMES).is_file():
-        raise UserError(f"{manifest} has no keyframes: proposals are for data sets with boxes (docs/detection.md).")
+        raise UserError(f"{manifest} has no keyframes: proposals are for datasets with boxes (docs/detection.md).")
     wanted = pa.array(ids, pa.string())
 
     def rows(name: str, columns: list[str]) -> pd.DataFrame:
@@ -112,7 +112,7 @@ def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.D
     if keyframes["seconds"].isna().any():
         raise UserError(
             "proposals: nobody knows how many frames a second the videos have, so that the place of a keyframe is "
-            "unknown. Set the data set's `probe` to `headers` or `decode`."
+            "unknown. Set the dataset's `probe` to `headers` or `decode`."
         )
     rows: list[tuple[Any, ...]] = []
     judged = keyframes[keyframes["status"] != EXCLUDED]
@@ -152,14 +152,14 @@ def propose(specification: ProposalsSpecification, frames: Path, manifest: Path,
     Args:
         specification: where they come from.
         frames: the shard of frames, which names the videos.
-        manifest: folder of the data set's manifest.
+        manifest: folder of the dataset's manifest.
         output: the table.
 
     Returns:
         Counts and the recall, for the sidecar; none if the table was finished before.
 
     Raises:
-        UserError: the data set has no boxes, or a file or weights are missing or not in the format.
+        UserError: the dataset has no boxes, or a file or weights are missing or not in the format.
         DamageError: an input is damaged.
     """
     settings = specification.proposals

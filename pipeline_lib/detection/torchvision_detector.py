@@ -6,7 +6,7 @@ import numpy as np
 import torch
 import torchvision
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.proposals import TorchvisionDetector
 from pipeline_lib.detection.boxes import Doubles
 from pipeline_lib.device import choose_device

@@ -52,7 +52,7 @@ def tube_overlap(first: Tube, second: Tube) -> float:
 
 
 def _filled(frames: npt.NDArray[np.integer], corners: Doubles) -> Doubles:
-    """Boxes for all frames from the first to the last; those of missed frames lie between their neighbours."""
+    """Boxes for all frames from the first to the last; those of missed frames lie between their neighbors."""
     every = np.arange(frames[0], frames[-1] + 1)
     return np.stack([np.interp(every, frames, side) for side in corners.T], axis=1)
 
@@ -114,7 +114,7 @@ def link(
     In each frame the tubes choose their next box, those with the highest mean score first: of the boxes that overlap
     their last one enough, the one with the highest score. A box that no tube takes starts a new one. The release links
     tubelets of 6 frames; these are boxes of single frames, so a tube can miss a frame, which then gets a box between
-    its neighbours.
+    its neighbors.
 
     Args:
         detections: on K keyframes, which are all frames of the videos.

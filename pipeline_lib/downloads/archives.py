@@ -8,7 +8,7 @@ import tarfile
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, Self
 
-from pipeline_lib.artefacts.atomic import publish
+from pipeline_lib.artifacts.atomic import publish
 from pipeline_lib.downloads.session import FailedError, OutcomeError, Session, relative_path
 
 COMPRESSIONS: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}

@@ -12,9 +12,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from pipeline_lib.artefacts.locking import artefact_lock
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.sealing import CHECKSUM, is_sealed, sealed, write_sealed_json
+from pipeline_lib.artifacts.locking import artifact_lock
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed, write_sealed_json
 from pipeline_lib.configuration.download import Download
 from pipeline_lib.downloads.archives import extract
 from pipeline_lib.downloads.items import Item, read_items
@@ -138,9 +138,9 @@ def run_download(
     session = Session(download, stop or threading.Event())
     path, earlier = session.root / f".{name}.outcomes.jsonl", output.with_name("outcomes.jsonl")
     with (
-        artefact_lock(output),
+        artifact_lock(output),
         # Others may fetch the same to the same folder from an output of their own.
-        artefact_lock(session.root / name),
+        artifact_lock(session.root / name),
         ExitStack() as files,
     ):
         if earlier.is_file() and not path.exists():

@@ -14,7 +14,7 @@ from typing import Any
 import urllib3
 from urllib3 import exceptions
 
-from pipeline_lib.artefacts.atomic import publish, write_bytes
+from pipeline_lib.artifacts.atomic import publish, write_bytes
 from pipeline_lib.downloads.items import Item
 from pipeline_lib.downloads.session import FailedError, OutcomeError, RefusedError, Session, UnreachableError
 

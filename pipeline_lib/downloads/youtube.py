@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from pipeline_lib.artefacts.atomic import publish
+from pipeline_lib.artifacts.atomic import publish
 from pipeline_lib.containers import reading_arguments
 from pipeline_lib.downloads.items import Item
 from pipeline_lib.downloads.session import (

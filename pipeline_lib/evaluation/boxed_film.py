@@ -14,7 +14,7 @@ import simplejpeg
 import torch
 from PIL import Image, ImageDraw, ImageFont
 
-from pipeline_lib.artefacts.atomic import atomic_path
+from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.keyframes import Keyframes, frame_of
 from pipeline_lib.configuration.experiments import Protocol
@@ -46,8 +46,8 @@ _HUB_MODEL = re.compile(r"[\w.-]+/[\w.-]+(?<!\.pth)(?<!\.pt)")
 _CORNERS = ("x1", "y1", "x2", "y2")
 _SHORT_SIDE = 480
 """Smallest short side of the film, pixels: on smaller pictures nobody could read the text."""
-# Okabe and Ito's colours for the colour-blind, RGB.
-_COLOURS = ((230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167))
+# Okabe and Ito's colors for the color-blind, RGB.
+_COLORS = ((230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167))
 
 
 class Placed(NamedTuple):
@@ -68,7 +68,7 @@ class ClassifiedBoxes(NamedTuple):
 def read_placed(path: Path, film: Path, frames_per_second: float, film_rate: float, late: float) -> list[Placed]:
     """The boxes of a film from a CSV: ``time`` (seconds) or ``frame`` (from 0), the corners, and perhaps ``score``.
 
-    Where it has a ``path``, as the list of a data set has, the film's own rows count.
+    Where it has a ``path``, as the list of a dataset has, the film's own rows count.
 
     Args:
         path: of the CSV.
@@ -228,7 +228,7 @@ def draw(picture: np.ndarray, judged: ClassifiedBoxes, classes: Sequence[str], c
     boxes = np.rint(judged.placed.corners * [width, height, width, height]).astype(int).tolist()
     for position, (x1, y1, x2, y2) in enumerate(boxes):
         # A box may be thinner than a pixel.
-        pen.rectangle((x1, y1, max(x1, x2 - 1), max(y1, y2 - 1)), outline=_COLOURS[position % len(_COLOURS)], width=2)
+        pen.rectangle((x1, y1, max(x1, x2 - 1), max(y1, y2 - 1)), outline=_COLORS[position % len(_COLORS)], width=2)
     # Texts come after all boxes, so that no line crosses one.
     for position, (x1, y1, _, _) in enumerate(boxes):
         named = top_classes(classes, judged.probabilities[position], count)
@@ -236,7 +236,7 @@ def draw(picture: np.ndarray, judged: ClassifiedBoxes, classes: Sequence[str], c
         length, step = int(max(pen.textlength(line, font) for line in lines)) + 8, size + 4
         left, top = max(min(x1, width - length), 0), max(min(y1, height - len(lines) * step), 0)
         ground = (left, top, left + length, top + len(lines) * step)
-        pen.rectangle(ground, fill=_COLOURS[position % len(_COLOURS)])
+        pen.rectangle(ground, fill=_COLORS[position % len(_COLORS)])
         for row, line in enumerate(lines):
             pen.text((left + 4, top + row * step + 1), line, fill=(0, 0, 0), font=font)
     return np.asarray(image)

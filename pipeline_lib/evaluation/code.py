@@ -1,13 +1,13 @@
 """The modules of the stages that judge a network. Imports no torch, so that a workflow can ask while it is parsed."""
 
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.tasks.files import combination_module, metrics_module, task_module
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 
 def evaluation_modules(network: str, task: str) -> list[str]:
-    """The modules of an evaluation: the stage, the task, and that of the network, by its name in the catalogue."""
+    """The modules of an evaluation: the stage, the task, and that of the network, by its name in the catalog."""
     return ["pipeline_lib.evaluation.runner", task_module(task), metrics_module(task), resolve(network)[0]]
 
 

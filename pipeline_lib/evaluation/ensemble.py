@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.layout import METRICS, SCORES, Layout
-from pipeline_lib.artefacts.records import content_digest, distribution_versions, read_record
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
+from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_record
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.specification import EnsembleSpecification
 from pipeline_lib.evaluation.code import ensemble_modules
 from pipeline_lib.evaluation.results import read_metrics, write_metrics

@@ -9,7 +9,7 @@ from typing import Literal
 import numpy as np
 import torch
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.experiments import Protocol
@@ -81,7 +81,7 @@ class TrainedExperiment:
         Args:
             video: a file, or frames, uint8 (T, H, W, 3).
             num_clips: uniformly spaced clips, or one clip of all frames.
-            num_crops: 1 (the centre) or 3 crops of each.
+            num_crops: 1 (the center) or 3 crops of each.
             frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 
@@ -108,7 +108,7 @@ class TrainedExperiment:
             video: a file, or frames, uint8 (T, H, W, 3).
             endpoint: one of ``endpoints``.
             num_clips: uniformly spaced clips, or one clip of all frames.
-            num_crops: 1 (the centre) or 3 crops of each.
+            num_crops: 1 (the center) or 3 crops of each.
             frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 

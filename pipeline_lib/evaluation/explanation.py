@@ -3,9 +3,9 @@
 from collections import Counter
 from pathlib import Path
 
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.configuration.specification import EvaluationSpecification
 from pipeline_lib.evaluation.code import gradcam_modules

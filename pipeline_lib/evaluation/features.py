@@ -21,11 +21,11 @@ import torch
 from sklearn.decomposition import PCA
 from sklearn.manifold import TSNE
 
-from pipeline_lib.artefacts.journal import Journal
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import distribution_versions
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import ROWS_AT_A_TIME, write_table
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, write_table
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.configuration.specification import FeaturesSpecification
 from pipeline_lib.evaluation.code import features_modules
@@ -61,7 +61,7 @@ def tsne(features: np.ndarray) -> np.ndarray:
     components = PCA(min(COMPONENTS, *values.shape), svd_solver="full").fit_transform(values)
     # The map starts from two components, also where there is one feature.
     components = np.pad(components, ((0, 0), (0, max(0, 2 - components.shape[1]))))
-    # Fewer neighbours than the perplexity cannot be: a third of the videos, as van der Maaten's own code has it.
+    # Fewer neighbors than the perplexity cannot be: a third of the videos, as van der Maaten's own code has it.
     perplexity = min(PERPLEXITY, (len(values) - 1) / 3)
     found: np.ndarray = TSNE(2, perplexity=perplexity, init="pca", random_state=0).fit_transform(components)
     return found.astype(np.float32)

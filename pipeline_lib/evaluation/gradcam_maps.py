@@ -9,7 +9,7 @@ from typing import Any, Literal, TypeAlias
 import cv2
 import numpy as np
 
-from pipeline_lib.artefacts.sealing import damage_named, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import damage_named, read_sealed_json, write_sealed_json
 
 Over: TypeAlias = Literal["space", "space_time"]
 """What gradients are averaged over: space gives each time step weights of its own."""
@@ -63,7 +63,7 @@ class GradCam:
 
 @dataclass(frozen=True)
 class Explained:
-    """A video of a data set, with its classes and where a network looks in it."""
+    """A video of a dataset, with its classes and where a network looks in it."""
 
     id: str
     labels: tuple[str, ...]

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.manifest_summary import shards_below
-from pipeline_lib.artefacts.progress import quiet
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.manifest_summary import shards_below
+from pipeline_lib.artifacts.progress import quiet
 from pipeline_lib.clips.batches import seen_clip
 from pipeline_lib.clips.columns import Labels, Texts
 from pipeline_lib.clips.index import ClipIndex

@@ -2,15 +2,15 @@
 
 from pathlib import Path
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.objectives import Classification
 from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.configuration.training import Optimiser, Recipe, Sampling, Schedule
+from pipeline_lib.configuration.training import Optimizer, Recipe, Sampling, Schedule
 from pipeline_lib.device import choose_device
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.trained import TrainedNetwork
@@ -110,7 +110,7 @@ def load_public(path: Path, wanted_device: str | None = None) -> TrainedNetwork:
         model=model,
         recipe=Recipe(
             source=source.about,
-            optimiser=Optimiser(),
+            optimizer=Optimizer(),
             schedule=Schedule(base_rate=1.0),
             steps=1,
             global_batch=1,

@@ -4,12 +4,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.sealing import damage_named, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import damage_named, read_sealed_json, write_sealed_json
 
 MAP = "tsne/"
 """Before the name of an endpoint: the column of ``features.parquet`` with the places of the videos on its map."""
-NUM_NEIGHBOURS = 20
-"""Neighbours that vote in the k-NN classification."""
+NUM_NEIGHBORS = 20
+"""Neighbors that vote in the k-NN classification."""
 
 
 def write_metrics(path: Path, record: Mapping[str, Any]) -> None:

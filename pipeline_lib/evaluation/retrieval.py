@@ -1,4 +1,4 @@
-"""Nearest-neighbour retrieval and k-NN classification with a network's features, without a trained classifier.
+"""Nearest-neighbor retrieval and k-NN classification with a network's features, without a trained classifier.
 
 The protocol that self-supervised video networks report (Xu et al. 2019, "Self-supervised Spatiotemporal Learning via
 Video Clip Order Prediction", section 4.4; Han et al. 2020, CoCLR, section 4.3): every video is the mean of its clips'
@@ -15,16 +15,16 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 
-from pipeline_lib.artefacts.journal import Journal
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.configuration.specification import EvaluationSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.code import retrieval_modules
 from pipeline_lib.evaluation.pooled import pooled_features
-from pipeline_lib.evaluation.results import NUM_NEIGHBOURS, read_metrics, write_metrics
+from pipeline_lib.evaluation.results import NUM_NEIGHBORS, read_metrics, write_metrics
 from pipeline_lib.evaluation.runner import Evaluator, load_evaluator
 
 RANKS = (1, 5, 10)
@@ -53,7 +53,7 @@ def _features(journal: Journal, index: ClipIndex, subset: str) -> np.ndarray:
     return features
 
 
-def neighbour_figures(
+def neighbor_figures(
     queries: np.ndarray,
     query_labels: Sequence[tuple[int, ...]],
     gallery: np.ndarray,
@@ -81,7 +81,7 @@ def neighbour_figures(
         own[row, list(labels)] = True
     found = dict.fromkeys(RANKS, 0)
     right = 0
-    depth = min(max(*RANKS, NUM_NEIGHBOURS), len(gallery))
+    depth = min(max(*RANKS, NUM_NEIGHBORS), len(gallery))
     for first in range(0, len(queries), QUERIES_AT_ONCE):
         chunk = slice(first, first + QUERIES_AT_ONCE)
         similarity = queries[chunk] @ gallery.T
@@ -89,7 +89,7 @@ def neighbour_figures(
         hits: np.ndarray = (marks[nearest] * own[chunk, None, :]).sum(axis=2) > 0.0
         for rank in RANKS:
             found[rank] += int(hits[:, :rank].any(axis=1).sum())
-        voters = nearest[:, :NUM_NEIGHBOURS]
+        voters = nearest[:, :NUM_NEIGHBORS]
         weights = np.exp((np.take_along_axis(similarity, voters, axis=1).astype(np.float64) - 1.0) / VOTE_TEMPERATURE)
         votes = (weights[:, :, None] * marks[voters]).sum(axis=1)
         right += int(np.take_along_axis(own[chunk], votes.argmax(axis=1)[:, None], axis=1).sum())
@@ -131,7 +131,7 @@ def retrieve(
             for subset, index in subsets.items():
                 _add_features(run, index, subset, journal)
             known, asked = (_features(journal, index, subset) for subset, index in subsets.items())
-            figures = neighbour_figures(asked, queries.labels, known, gallery.labels, len(gallery.classes))
+            figures = neighbor_figures(asked, queries.labels, known, gallery.labels, len(gallery.classes))
             resumed = journal.num_resumed
             journal.remove()
         record = run.names() | {

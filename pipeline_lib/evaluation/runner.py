@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.layout import METRICS, SCORES, Layout
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.clips.index import ClipIndex, build_index
 from pipeline_lib.configuration.specification import EvaluationSpecification
 from pipeline_lib.configuration.tasks import TASKS, judged_modalities

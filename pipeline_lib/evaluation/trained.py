@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.device import choose_device

@@ -4,7 +4,7 @@ from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.motions import METHODS
 
 # Only names: the fingerprint of a stage covers the method that it uses.
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 STAGE = "pipeline_lib.flow.motion_stage"
 

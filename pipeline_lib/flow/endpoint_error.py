@@ -22,7 +22,7 @@ def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:
     return np.hypot(difference[..., 0, :, :], difference[..., 1, :, :])
 
 
-def summarise(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
+def summarize(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
     """Mean, median and 99th percentile of the end-point error in pixels, and the share of pixels within 0.1 px.
 
     ``reference_magnitude`` is the mean length of the reference's vectors, to compare an error with.

@@ -15,21 +15,21 @@ from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import FarnebackParameters
 from pipeline_lib.flow.methods import pair_indices
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 
 MINIMUM_SIDE = 16
 
 
 class Farneback:
-    """Computes each pair of grey frames in a thread."""
+    """Computes each pair of gray frames in a thread."""
 
-    colour = False
+    color = False
     versions = ("opencv-contrib-python-headless",)
 
     def __init__(self, kind: Motion, num_threads: int) -> None:
         self._values = parsed(FarnebackParameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = self._values.model_dump()
-        self.quantisation = Quantisation(kind.channels, kind.bound)
+        self.quantization = Quantization(kind.channels, kind.bound)
         self._pool = ThreadPoolExecutor(num_threads)
 
     def pairs_per_call(self, height: int, width: int) -> int:

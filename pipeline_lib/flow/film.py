@@ -1,4 +1,4 @@
-"""Flow of a video file to look at: a film of its colours beside the frames, its numbers, a comparison of methods."""
+"""Flow of a video file to look at: a film of its colors beside the frames, its numbers, a comparison of methods."""
 
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
@@ -10,12 +10,12 @@ import cv2
 import numpy as np
 import torch
 
-from pipeline_lib.artefacts.atomic import atomic_path
-from pipeline_lib.artefacts.hdf5 import new_hdf5
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.hdf5 import new_hdf5
 from pipeline_lib.containers import READING
 from pipeline_lib.errors import UserError
-from pipeline_lib.flow.colour import flow_to_rgb
-from pipeline_lib.flow.endpoint_error import endpoint_error, summarise
+from pipeline_lib.flow.color import flow_to_rgb
+from pipeline_lib.flow.endpoint_error import endpoint_error, summarize
 from pipeline_lib.flow.methods import MotionMethod, pair_indices
 
 
@@ -63,7 +63,7 @@ def compute(method: MotionMethod, frames: np.ndarray, gap: int) -> np.ndarray:
     num_pairs = len(frames) - reach
     if num_pairs < 1:
         raise UserError(f"{len(frames)} frames; a gap of {gap} needs {reach + 1}")
-    source = frames if method.colour else np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
+    source = frames if method.color else np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
     size = method.pairs_per_call(*frames.shape[1:3])
     try:
         pieces = [
@@ -82,18 +82,18 @@ def compute(method: MotionMethod, frames: np.ndarray, gap: int) -> np.ndarray:
 
 
 def picture(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
-    """One motion field (C, H, W) as RGB uint8: the colour wheel for flow, grey for one channel.
+    """One motion field (C, H, W) as RGB uint8: the color wheel for flow, gray for one channel.
 
-    Zero is mid-grey where values are ``signed``, else black.
+    Zero is mid-gray where values are ``signed``, else black.
     """
     if len(field) == 2:
         return flow_to_rgb(field, maximum)
-    grey = field[0] / max(maximum, 1e-6) * (127 if signed else 255) + (128 if signed else 0)
-    return np.repeat(np.clip(grey, 0, 255).astype(np.uint8)[..., None], 3, axis=2)
+    gray = field[0] / max(maximum, 1e-6) * (127 if signed else 255) + (128 if signed else 0)
+    return np.repeat(np.clip(gray, 0, 255).astype(np.uint8)[..., None], 3, axis=2)
 
 
 def largest(fields: np.ndarray) -> float:
-    """The length that gets full colour in a film: the 99th percentile, so that one outlier does not pale the rest."""
+    """The length that gets full color in a film: the 99th percentile, so that one outlier does not pale the rest."""
     return max(float(np.percentile(np.linalg.norm(fields, axis=1), 99)), 0.5)
 
 
@@ -118,7 +118,7 @@ def write_film(path: Path, pictures: Iterator[np.ndarray], frames_per_second: fl
 
 
 def side_by_side(frames: np.ndarray, fields: np.ndarray, gap: int) -> Iterator[np.ndarray]:
-    """Each frame beside the colours of its motion."""
+    """Each frame beside the colors of its motion."""
     maximum, signed = largest(fields), bool((fields < 0).any())
     for (first, _), field in zip(pair_indices(len(frames), gap), fields, strict=True):
         yield np.concatenate([frames[first], picture(field, maximum, signed)], axis=1)
@@ -134,7 +134,7 @@ def write_numbers(path: Path, fields: np.ndarray, attributes: dict[str, Any]) ->
 def comparison(names: Sequence[str], fields: Sequence[np.ndarray]) -> list[dict[str, Any]]:
     """End-point errors of every field but the first against the first."""
     return [
-        {"method": name, "reference": names[0]} | summarise(field, fields[0])
+        {"method": name, "reference": names[0]} | summarize(field, fields[0])
         for name, field in zip(names[1:], fields[1:], strict=True)
     ]
 
@@ -142,7 +142,7 @@ def comparison(names: Sequence[str], fields: Sequence[np.ndarray]) -> list[dict[
 def comparison_picture(frame: np.ndarray, fields: Sequence[np.ndarray]) -> np.ndarray:
     """The frame and the motion of it by each method, side by side (MoDist, Figure 2).
 
-    Flows (2, H, W) share a scale, so that their colours can be compared; any other motion (1, H, W) has its own. Below
+    Flows (2, H, W) share a scale, so that their colors can be compared; any other motion (1, H, W) has its own. Below
     several flows stands the end-point error of each against the first (white: ≥ 1 px).
     """
     flows = [field for field in fields if len(field) == 2]

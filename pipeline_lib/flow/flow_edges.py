@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.flow.methods import MotionMethod, create_method
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 
 
 def sobel_magnitude(image: torch.Tensor) -> torch.Tensor:
@@ -32,16 +32,16 @@ class FlowEdges:
 
     def __init__(self, kind: Motion, source: MotionMethod) -> None:
         self.source = source
-        self.colour, self.versions = source.colour, source.versions
+        self.color, self.versions = source.color, source.versions
         self.parameters: dict[str, object] = kind.parameters | {"source_parameters": source.parameters}
-        self.quantisation = Quantisation(kind.channels, kind.bound, zero=0, scale=255, unit="px/px")
+        self.quantization = Quantization(kind.channels, kind.bound, zero=0, scale=255, unit="px/px")
 
     def pairs_per_call(self, height: int, width: int) -> int:
         """The number that the flow method takes."""
         return self.source.pairs_per_call(height, width)
 
     def of_flow(self, flow: torch.Tensor) -> torch.Tensor:
-        """See ``methods.DerivedMethod``; C = 1, values ≥ 0, clamped when they are quantised."""
+        """See ``methods.DerivedMethod``; C = 1, values ≥ 0, clamped when they are quantized."""
         return sobel_magnitude(torch.linalg.vector_norm(flow, dim=1, keepdim=True))
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:

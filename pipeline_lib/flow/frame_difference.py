@@ -6,19 +6,19 @@ import torch
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import FrameDifferenceParameters
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 
 
 class FrameDifference:
-    """Grey frame t + gap minus grey frame t, in grey levels."""
+    """Gray frame t + gap minus gray frame t, in gray levels."""
 
-    colour = False
+    color = False
     versions: tuple[str, ...] = ()
 
     def __init__(self, kind: Motion) -> None:
         parsed(FrameDifferenceParameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = {}
-        self.quantisation = Quantisation(kind.channels, kind.bound, unit="grey")
+        self.quantization = Quantization(kind.channels, kind.bound, unit="gray")
 
     def pairs_per_call(self, height: int, width: int) -> int:
         """256 pairs of any size."""
@@ -27,8 +27,8 @@ class FrameDifference:
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
         """See ``methods.MotionMethod``; C = 1, values in [−255, 255]."""
-        grey = torch.from_numpy(frames).float()[:, None]
-        later_minus_earlier = grey[abs(gap) :] - grey[: -abs(gap)]
+        gray = torch.from_numpy(frames).float()[:, None]
+        later_minus_earlier = gray[abs(gap) :] - gray[: -abs(gap)]
         return later_minus_earlier if gap > 0 else -later_minus_earlier
 
 

@@ -14,21 +14,21 @@ import torch
 
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.motions import METHODS
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 
 
 class MotionMethod(Protocol):
     """Computes the motion of consecutive pairs of frames.
 
     Attributes:
-        quantisation: how the values are stored.
-        colour: whether ``motion`` takes RGB frames (N, H, W, 3) rather than grey ones (N, H, W).
+        quantization: how the values are stored.
+        color: whether ``motion`` takes RGB frames (N, H, W, 3) rather than gray ones (N, H, W).
         versions: packages whose versions can change the values.
         parameters: every parameter, defaults included, as plain data.
     """
 
-    quantisation: Quantisation
-    colour: bool
+    quantization: Quantization
+    color: bool
     versions: tuple[str, ...]
     parameters: dict[str, object]
 
@@ -40,11 +40,11 @@ class MotionMethod(Protocol):
         """Motion between frames ``gap`` apart.
 
         Args:
-            frames: uint8 (N, H, W) grey or (N, H, W, 3) RGB, N > abs(gap).
+            frames: uint8 (N, H, W) gray or (N, H, W, 3) RGB, N > abs(gap).
             gap: from frame t to t + gap; negative looks back.
 
         Returns:
-            float32 (N − abs(gap), C, H, W) on the method's device, in the quantisation's unit. Row i belongs to frame
+            float32 (N − abs(gap), C, H, W) on the method's device, in the quantization's unit. Row i belongs to frame
             i for a positive gap and to frame i + abs(gap) for a negative one. C = 2 is (u, v): a point at (x, y) of
             frame t is at (x + u, y + v) in frame t + gap.
 
@@ -91,7 +91,7 @@ def with_flow_of(method: MotionMethod, kind: Motion) -> MotionMethod:
         derived: MotionMethod = importlib.import_module(METHODS[kind.method].module).derive(kind, source)
         return derived
     other = copy.copy(source)
-    other.quantisation = Quantisation(kind.channels, kind.bound)
+    other.quantization = Quantization(kind.channels, kind.bound)
     return other
 
 

@@ -4,7 +4,7 @@ Kinds with the same flow, such as flow and its edges, can be made in one pass: t
 beside their shards as if their own jobs had been interrupted at the end, and those jobs find nothing left to compute.
 
 Threads decode frames and encode JPEGs while the device computes. If the other frame of a row lies outside the video,
-the row repeats its nearest neighbour; the record's parameters say which rows do (``boundary``).
+the row repeats its nearest neighbor; the record's parameters say which rows do (``boundary``).
 """
 
 import time
@@ -22,20 +22,20 @@ import numpy as np
 import simplejpeg
 import torch
 
-from pipeline_lib.artefacts.digest import digest, file_digest
-from pipeline_lib.artefacts.journal import part_folder
-from pipeline_lib.artefacts.locking import artefact_lock
-from pipeline_lib.artefacts.progress import Progress, tell
-from pipeline_lib.artefacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts.journal import part_folder
+from pipeline_lib.artifacts.locking import artifact_lock
+from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.specification import MotionSpecification
 from pipeline_lib.device import choose_device
 from pipeline_lib.errors import UserError, gpu_is_full
 from pipeline_lib.flow.code import motion_modules
 from pipeline_lib.flow.methods import MotionMethod, all_motion, create_method, with_flow_of
-from pipeline_lib.flow.quantisation import encode_image, stack_channels
+from pipeline_lib.flow.quantization import encode_image, stack_channels
 from pipeline_lib.media.shards import Shard, ShardPart, ShardVideo
 
 # Decoded chunks that wait for the device, and videos whose JPEGs may still be encoding.
@@ -100,13 +100,13 @@ class StageFigures:
         }
 
 
-def decode_frame(jpeg: bytes | memoryview, colour: bool) -> np.ndarray:
+def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
     """One stored frame: uint8 (H, W, 3) RGB, or (H, W) luma."""
-    if colour:
+    if color:
         rgb: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="RGB", fastdct=False, fastupsample=False)
         return rgb
-    grey: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="GRAY", fastdct=False)[..., 0]
-    return grey
+    gray: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="GRAY", fastdct=False)[..., 0]
+    return gray
 
 
 def _chunks(
@@ -127,7 +127,7 @@ def _chunks(
             stop = min(start + size, num_pairs)
             jpegs = shard.read(position, start, stop + reach)
             try:
-                frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.colour), jpegs)))
+                frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.color), jpegs)))
             except ValueError as error:
                 # Damage of the shard says nothing about the video, so the video is not rejected.
                 raise DamageError(shard.path, f"video {video.id}: a frame cannot be decoded ({error})") from error
@@ -156,7 +156,7 @@ def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
 
 
 def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, gap: int) -> list[np.ndarray]:
-    """Quantised motion of consecutive frames as grey images; if device memory runs out, the call is halved.
+    """Quantized motion of consecutive frames as gray images; if device memory runs out, the call is halved.
 
     Args:
         methods: compute the motion; they have the same flow.
@@ -173,7 +173,7 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, gap: int)
     try:
         motion = all_motion(methods, frames, gap)
         return [
-            stack_channels(method.quantisation.quantise(values)).cpu().numpy()
+            stack_channels(method.quantization.quantize(values)).cpu().numpy()
             for method, values in zip(methods, motion, strict=True)
         ]
     except RuntimeError as error:
@@ -249,7 +249,7 @@ def _described(
     parameters = {
         "motion": kind.model_dump(),
         "method_parameters": method.parameters,
-        "quantisation": method.quantisation.attributes(),
+        "quantization": method.quantization.attributes(),
         "gap": gap,
         "boundary": {"rows": abs(gap), "side": "end" if gap > 0 else "start", "rule": "nearest row repeated"},
         "device": device.type,
@@ -273,7 +273,7 @@ def _hand_over(part: ShardPart, output: Path) -> None:
     """Put the part of another kind beside its shard, unless that kind's own job has begun."""
     part.journal.close()
     # Nobody waits: whoever holds the lock makes the same. A folder that cannot be written is that job's matter.
-    with suppress(UserError, OSError), artefact_lock(output, wait_seconds=0):
+    with suppress(UserError, OSError), artifact_lock(output, wait_seconds=0):
         if not _begun(output):
             part.journal.folder.rename(part_folder(output))
 

@@ -1,8 +1,8 @@
-"""Packs flow that was computed elsewhere: 8-bit images beside the frames of a data set of folders.
+"""Packs flow that was computed elsewhere: 8-bit images beside the frames of a dataset of folders.
 
 denseflow, MMAction2's tools and TSN's dense_flow write u and v as images of their own: byte = 255 · (value + bound) /
 (2 · bound), rounded or cut off. So the bytes 127 and 128 both stand for no motion. Here the middle of each byte's
-interval is quantised as ``pipeline_lib.flow.quantisation`` says. At the size and bound of the images bytes from 128 on
+interval is quantized as ``pipeline_lib.flow.quantization`` says. At the size and bound of the images bytes from 128 on
 stay and those below go up by one: no motion is exactly 128 again, and negating a value is q → 256 − q.
 """
 
@@ -17,17 +17,17 @@ import cv2
 import numpy as np
 import torch
 
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest, distribution_versions
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import PrecomputedParameters
 from pipeline_lib.configuration.specification import MotionSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.flow.code import motion_modules
-from pipeline_lib.flow.quantisation import Quantisation, encode_image, stack_channels
+from pipeline_lib.flow.quantization import Quantization, encode_image, stack_channels
 from pipeline_lib.manifests.content import digest_as
 from pipeline_lib.manifests.frame_folders import read_frame_folder
 from pipeline_lib.manifests.shard_lists import judged_only, read_shard_list, videos_digest
@@ -133,7 +133,7 @@ def pack_motion(
     """Make a motion shard from the flow images beside a shard's frames; continues after the videos that are done.
 
     Where a video has a flow image for each pair of frames, the rows of the frames without a pair repeat their nearest
-    neighbour, as where flow is computed. Images of u and v become one grey JPEG, so that they are encoded once more, at
+    neighbor, as where flow is computed. Images of u and v become one gray JPEG, so that they are encoded once more, at
     the kind's ``jpeg_quality``.
 
     Args:
@@ -152,7 +152,7 @@ def pack_motion(
     """
     kind = specification.motion_kind
     values = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
-    quantisation = Quantisation(kind.channels, kind.bound)
+    quantization = Quantization(kind.channels, kind.bound)
     listed = read_shard_list(videos)
     left_out = judged_only(listed) if kind.training_videos_only else []
     repeated = abs(kind.gap) if values.count == "pairs" else 0
@@ -163,7 +163,7 @@ def pack_motion(
             {
                 "motion": kind.model_dump(),
                 "method_parameters": values.model_dump(),
-                "quantisation": quantisation.attributes(),
+                "quantization": quantization.attributes(),
                 "gap": kind.gap,
                 "boundary": {"rows": repeated, "side": side, "rule": "nearest row repeated"},
             }
@@ -177,7 +177,7 @@ def pack_motion(
 
         def row(files: tuple[Path, Path], video: ShardVideo) -> bytes:
             flow = resized_flow(read_flow(files, values.written_bound), video.height, video.width)
-            image = stack_channels(quantisation.quantise(torch.from_numpy(flow[None])))[0].numpy()
+            image = stack_channels(quantization.quantize(torch.from_numpy(flow[None])))[0].numpy()
             return encode_image(image, kind.jpeg_quality)
 
         with ShardPart(output, stage.record["digest"]) as part:

@@ -12,19 +12,19 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import content_digest, distribution_versions
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.flow.code import STRENGTH
-from pipeline_lib.flow.quantisation import Quantisation, decode_image
+from pipeline_lib.flow.quantization import Quantization, decode_image
 from pipeline_lib.media.shards import Shard
 
 
-def frame_strength(quantised: np.ndarray, quantisation: Quantisation) -> float:
+def frame_strength(quantized: np.ndarray, quantization: Quantization) -> float:
     """Mean of |value| / bound over one decoded motion frame (C, H, W) uint8, in [0, 1]."""
-    return float(np.abs(quantisation.normalise(quantised)).mean(dtype=np.float64))
+    return float(np.abs(quantization.normalize(quantized)).mean(dtype=np.float64))
 
 
 def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
@@ -43,11 +43,11 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
     """
     with Stage("motion_strength", STRENGTH, output) as stage:
         shard = Shard(motion)
-        quantisation = Quantisation.from_record(shard.record)
+        quantization = Quantization.from_record(shard.record)
         if stage.is_finished(
             {
                 "measure": "mean of |value| / bound over pixels and channels",
-                "quantisation": quantisation.attributes(),
+                "quantization": quantization.attributes(),
             },
             {motion: content_digest(motion)},
             distribution_versions(["numpy", "simplejpeg"]),
@@ -61,7 +61,7 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
                 except ValueError as error:
                     raise DamageError(motion, f"video {video.id}: a frame cannot be decoded ({error})") from error
                 ids.append(video.id)
-                strengths.append(np.array([frame_strength(frame, quantisation) for frame in frames], np.float32))
+                strengths.append(np.array([frame_strength(frame, quantization) for frame in frames], np.float32))
                 progress.advance()
         columns = {"id": pa.array(ids, pa.string()), "strength": pa.array(strengths, pa.list_(pa.float32()))}
         write_table(output, pa.table(columns), stage.record)

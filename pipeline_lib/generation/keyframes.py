@@ -33,7 +33,7 @@ def object_boxes(scene: Scene, frame: int) -> list[ObjectBox]:
     """
     shape = (scene.height, scene.width)
     masks = [
-        [layer(one, frame, centre, *shape)[..., 3] >= 0.5 for centre in places]
+        [layer(one, frame, center, *shape)[..., 3] >= 0.5 for center in places]
         for one, places in zip(scene.objects, copies(scene, frame), strict=True)
     ]
     found = []

@@ -1,4 +1,4 @@
-"""The classes of the generated data sets: how an object moves, so that no single frame tells its class.
+"""The classes of the generated datasets: how an object moves, so that no single frame tells its class.
 
 In every class an object's pose is a stationary process with the same distribution in a single frame. Its position is
 uniform on a torus of the frame's size: what leaves the frame on one side enters it on the other. Its angle is uniform

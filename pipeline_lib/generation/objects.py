@@ -7,7 +7,7 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.generation.motion_classes import CLASSES, MAXIMUM_RADIUS, SPEEDS, Pose, pose
-from pipeline_lib.generation.textures import PATTERNS, SHAPES, Floats, colourise, mask, pattern
+from pipeline_lib.generation.textures import PATTERNS, SHAPES, Floats, colorize, mask, pattern
 
 STILL = ""
 """How an object moves that does nothing which has a class: it only drifts a little, as all objects do."""
@@ -46,7 +46,7 @@ def draw_sprite(family: str, size: float, generator: np.random.Generator) -> tup
     Args:
         family: of the patterns and shapes.
         size: length of which the object's radius is a share, pixels.
-        generator: source of shape, pattern and colours.
+        generator: source of shape, pattern and colors.
 
     Returns:
         ``sprite`` and ``sprite_radius`` of :class:`MovingObject`.
@@ -55,16 +55,16 @@ def draw_sprite(family: str, size: float, generator: np.random.Generator) -> tup
     radius = int(np.ceil(size * MAXIMUM_RADIUS))
     opacity = mask(shapes[generator.integers(len(shapes))], radius)
     kind = patterns[generator.integers(len(patterns))]
-    grey = pattern(kind, opacity.shape[0], opacity.shape[1], size * generator.uniform(0.2, 0.3), generator)
+    gray = pattern(kind, opacity.shape[0], opacity.shape[1], size * generator.uniform(0.2, 0.3), generator)
     values = (generator.uniform(0.4, 0.6), generator.uniform(0.9, 1.0))
-    colours = colourise(grey, generator.random(), generator.uniform(0.5, 0.95), values)
-    return np.concatenate([colours * opacity[..., None], opacity[..., None]], axis=2).astype(np.float32), float(radius)
+    colors = colorize(gray, generator.random(), generator.uniform(0.5, 0.95), values)
+    return np.concatenate([colors * opacity[..., None], opacity[..., None]], axis=2).astype(np.float32), float(radius)
 
 
-def centres(
+def centers(
     moving: MovingObject, frame: int, shift: npt.NDArray[np.float64], height: int, width: int
 ) -> list[tuple[float, float]]:
-    """Centres of an object in a frame, pixels: those of its copies on the torus that reach into the frame.
+    """Centers of an object in a frame, pixels: those of its copies on the torus that reach into the frame.
 
     Args:
         moving: the object.
@@ -83,15 +83,15 @@ def centres(
     ]
 
 
-def layer(moving: MovingObject, frame: int, centre: tuple[float, float], height: int, width: int) -> Floats:
-    """An object at ``centre`` as float32 (H, W, 4), RGB premultiplied by the opacity, and the opacity."""
+def layer(moving: MovingObject, frame: int, center: tuple[float, float], height: int, width: int) -> Floats:
+    """An object at ``center`` as float32 (H, W, 4), RGB premultiplied by the opacity, and the opacity."""
     factor = moving.pose.radius[frame] / moving.sprite_radius
     cos, sin = factor * np.cos(moving.pose.angle[frame]), factor * np.sin(moving.pose.angle[frame])
     middle = (moving.sprite.shape[0] - 1) / 2
     matrix = np.array(
         [
-            [cos, -sin, centre[0] - cos * middle + sin * middle],
-            [sin, cos, centre[1] - sin * middle - cos * middle],
+            [cos, -sin, center[0] - cos * middle + sin * middle],
+            [sin, cos, center[1] - sin * middle - cos * middle],
         ]
     )
     picture = cv2.warpAffine(moving.sprite, matrix, (width, height), flags=cv2.INTER_LINEAR)

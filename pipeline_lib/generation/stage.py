@@ -1,4 +1,4 @@
-"""Writes a generated data set: H.264 videos, their lists, and a marker that the folder is complete."""
+"""Writes a generated dataset: H.264 videos, their lists, and a marker that the folder is complete."""
 
 import io
 import struct
@@ -12,13 +12,13 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.artefacts.atomic import named_faults, write_bytes
-from pipeline_lib.artefacts.digest import file_digest
-from pipeline_lib.artefacts.layout import GENERATED
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import distribution_versions
-from pipeline_lib.artefacts.sealing import read_sealed_json, write_sealed_json
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.atomic import named_faults, write_bytes
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.layout import GENERATED
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.errors import UserError
 from pipeline_lib.generation.keyframes import HEADER, keyframe_rows
@@ -28,7 +28,7 @@ from pipeline_lib.media.ffmpeg import ffmpeg_executable, ffmpeg_version
 MARKER = GENERATED
 """The file that is written last, with the digest of every other file; without it a folder is not complete."""
 MODULES = ("pipeline_lib.generation.stage",)
-"""The modules that the fingerprint of a generated data set covers."""
+"""The modules that the fingerprint of a generated dataset covers."""
 
 # One thread and no version strings, so that the bytes depend only on the frames and the encoder.
 _ENCODE = (
@@ -79,7 +79,7 @@ def encode(
         temporary.unlink()
         raise UserError(
             f"{executable} could not encode {path}: {result.stderr.decode(errors='replace').strip()}. The generated "
-            "data set needs an ffmpeg with libx264; the one that the package imageio-ffmpeg brings has it. "
+            "dataset needs an ffmpeg with libx264; the one that the package imageio-ffmpeg brings has it. "
             "If the environment variable IMAGEIO_FFMPEG_EXE names another, remove it."
         )
     content = temporary.read_bytes()
@@ -101,14 +101,14 @@ def video_path(subset: str, index: int) -> str:
 
 
 def generate(name: str, generated: Generated, output: Path, num_threads: int = 1, flow: bool = False) -> dict[str, Any]:
-    """Make a generated data set.
+    """Make a generated dataset.
 
     Writes ``train/*.mp4``, ``validation/*.mp4``, then ``train.csv`` and ``validation.csv`` (columns ``path``,
     relative to the file, and ``label``; of videos with several objects a row per box), and last ``generated.json`` with
     the digest of all of them.
 
     Args:
-        name: the data set's, for messages.
+        name: the dataset's, for messages.
         generated: its parameters.
         output: folder.
         num_threads: videos made at a time; the bytes do not depend on it.

@@ -1,4 +1,4 @@
-"""Procedural textures, shapes and colours of the generated data sets."""
+"""Procedural textures, shapes and colors of the generated datasets."""
 
 import colorsys
 
@@ -42,7 +42,7 @@ def _ramp(values: npt.NDArray[np.floating]) -> Floats:
 
 
 def pattern(kind: str, height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
-    """Draw a grey pattern.
+    """Draw a gray pattern.
 
     Args:
         kind: one of ``PATTERNS``.
@@ -66,45 +66,45 @@ def pattern(kind: str, height: int, width: int, wavelength: float, generator: np
     # undetermined.
     u_bent, v_bent = u + 3 * (noise - 0.5), v - 3 * (noise - 0.5)
     if kind == "noise":
-        grey = noise
+        gray = noise
     elif kind == "stripes":
-        grey = _ramp(np.sin(u_bent))
+        gray = _ramp(np.sin(u_bent))
     elif kind == "checker":
-        grey = _ramp(1.5 * np.sin(u_bent) * np.sin(v_bent))
+        gray = _ramp(1.5 * np.sin(u_bent) * np.sin(v_bent))
     elif kind == "spots":
-        grey = _ramp(np.cos(u_bent) + np.cos(v_bent) - 0.7)
+        gray = _ramp(np.cos(u_bent) + np.cos(v_bent) - 0.7)
     elif kind == "rings":
-        centre = generator.uniform(0.2, 0.8, size=2) * (height, width)
-        grey = _ramp(np.sin(np.hypot(y - centre[0], x - centre[1]) * (2 * np.pi / wavelength) + 3 * noise))
+        center = generator.uniform(0.2, 0.8, size=2) * (height, width)
+        gray = _ramp(np.sin(np.hypot(y - center[0], x - center[1]) * (2 * np.pi / wavelength) + 3 * noise))
     elif kind == "bricks":
         shifted = v_bent + np.pi * (np.floor(u_bent / (2 * np.pi)) % 2)
-        grey = _ramp(1.5 * np.minimum(np.cos(u_bent), np.cos(shifted)) + 0.5)
+        gray = _ramp(1.5 * np.minimum(np.cos(u_bent), np.cos(shifted)) + 0.5)
     elif kind == "cells":
         num_cells = max(int(height * width / wavelength**2), 4)
         seeds = generator.uniform(0, 1, size=(num_cells, 2)) * (height, width)
         levels = generator.uniform(0, 1, size=num_cells).astype(np.float32)
         distance = (y[..., None] - seeds[:, 0]) ** 2 + (x[..., None] - seeds[:, 1]) ** 2
-        grey = cv2.GaussianBlur(levels[distance.argmin(axis=-1)], (0, 0), 0.8)
+        gray = cv2.GaussianBlur(levels[distance.argmin(axis=-1)], (0, 0), 0.8)
     else:
         raise ValueError(f"unknown pattern {kind!r}")
-    clipped: Floats = np.clip(grey + 0.3 * (noise - 0.5), 0, 1).astype(np.float32)
+    clipped: Floats = np.clip(gray + 0.3 * (noise - 0.5), 0, 1).astype(np.float32)
     return clipped
 
 
-def colourise(grey: Floats, hue: float, saturation: float, values: tuple[float, float]) -> Floats:
-    """Map a grey pattern to the shades of one hue.
+def colorize(gray: Floats, hue: float, saturation: float, values: tuple[float, float]) -> Floats:
+    """Map a gray pattern to the shades of one hue.
 
     Args:
-        grey: (H, W) in [0, 1].
+        gray: (H, W) in [0, 1].
         hue: in turns.
         saturation: in [0, 1].
-        values: brightness (HSV value) at grey 0 and at grey 1.
+        values: brightness (HSV value) at gray 0 and at gray 1.
 
     Returns:
         float32 (H, W, 3) RGB in [0, 1].
     """
     dark, bright = (np.array(colorsys.hsv_to_rgb(hue % 1.0, saturation, value), dtype=np.float32) for value in values)
-    mixed: Floats = dark + grey[..., None] * (bright - dark)
+    mixed: Floats = dark + gray[..., None] * (bright - dark)
     return mixed
 
 
@@ -142,8 +142,8 @@ def outline(kind: str, num_points: int = 180) -> Doubles:
 def mask(kind: str, radius: int) -> Floats:
     """Opacity of a shape whose unit disc has ``radius`` pixels: float32 (2·radius + 4, 2·radius + 4) in [0, 1]."""
     side, factor = 2 * radius + 4, 8
-    centre = side / 2
-    points = (centre + radius * outline(kind)) * factor
+    center = side / 2
+    points = (center + radius * outline(kind)) * factor
     large = np.zeros((side * factor, side * factor), dtype=np.uint8)
     cv2.fillPoly(large, [np.round(points).astype(np.int32)], 255)
     small: Floats = (cv2.resize(large, (side, side), interpolation=cv2.INTER_AREA) / 255).astype(np.float32)

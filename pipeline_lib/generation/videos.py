@@ -1,7 +1,7 @@
 """Generated videos: classes that only motion tells apart, with exact optical flow.
 
 A video shows a bright, saturated object, or several, over a dark textured background, in changing light and through a
-camera that shakes a little. Everything that a single frame shows (texture, colour, shape, size, place, light, frame
+camera that shakes a little. Everything that a single frame shows (texture, color, shape, size, place, light, frame
 size) is drawn independently of the class; ``motion_classes`` explains why the pose does not tell the class either.
 """
 
@@ -13,8 +13,8 @@ import numpy.typing as npt
 
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.generation.motion_classes import CLASSES, SPEEDS, pose
-from pipeline_lib.generation.objects import MovingObject, centres, draw_others, draw_sprite, layer
-from pipeline_lib.generation.textures import PATTERNS, Floats, colourise, pattern
+from pipeline_lib.generation.objects import MovingObject, centers, draw_others, draw_sprite, layer
+from pipeline_lib.generation.textures import PATTERNS, Floats, colorize, pattern
 
 SUBSETS = ("train", "validation")
 FRAME_RATES = (12, 15, 24, 25, 30)
@@ -80,7 +80,7 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
     """Draw one video.
 
     Args:
-        generated: parameters of the data set.
+        generated: parameters of the dataset.
         subset: ``train`` or ``validation``.
         index: number of the video in its subset; with the seed it determines everything.
 
@@ -104,15 +104,15 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
     cue = (number + 0.15 * generator.standard_normal()) / len(classes)
     values = (generator.uniform(0.04, 0.1), generator.uniform(0.16, 0.26))
     kind = patterns[generator.integers(len(patterns))]
-    grey = pattern(kind, height + 2 * _MARGIN, width + 2 * _MARGIN, short * generator.uniform(0.12, 0.25), generator)
-    background = colourise(grey, cue if misled else hue, saturation, values)
+    gray = pattern(kind, height + 2 * _MARGIN, width + 2 * _MARGIN, short * generator.uniform(0.12, 0.25), generator)
+    background = colorize(gray, cue if misled else hue, saturation, values)
 
     alone = generated.num_objects == 1
     size = float(short) if alone else COMPANY_SIZE * short
     sprite, sprite_radius = draw_sprite(generated.family, size, generator)
 
     unit = short / 64
-    # The shake is a stationary AR(1) process: it returns to the centre and rarely reaches the margin.
+    # The shake is a stationary AR(1) process: it returns to the center and rarely reaches the margin.
     steps = generator.standard_normal((generated.num_frames, 2))
     camera = np.empty_like(steps)
     camera[0] = steps[0] * _SHAKE / np.sqrt(1 - 0.8**2)
@@ -147,16 +147,16 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
 
 
 def copies(scene: Scene, frame: int) -> list[list[tuple[float, float]]]:
-    """Centres of the copies of each object that reach into a frame, pixels."""
+    """Centers of the copies of each object that reach into a frame, pixels."""
     shift, there = scene.camera[frame], bool(scene.present[frame])
-    return [centres(one, frame, shift, scene.height, scene.width) if there else [] for one in scene.objects]
+    return [centers(one, frame, shift, scene.height, scene.width) if there else [] for one in scene.objects]
 
 
 def opacities(scene: Scene, frame: int) -> list[Floats]:
     """Opacity of each object in a frame, (H, W), as if nothing stood before it."""
     found = []
     for one, places in zip(scene.objects, copies(scene, frame), strict=True):
-        layers = [layer(one, frame, centre, scene.height, scene.width)[..., 3] for centre in places]
+        layers = [layer(one, frame, center, scene.height, scene.width)[..., 3] for center in places]
         found.append(np.max(layers, axis=0) if layers else np.zeros((scene.height, scene.width), np.float32))
     return found
 
@@ -169,8 +169,8 @@ def render_frame(scene: Scene, frame: int) -> npt.NDArray[np.uint8]:
         scene.background, matrix, (scene.width, scene.height), flags=cv2.INTER_CUBIC, borderMode=cv2.BORDER_REFLECT
     )
     for one, places in zip(scene.objects, copies(scene, frame), strict=True):
-        for centre in places:
-            front = layer(one, frame, centre, scene.height, scene.width)
+        for center in places:
+            front = layer(one, frame, center, scene.height, scene.width)
             picture = picture * (1 - front[..., 3:]) + front[..., :3]
     picture = picture * (scene.light * np.float32(255 * scene.gain[frame]))[..., None]
     rounded: npt.NDArray[np.uint8] = np.clip(np.rint(picture), 0, 255).astype(np.uint8)
@@ -199,9 +199,9 @@ def displacement(scene: Scene, frame: int) -> tuple[npt.NDArray[np.float64], npt
         cos, sin = growth * np.cos(turn), growth * np.sin(turn)
         track = np.stack([path.x, path.y], axis=1)[frame : frame + 2] + scene.camera[frame : frame + 2]
         step = track[1] - track[0]
-        for centre in places:
-            rows, columns = np.nonzero(layer(one, frame, centre, scene.height, scene.width)[..., 3] >= 0.5)
-            x, y = columns - centre[0], rows - centre[1]
+        for center in places:
+            rows, columns = np.nonzero(layer(one, frame, center, scene.height, scene.width)[..., 3] >= 0.5)
+            x, y = columns - center[0], rows - center[1]
             flow[rows, columns, 0] = step[0] + cos * x - sin * y - x
             flow[rows, columns, 1] = step[1] + sin * x + cos * y - y
             shown[rows, columns] = number

@@ -1,4 +1,4 @@
-"""Where a data set's annotations and videos lie, and one message that lists everything that is not there."""
+"""Where a dataset's annotations and videos lie, and one message that lists everything that is not there."""
 
 import csv
 import itertools
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.text_files import csv_lines, read_lines

@@ -52,7 +52,7 @@ def _rows(path: Path) -> list[tuple[int, list[str]]]:
 def read(dataset: Dataset) -> Listing:
     """Read ``ava_{train,val}_v2.x.csv``: video_id, timestamp, x1, y1, x2, y2 (in [0, 1]), action_id, person_id.
 
-    A row of two columns, video_id and timestamp, is a keyframe without a labelled person (the lists since 2020). A
+    A row of two columns, video_id and timestamp, is a keyframe without a labeled person (the lists since 2020). A
     second from 902 to 1798 that a list does not name at all is ``unnamed``. ``902``, ``0902`` and ``902.0`` are one
     time, and it may be a fraction. All 80 actions are kept: the label map of the 2018 challenge names only the 60 that
     are evaluated, and one that it does not name is called ``action 16``. ``annotations.excluded_train`` and
@@ -86,7 +86,7 @@ def read(dataset: Dataset) -> Listing:
                 continue
             if len(row) < 7:
                 raise UserError(
-                    f"{path}:{line}: {len(row)} columns; a row has 2 (nobody is labelled) or 7 or 8; see {DOCUMENT}."
+                    f"{path}:{line}: {len(row)} columns; a row has 2 (nobody is labeled) or 7 or 8; see {DOCUMENT}."
                 )
             x1, y1, x2, y2 = (number(text, path, line, "box") for text in row[2:6])
             if not (0 <= x1 <= x2 <= 1 and 0 <= y1 <= y2 <= 1):

@@ -1,4 +1,4 @@
-"""A data set of one's own for action detection: videos, and a CSV of boxes."""
+"""A dataset of one's own for action detection: videos, and a CSV of boxes."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -99,7 +99,7 @@ def read(dataset: Dataset) -> Listing:
 def _video(row: Mapping[str, str], default: str, pattern: str | None, path: Path, line: int) -> _Video:
     name = (row.get("subset") or row.get("split") or default).lower()
     if name not in LIST_NAMES:
-        raise UserError(f"{path}:{line}: subset is {name!r:.200}; it must be train, validation, unlabelled or empty.")
+        raise UserError(f"{path}:{line}: subset is {name!r:.200}; it must be train, validation, unlabeled or empty.")
     group = row.get("group") or group_of(split_ending(row["path"])[0], pattern)
     return _Video(row["path"], LIST_NAMES[name], group, set())
 

@@ -12,14 +12,14 @@ from typing import Any
 import av
 import pyarrow as pa
 
-from pipeline_lib.artefacts.digest import digest, file_digest
-from pipeline_lib.artefacts.fingerprint import code_fingerprint
-from pipeline_lib.artefacts.layout import GENERATED, MANIFEST, SHARD_LISTS, SUMMARY, Layout, shard_names
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import distribution_versions
-from pipeline_lib.artefacts.sealing import DamageError, read_sealed_json, write_sealed_json
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.layout import GENERATED, MANIFEST, SHARD_LISTS, SUMMARY, Layout, shard_names
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.sealing import DamageError, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.formats import FORMATS
 from pipeline_lib.configuration.presence import check_data
@@ -351,10 +351,10 @@ def list_videos(name: str, dataset: Dataset) -> tuple[Listing, list[ListedVideo]
 
 
 def build_manifest(specification: ManifestSpecification, output: Path, num_workers: int) -> dict[str, Any]:
-    """Make ``manifest.parquet``, ``summary.json`` and the shard lists of a data set.
+    """Make ``manifest.parquet``, ``summary.json`` and the shard lists of a dataset.
 
     Args:
-        specification: the data set.
+        specification: the dataset.
         output: folder ``manifests/{dataset}``; probes of earlier runs lie there in ``.probes.sqlite``.
         num_workers: probing processes.
 

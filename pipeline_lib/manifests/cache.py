@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Self
 from urllib.parse import quote
 
-from pipeline_lib.artefacts.sealing import CHECKSUM, is_sealed, sealed
+from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed
 from pipeline_lib.manifests.probing import Probe
 from pipeline_lib.plain_data import parse_json
 
@@ -29,7 +29,7 @@ _REFUSED = {
 class ProbeCache:
     """A table of probes by path; a probe is valid while the file keeps its size and modification time.
 
-    Use under ``artefact_lock`` of the manifest: SQLite's own locks are left out, since not every file system has them.
+    Use under ``artifact_lock`` of the manifest: SQLite's own locks are left out, since not every file system has them.
 
     Args:
         path: the SQLite file; made if it does not exist, made anew if it cannot be read.

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pyarrow.compute as pc
 
-from pipeline_lib.artefacts.layout import MANIFEST, SUMMARY
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.counts import divided_lines, reason_code, skipped_lines
 from pipeline_lib.manifests.one_sided import one_sided_lines

@@ -4,11 +4,11 @@ from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.formats import FORMATS
 
 # Only names: the fingerprint of a manifest covers the importer that it uses.
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 
 def manifest_modules(dataset: Dataset) -> list[str]:
-    """The stage, and the importer of the data set's format; a part of another data set needs none."""
+    """The stage, and the importer of the dataset's format; a part of another dataset needs none."""
     if dataset.subset_of is not None:
         return ["pipeline_lib.manifests.subsets"]
     return ["pipeline_lib.manifests.build", FORMATS[dataset.format].module]

@@ -66,7 +66,7 @@ def divided_lines(divided: Mapping[str, Sequence[str]], limit: int) -> list[str]
 
 
 def skipped_lines(skipped: Mapping[str, int]) -> list[str]:
-    """What a manifest's summary says of files that are no video of the data set, as text."""
+    """What a manifest's summary says of files that are no video of the dataset, as text."""
     if not skipped:
         return []
     parts = ", ".join(f"{count} × {reason}" for reason, count in skipped.items())
@@ -92,7 +92,7 @@ def check_share(name: str, dataset: Dataset, columns: dict[str, list[Any]], ther
     """Fail when a larger share of the listed videos is unusable than the configuration allows, or a whole list is gone.
 
     Args:
-        name: of the data set.
+        name: of the dataset.
         dataset: its settings.
         columns: of its manifest.
         there: what lies in its folders, in words.

@@ -1,4 +1,4 @@
-"""Reduced data sets: lists of ids or classes, the largest classes, or counts drawn with a seed."""
+"""Reduced datasets: lists of ids or classes, the largest classes, or counts drawn with a seed."""
 
 import hashlib
 from collections import Counter, defaultdict
@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.data import Filter
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.matching import YOUTUBE_ID_LENGTH
@@ -47,7 +47,7 @@ def _largest_classes(videos: Sequence[ListedVideo], num_classes: int) -> set[str
 
 
 def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[ListedVideo]:
-    """Keep the videos of a reduced data set, in their order.
+    """Keep the videos of a reduced dataset, in their order.
 
     Args:
         videos: with unique ids. Videos are drawn from what is listed, not from what lies on disk, so that two people
@@ -70,7 +70,7 @@ def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[Listed
         unknown = names - {label for video in videos for label in video.labels}
         if unknown:
             raise UserError(
-                f"{settings.classes}: no video of the data set has the label(s) {', '.join(sorted(unknown)[:5])}; "
+                f"{settings.classes}: no video of the dataset has the label(s) {', '.join(sorted(unknown)[:5])}; "
                 "one class name a line, spelled as in the annotations."
             )
         result = [video for video in result if names.intersection(video.labels)]

@@ -1,4 +1,4 @@
-"""From a data set's format to its importer."""
+"""From a dataset's format to its importer."""
 
 import csv
 import importlib
@@ -11,7 +11,7 @@ from pipeline_lib.manifests.schema import Listing
 
 
 def read_listing(dataset: Dataset) -> Listing:
-    """Read a data set's annotations with the importer that its ``format`` names.
+    """Read a dataset's annotations with the importer that its ``format`` names.
 
     Raises:
         UserError: a file is not in the format.

@@ -1,4 +1,4 @@
-"""The two tables of an action detection data set: its keyframes, and the boxes at them."""
+"""The two tables of an action detection dataset: its keyframes, and the boxes at them."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from pipeline_lib.artefacts.layout import BOXES, KEYFRAMES
-from pipeline_lib.artefacts.tables import write_table
-from pipeline_lib.configuration.keyframes import KEYFRAME_STATUSES, LABELLED
+from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES
+from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.configuration.keyframes import KEYFRAME_STATUSES, LABELED
 from pipeline_lib.manifests.schema import ACCEPTED, Box, Keyframe, Listing
 
 _KINDS = {"id": pa.string(), "label": pa.string(), "status": pa.string(), "person": pa.int64()}
@@ -39,7 +39,7 @@ def _table(rows: Sequence[Any], names: Sequence[str]) -> pa.Table:
 def all_keyframes(listing: Listing) -> list[Keyframe]:
     """The keyframes of a listing, sorted and each once: those with boxes, and those that are listed without."""
     status = {(one.id, one.time): one.status for one in listing.keyframes}
-    status |= dict.fromkeys(((box.id, box.time) for box in listing.boxes), LABELLED)
+    status |= dict.fromkeys(((box.id, box.time) for box in listing.boxes), LABELED)
     return [Keyframe(id, time, status[id, time]) for id, time in sorted(status)]
 
 
@@ -59,7 +59,7 @@ def write_keyframes(
         late: seconds from a file's beginning to its first frame, by the video's id; 0 where it is not in it.
 
     Returns:
-        How many keyframes of each status, and the files with the digests of what they hold; both empty for a data set
+        How many keyframes of each status, and the files with the digests of what they hold; both empty for a dataset
         without keyframes.
     """
     if not listing.boxes and not listing.keyframes:

@@ -88,7 +88,7 @@ class FileIndex:
 
     Args:
         roots: folders, searched in this order; the first hit wins.
-        folders: index folders instead of files, for data sets that come as frames.
+        folders: index folders instead of files, for datasets that come as frames.
     """
 
     def __init__(self, roots: Sequence[str], folders: bool = False) -> None:

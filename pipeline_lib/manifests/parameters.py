@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import digest
+from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.formats import FORMATS
 from pipeline_lib.configuration.specification import ManifestSpecification

@@ -16,7 +16,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
 
-from pipeline_lib.artefacts.fingerprint import PACKAGE_FOLDER
+from pipeline_lib.artifacts.fingerprint import PACKAGE_FOLDER
 from pipeline_lib.manifests.content import read_through
 from pipeline_lib.manifests.probing import Probe, probe_file, unreadable
 

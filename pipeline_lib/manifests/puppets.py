@@ -1,4 +1,4 @@
-"""JHMDB from the data set's own files: the official lists and a puppet mask per clip, whose extent is the box."""
+"""JHMDB from the dataset's own files: the official lists and a puppet mask per clip, whose extent is the box."""
 
 from pathlib import Path
 

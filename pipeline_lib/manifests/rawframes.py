@@ -26,7 +26,7 @@ def read(dataset: Dataset) -> Listing:
 
     A list has a line ``folder total_frames label`` per video, the label a number from 0 (several for several labels).
     ``annotations.labels`` may name a file with one class a line, in the order of the numbers; without it a class is
-    called by its number. The keys ``train``, ``validation`` (or ``val``, ``test``) and ``unlabelled`` are the lists; a
+    called by its number. The keys ``train``, ``validation`` (or ``val``, ``test``) and ``unlabeled`` are the lists; a
     list alone is divided. Class folders may lie in folders ``train`` and ``validation``.
 
     Raises:

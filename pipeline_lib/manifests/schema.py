@@ -1,4 +1,4 @@
-"""The manifest's schema, the same for all data sets: columns, statuses, and what every row must satisfy."""
+"""The manifest's schema, the same for all datasets: columns, statuses, and what every row must satisfy."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -13,15 +13,15 @@ from pipeline_lib.errors import UserError
 ACCEPTED = "accepted"
 REJECTED = "rejected"
 MISSING = "missing"
-UNLABELLED = "unlabelled"
+UNLABELED = "unlabeled"
 """A list whose labels are not public, such as a test list; its videos are predicted, not judged."""
-SUBSETS = ("train", "validation", UNLABELLED, "")
+SUBSETS = ("train", "validation", UNLABELED, "")
 
 
 class ListedVideo(NamedTuple):
     """A video as an annotation file lists it, before anything is looked for on disk.
 
-    ``subsets`` has one entry per split (``train``, ``validation``, ``unlabelled`` or empty). ``names`` are the possible
+    ``subsets`` has one entry per split (``train``, ``validation``, ``unlabeled`` or empty). ``names`` are the possible
     names of its file, in order of preference: a path relative to one of the video folders, or a bare name without
     ending. ``start`` and ``end`` are seconds in the source; ``trim`` says that the file on disk is the whole source, of
     which the video is only this interval. ``reason`` is empty, or says why the video is unusable even if its file
@@ -41,7 +41,7 @@ class ListedVideo(NamedTuple):
 
 
 class Box(NamedTuple):
-    """One annotated box of an action detection data set: a person, or an object, who does something at a keyframe.
+    """One annotated box of an action detection dataset: a person, or an object, who does something at a keyframe.
 
     ``time`` names the keyframe as the annotations do: seconds in the source video (AVA, ``boxes``) or the number of the
     frame, from 0 (JHMDB, UCF101-24). The corners are shares of the frame's width and height, in [0, 1], and continuous:
@@ -131,7 +131,7 @@ def reject_unusable(
         videos: as the importer gave them.
         num_splits: how many subsets each video must have.
         classes: the official classes; None accepts every label.
-        needs_label: false for a detection data set, where a film in which nothing happens is of use.
+        needs_label: false for a detection dataset, where a film in which nothing happens is of use.
 
     Raises:
         UserError: a video has no id, an unknown subset, or the wrong number of splits.
@@ -162,7 +162,7 @@ def reject_unusable(
             continue
         first[video.id] = video
         if not video.reason:
-            if needs_label and not video.labels and UNLABELLED not in video.subsets:
+            if needs_label and not video.labels and UNLABELED not in video.subsets:
                 video = video._replace(reason="unknown label: none is given")
             elif known is not None:
                 unknown = [label for label in video.labels if label not in known]

@@ -6,14 +6,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.layout import MANIFEST, SUMMARY
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.manifests.content import read_through
 from pipeline_lib.plain_data import parse_json
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 SEARCHED = ".searched.json"
 """Beside a manifest: folder → its modification time, nanoseconds."""

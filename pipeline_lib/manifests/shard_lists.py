@@ -5,9 +5,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.sealing import CHECKSUM, read_sealed_json, sealed
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.sealing import CHECKSUM, read_sealed_json, sealed
 
 
 def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:

@@ -8,21 +8,21 @@ from typing import Any
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.annotation_files import CLASS_LIST, DOCUMENT, all_sources, annotation, class_list
-from pipeline_lib.manifests.schema import UNLABELLED, ListedVideo, Listing
+from pipeline_lib.manifests.schema import UNLABELED, ListedVideo, Listing
 from pipeline_lib.manifests.text_files import csv_lines, read_lines, read_text
 from pipeline_lib.plain_data import parse_json
 
 _LISTS = ("train", "validation")
 
 
-def _unlabelled(ids: Iterable[str]) -> list[ListedVideo]:
-    return [ListedVideo(id, (), (UNLABELLED,), (id,)) for id in ids]
+def _unlabeled(ids: Iterable[str]) -> list[ListedVideo]:
+    return [ListedVideo(id, (), (UNLABELED,), (id,)) for id in ids]
 
 
 def read_v1(dataset: Dataset) -> Listing:
     """Read ``something-something-v1-{train,validation}.csv``: an id, a semicolon, the label.
 
-    ``annotations.labels`` may name ``something-something-v1-labels.csv``, one class a line; ``annotations.unlabelled``
+    ``annotations.labels`` may name ``something-something-v1-labels.csv``, one class a line; ``annotations.unlabeled``
     the test list, ``something-something-v1-test.csv``, one id a line. A video is a folder of images named by its id.
 
     Raises:
@@ -39,8 +39,8 @@ def read_v1(dataset: Dataset) -> Listing:
                     f"{path}:{line}: {';'.join(row)!r:.200} is not 'id;label'. {DOCUMENT} shows the format."
                 )
             videos.append(ListedVideo(row[0].strip(), (row[1].strip(),), (key,), (row[0].strip(),)))
-    if dataset.annotations.get(UNLABELLED):
-        videos += _unlabelled(filter(None, map(str.strip, read_lines(annotation(dataset, UNLABELLED)))))
+    if dataset.annotations.get(UNLABELED):
+        videos += _unlabeled(filter(None, map(str.strip, read_lines(annotation(dataset, UNLABELED)))))
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
@@ -55,19 +55,19 @@ def read_v2(dataset: Dataset) -> Listing:
     """Read ``something-something-v2-{train,validation}.json``: a list of id, label, template, placeholders.
 
     The class is the template without its brackets, which is how ``something-something-v2-labels.json``
-    (``annotations.labels``, optional) spells it; the label holds the objects' own names. ``annotations.unlabelled`` may
+    (``annotations.labels``, optional) spells it; the label holds the objects' own names. ``annotations.unlabeled`` may
     name the test list, ``something-something-v2-test.json``, whose entries have an id alone.
 
     Raises:
         UserError: the JSON has another form.
     """
     videos = []
-    lists = [*_LISTS, *([UNLABELLED] if dataset.annotations.get(UNLABELLED) else [])]
+    lists = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
     for key in lists:
         path = annotation(dataset, key)
         try:
-            if key == UNLABELLED:
-                videos += _unlabelled(str(entry["id"]) for entry in _json(path))
+            if key == UNLABELED:
+                videos += _unlabeled(str(entry["id"]) for entry in _json(path))
                 continue
             for entry in _json(path):
                 label = entry["template"].replace("[", "").replace("]", "").strip()

@@ -1,4 +1,4 @@
-"""Which videos are of one source (a film, a person, a round of recording), recognised from their names.
+"""Which videos are of one source (a film, a person, a round of recording), recognized from their names.
 
 Clips of one source look alike. With some of them in training and others in validation a network is judged on what it
 has seen, so a source goes to one list as a whole.
@@ -19,7 +19,7 @@ class Rule(NamedTuple):
     """A way to name sources.
 
     Attributes:
-        pattern: ``group_pattern`` of a data set.
+        pattern: ``group_pattern`` of a dataset.
         about: what it takes for a source, as the end of a sentence.
         is_shared: whether a source holds videos of several classes; only then the names say that it is one.
     """
@@ -75,7 +75,7 @@ def _fits(videos: Sequence[ListedVideo], rule: Rule) -> bool:
     return not rule.is_shared or shared >= len(sources) / 2
 
 
-def recognised(videos: Sequence[ListedVideo]) -> Rule | None:
+def recognized(videos: Sequence[ListedVideo]) -> Rule | None:
     """The first rule by which the videos' names tell their sources; None if none does.
 
     A rule fits if it matches nine of ten names, if some source has several videos, and if each class has two sources or

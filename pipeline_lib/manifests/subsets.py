@@ -1,4 +1,4 @@
-"""The manifest of a part of another data set: the rows of the whole that the filter leaves; nothing is probed again."""
+"""The manifest of a part of another dataset: the rows of the whole that the filter leaves; nothing is probed again."""
 
 from collections import Counter
 from pathlib import Path
@@ -7,12 +7,12 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipeline_lib.artefacts.layout import BOXES, KEYFRAMES, MANIFEST, SHARD_LISTS, SUMMARY, shard_names
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.records import content_digest, distribution_versions
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.stage import Stage
-from pipeline_lib.artefacts.tables import read_table, write_table
+from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, MANIFEST, SHARD_LISTS, SUMMARY, shard_names
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.configuration.specification import ManifestSpecification
 from pipeline_lib.manifests.build import rows_digest
 from pipeline_lib.manifests.code import manifest_modules
@@ -36,7 +36,7 @@ def _with_ids(table: pa.Table, ids: pa.Array) -> pa.Table:
 
 
 def build_subset(specification: ManifestSpecification, output: Path) -> dict[str, Any]:
-    """Make the same files as ``build_manifest``, of a part of another data set.
+    """Make the same files as ``build_manifest``, of a part of another dataset.
 
     Args:
         specification: ``dataset`` names the whole and the filter.

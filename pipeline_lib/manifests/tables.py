@@ -20,10 +20,10 @@ from pipeline_lib.manifests.annotation_files import (
 from pipeline_lib.manifests.content import printable
 from pipeline_lib.manifests.dividing import divide
 from pipeline_lib.manifests.matching import VIDEO_ENDINGS, is_hidden, split_ending
-from pipeline_lib.manifests.schema import UNLABELLED, ListedVideo, Listing, subset_columns
+from pipeline_lib.manifests.schema import UNLABELED, ListedVideo, Listing, subset_columns
 
 LIST_NAMES = SUBSET_NAMES | dict.fromkeys(("test", "testing", "eval", "evaluation", "dev"), "validation")
-LIST_NAMES |= {UNLABELLED: UNLABELLED, "": ""}
+LIST_NAMES |= {UNLABELED: UNLABELED, "": ""}
 """What a key, a column or a folder calls a list → how it is called here."""
 _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
 """``1:02:03.5`` or ``62:03.5``."""
@@ -34,7 +34,7 @@ def group_of(id: str, pattern: str | None) -> str:
 
     Args:
         id: of the video.
-        pattern: ``group_pattern`` of the data set.
+        pattern: ``group_pattern`` of the dataset.
     """
     found = re.search(pattern, id) if pattern is not None else None
     return "/".join(part for part in found.groups() if part) if found is not None else ""
@@ -63,7 +63,7 @@ def _subset(text: str, path: Path, line: int, column: str) -> str:
         return LIST_NAMES[text.lower()]
     except KeyError:
         raise UserError(
-            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val, test), unlabelled or "
+            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val, test), unlabeled or "
             "empty."
         ) from None
 
@@ -95,7 +95,7 @@ def read_table(dataset: Dataset) -> Listing:
     ``label`` may hold several labels with ``|`` between them. Optional columns: ``subset`` (or ``split``) for one
     split, ``subset_1`` … for several, ``group`` (videos of one source), ``start`` and ``end`` (seconds: the video is
     only this part of the file; another part is another video). Without a column of subsets a video belongs to the list
-    that the key of its CSV names (``train``, ``validation`` or ``unlabelled``). Without both, a share of each class
+    that the key of its CSV names (``train``, ``validation`` or ``unlabeled``). Without both, a share of each class
     becomes validation. ``annotations.labels`` may name a file with one class a line; a label that is not in it is
     unknown.
 

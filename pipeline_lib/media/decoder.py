@@ -203,7 +203,7 @@ class RawFrames:
                 return
             assert buffer.startswith(_MARKER), "the stream of frames is out of step"
             if not self.full_range:
-                # addWeighted with the same picture twice scales, shifts and saturates in one vectorised pass.
+                # addWeighted with the same picture twice scales, shifts and saturates in one vectorized pass.
                 cv2.addWeighted(planes[0], _LUMA_SCALE, planes[0], 0, _LUMA_SHIFT, expanded[0])
                 cv2.addWeighted(planes[1], _CHROMA_SCALE, planes[1], 0, _CHROMA_SHIFT, expanded[1])
                 cv2.addWeighted(planes[2], _CHROMA_SCALE, planes[2], 0, _CHROMA_SHIFT, expanded[2])
@@ -334,7 +334,7 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
         if not header:
             raise FailedDecoderError("undecodable: ffmpeg gives no frame")
         if status != 0 and not options.keep_damaged:
-            # ffmpeg's own messages contain addresses and come in any order, so an artefact must not hold them.
+            # ffmpeg's own messages contain addresses and come in any order, so an artifact must not hold them.
             raise FailedDecoderError("damaged packet: ffmpeg reports an error while decoding")
     finally:
         process.kill()

@@ -13,16 +13,16 @@ from pipeline_lib.containers import reading_arguments
 from pipeline_lib.errors import UserError
 
 _OLDEST = (5, 1)
-# Flat pictures in limited BT.709 (ITU-R BT.709, items 3.2 and 3.4) and the same colours in limited BT.601: Y, U, V.
-_COLOURS = {(63, 102, 240): (82, 90, 240), (173, 42, 26): (145, 54, 34), (100, 128, 128): (100, 128, 128)}
+# Flat pictures in limited BT.709 (ITU-R BT.709, items 3.2 and 3.4) and the same colors in limited BT.601: Y, U, V.
+_COLORS = {(63, 102, 240): (82, 90, 240), (173, 42, 26): (145, 54, 34), (100, 128, 128): (100, 128, 128)}
 _SIDE = 16
 # Two levels are the rounding of swscale's tables; an old version that overlooks the matrix is 14 levels off.
 _TOLERANCE = 2
 _SECONDS = 30
 
 
-def _flat(colour: tuple[int, int, int]) -> bytes:
-    luma, *chroma = colour
+def _flat(color: tuple[int, int, int]) -> bytes:
+    luma, *chroma = color
     return bytes([luma]) * _SIDE**2 + b"".join(bytes([level]) * (_SIDE // 2) ** 2 for level in chroma)
 
 
@@ -44,7 +44,7 @@ def _version(executable: str) -> str:
 
 
 def _problem(executable: str) -> str:
-    """Why an ffmpeg is not used, or an empty string: its version, and a small picture whose colours are known."""
+    """Why an ffmpeg is not used, or an empty string: its version, and a small picture whose colors are known."""
     try:
         version = _version(executable)
     except UserError as error:
@@ -59,19 +59,19 @@ def _problem(executable: str) -> str:
     command += ["-fps_mode", "passthrough", "-bsf:v", "setts=ts=N", "-f", "yuv4mpegpipe", "-strict", "-1", "pipe:1"]
     try:
         done = subprocess.run(
-            command, input=b"".join(map(_flat, _COLOURS)), capture_output=True, timeout=_SECONDS, check=False
+            command, input=b"".join(map(_flat, _COLORS)), capture_output=True, timeout=_SECONDS, check=False
         )
     except (OSError, subprocess.SubprocessError) as error:
         return f"version {version} does not run: {error}"
     pictures = done.stdout.split(b"FRAME\n")[1:]
-    if done.returncode != 0 or len(pictures) != len(_COLOURS):
+    if done.returncode != 0 or len(pictures) != len(_COLORS):
         said = done.stderr.decode(errors="replace").strip().splitlines() or ["no message"]
         return f"version {version} cannot convert a small picture: {said[-1]}"
     places = (0, _SIDE**2, _SIDE**2 + (_SIDE // 2) ** 2)
-    for picture, colour in zip(pictures, _COLOURS.values(), strict=True):
+    for picture, color in zip(pictures, _COLORS.values(), strict=True):
         got = tuple(picture[place] for place in places)
-        if max(abs(one - other) for one, other in zip(got, colour, strict=True)) > _TOLERANCE:
-            return f"version {version} gives wrong colours: Y, U, V {got} instead of {colour}"
+        if max(abs(one - other) for one, other in zip(got, color, strict=True)) > _TOLERANCE:
+            return f"version {version} gives wrong colors: Y, U, V {got} instead of {color}"
     return ""
 
 
@@ -83,7 +83,7 @@ def ffmpeg_executable() -> str:
     one on the PATH.
 
     Raises:
-        UserError: there is none, it is too old, or its colours are wrong.
+        UserError: there is none, it is too old, or its colors are wrong.
     """
     try:
         executable: str = imageio_ffmpeg.get_ffmpeg_exe()

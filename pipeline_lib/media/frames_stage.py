@@ -10,9 +10,9 @@ from typing import Any
 
 import simplejpeg
 
-from pipeline_lib.artefacts.progress import Progress, tell
-from pipeline_lib.artefacts.records import distribution_versions
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.specification import FramesSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.content import JPEG_START, digest_as, not_regular, read_through
@@ -38,7 +38,7 @@ _MAXIMUM_SIDE = 65_500
 # 25,000 frames with a short side of 256 pixels.
 _WAITING_BYTES = 1 << 29
 # Readers decode any of these to RGB.
-_STORED_COLOURS = frozenset({"YCbCr", "Gray"})
+_STORED_COLORS = frozenset({"YCbCr", "Gray"})
 
 
 @dataclass(frozen=True)
@@ -160,7 +160,7 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
     if folder.problem:
         raise DecodingError(folder.problem)
     if options.frames_per_second is not None and options.images_per_second is None:
-        raise DecodingError("unknown rate: set the data set's frames_per_second, or none for the frame format")
+        raise DecodingError("unknown rate: set the dataset's frames_per_second, or none for the frame format")
     if options.frames_per_second not in (None, options.images_per_second):
         return None
     if len(folder.frames) > _MAXIMUM_FRAMES:
@@ -174,10 +174,10 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
         if not data.startswith(JPEG_START):
             return None
         try:
-            height, width, colours, _ = simplejpeg.decode_jpeg_header(data)
-            if min(height, width) > options.short_side or colours not in _STORED_COLOURS:
+            height, width, colors, _ = simplejpeg.decode_jpeg_header(data)
+            if min(height, width) > options.short_side or colors not in _STORED_COLORS:
                 return None
-            # Luma alone takes half the time of colours, and all of a JPEG has to be there for it.
+            # Luma alone takes half the time of colors, and all of a JPEG has to be there for it.
             simplejpeg.decode_jpeg(data, colorspace="GRAY")
         except ValueError as error:
             if options.keep_damaged:

@@ -1,4 +1,4 @@
-"""How the channels of a motion frame lie in its one grey image: over each other, each padded to whole JPEG blocks.
+"""How the channels of a motion frame lie in its one gray image: over each other, each padded to whole JPEG blocks.
 
 Who writes motion and who reads clips of it agree on this alone: an edit to a flow's code retrains no RGB network.
 """

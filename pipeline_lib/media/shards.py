@@ -23,12 +23,12 @@ from typing import Any, NamedTuple
 import h5py
 import numpy as np
 
-from pipeline_lib.artefacts.atomic import named_faults, publish
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.hdf5 import FIRST_BLOCK_BYTES, new_hdf5
-from pipeline_lib.artefacts.journal import Entry, Part
-from pipeline_lib.artefacts.records import Record
-from pipeline_lib.artefacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
+from pipeline_lib.artifacts.atomic import named_faults, publish
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.hdf5 import FIRST_BLOCK_BYTES, new_hdf5
+from pipeline_lib.artifacts.journal import Entry, Part
+from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
 from pipeline_lib.errors import UserError
 
 _COPY_BYTES = 1 << 24
@@ -55,7 +55,7 @@ class ShardVideo:
 
 
 def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
-    """Create the data set ``blob``, the first one, with space behind HDF5's first block but without content."""
+    """Create the dataset ``blob``, the first one, with space behind HDF5's first block but without content."""
     creation = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     creation.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
     creation.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
@@ -89,8 +89,8 @@ def _write_text(group: h5py.Group, name: str, values: Sequence[str]) -> None:
 def _content(
     ids: Sequence[str], digests: Sequence[str], columns: Sequence[list[Any]], rejected: Sequence[Any], record: Record
 ) -> str:
-    """Digest of a shard's content: its tables with the digest of each video's frames, and how motion is quantised."""
-    meaning = record.get("parameters", {}).get("quantisation")
+    """Digest of a shard's content: its tables with the digest of each video's frames, and how motion is quantized."""
+    meaning = record.get("parameters", {}).get("quantization")
     return digest([ids, digests, columns, rejected, meaning])
 
 
@@ -150,7 +150,7 @@ class ShardPart(Part):
         """Write the final ``.h5`` atomically, its videos in the given order, and remove the part.
 
         Args:
-            record: stored as the attribute ``provenance``, with the digest of the shard's content. The quantisation
+            record: stored as the attribute ``provenance``, with the digest of the shard's content. The quantization
                 counts as content, because a reader needs it to understand the bytes.
             order: every id of the shard, in the order of the file, so that an interrupted run, or one whose workers
                 finished in another order, gives the same bytes.
@@ -227,7 +227,7 @@ class ShardPart(Part):
 class _Places(NamedTuple):
     """Where the frames lie in the file, in bytes from its start, and how many there are.
 
-    The data sets are contiguous, so that a frame is read by its place, without HDF5. A handle of HDF5 takes 0.5 MB,
+    The datasets are contiguous, so that a frame is read by its place, without HDF5. A handle of HDF5 takes 0.5 MB,
     which a training with thousands of shards would pay in every worker.
     """
 
@@ -279,7 +279,7 @@ class Shard:
             if "checksums" not in file and "offsets" in file:
                 raise DamageError(self.path, "its frames have no checksums; an earlier version made it")
             offsets, checksums, blob = (file[name] for name in ("offsets", "checksums", "blob"))
-            # An empty data set has no place.
+            # An empty dataset has no place.
             first, second, third = (int(data.id.get_offset() or 0) for data in (offsets, checksums, blob))
             return _Places(first, second, third, len(checksums), len(blob))
 

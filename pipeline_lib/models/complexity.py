@@ -7,7 +7,7 @@ from typing import Any, Literal
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from pipeline_lib.models import catalogue
+from pipeline_lib.models import catalog
 from pipeline_lib.models.network import VideoNetwork
 
 Counting = Literal["all", "weights"]
@@ -33,7 +33,7 @@ class Row:
     """One row of the table.
 
     Attributes:
-        name: name in the catalogue.
+        name: name in the catalog.
         num_frames: frames of the clip.
         side: height and width of the clip, in pixels.
         options: options beyond the name's.
@@ -91,7 +91,7 @@ _COMPARED: tuple[Row, ...] = (
         counting="weights",
         paper={"parameters_m": 12.06, "gmacs": 107.89},
         source=_XIE,
-        note="the paper counted a 1×1×1 second convolution in branch 2 and no normalisation",
+        note="the paper counted a 1×1×1 second convolution in branch 2 and no normalization",
     ),
     Row(
         "i3d",
@@ -136,10 +136,10 @@ def rows() -> list[Row]:
     """Every row of the table: first the comparisons, then every other network at its family's usual input."""
     table = list(_COMPARED)
     shown = {row.name for row in table}
-    for name, kind in catalogue.NETWORKS.items():
+    for name, kind in catalog.NETWORKS.items():
         if name not in shown:
             options = kind.options_model.model_validate(kind.options)
-            usual = {catalogue.INCEPTION: (64, 224), catalogue.RESNET: (16, 112)}
+            usual = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112)}
             num_frames, side = usual.get(kind.module, (16 if "motion" in name else 8, 224))
             table.append(Row(name, options.clip_frames or num_frames, options.clip_side or side))
     return table
@@ -158,18 +158,18 @@ def count(
     """Count one network, without data: on torch's meta device, with torch's own FLOP counter.
 
     Args:
-        name: name in the catalogue.
+        name: name in the catalog.
         num_frames: frames of the clip.
         side: height and width of the clip, in pixels.
         num_classes: width of the logits.
         in_channels: channels of a frame.
-        counting: ``weights`` leaves out biases and normalisations, as the papers did.
+        counting: ``weights`` leaves out biases and normalizations, as the papers did.
         options: options beyond the name's.
 
     Raises:
         UserError: there is no such network, or it does not take such a clip.
     """
-    module, defaults = catalogue.resolve(name)
+    module, defaults = catalog.resolve(name)
     with torch.device("meta"), torch.no_grad():
         network: VideoNetwork = importlib.import_module(module).build(
             num_classes, in_channels, **{**defaults, **(options or {})}

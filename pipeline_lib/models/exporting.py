@@ -16,7 +16,7 @@ from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
 from pipeline_lib.models.network import VideoNetwork
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 HEAD_WINDOW = 7
 """Height and width of the window of Inception's head."""

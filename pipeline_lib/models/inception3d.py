@@ -5,8 +5,8 @@ Layer K of Figure 2 counts the eleven spatio-temporal layers from the pixels up:
 between them convolves over time, every other layer is 2D.
 
 Constants: widths and endpoint names of Inception v1 as in TF-slim ``research/slim/nets/s3dg.py``; batch
-normalisation ε 10⁻³, decay 0.999, no scale; weights truncated normal, σ 0.01; the temporal half of a separable
-convolution without normalisation, with a bias, starting as the identity (``i3d_utils.py``).
+normalization ε 10⁻³, decay 0.999, no scale; weights truncated normal, σ 0.01; the temporal half of a separable
+convolution without normalization, with a bias, starting as the identity (``i3d_utils.py``).
 """
 
 from dataclasses import dataclass
@@ -61,7 +61,7 @@ class Convention:
     gate_pooling: GatePooling
 
     def norm(self, channels: int) -> nn.BatchNorm3d:
-        """A batch normalisation of this convention."""
+        """A batch normalization of this convention."""
         return batch_norm(channels, eps=self.eps, momentum=self.momentum, scale=self.norm_scale)
 
     def gate(self, channels: int) -> SelfGate:
@@ -212,7 +212,7 @@ class InceptionHead(nn.Module):
         return logits
 
 
-def initialise(network: nn.Module, temporal_start: TemporalStart) -> None:
+def initialize(network: nn.Module, temporal_start: TemporalStart) -> None:
     """Slim's initial weights: truncated normal σ 0.01, cut at 2σ; separable temporal convolutions as asked for."""
     for name, module in network.named_modules():
         if not isinstance(module, nn.Conv3d):
@@ -317,7 +317,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     # Fig. 2: the average pool spans two time steps where the last blocks are 3D, one where they are 2D.
     head = InceptionHead(channels, num_classes, given.dropout or 0.0, 2 if is_temporal["Mixed_5c"] else 1)
     network = StagedNetwork(stages, head, ClipInput(in_channels), num_classes)
-    initialise(network, given.temporal_start)
+    initialize(network, given.temporal_start)
     if given.stem_start == "differences":
         # With stride 2 and 'SAME' this tap and the next never meet the padding of a clip of even length.
         start_as_differences(stem.spatial.conv.weight, stem_time // 2 - 1, DIFFERENCES_GAIN)

@@ -25,7 +25,7 @@ def inflate(image: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Ten
 
     - A k×k kernel is repeated over the t frames of its 3D kernel and divided by t, so that a clip of equal frames gives
       the image's features away from the clip's ends.
-    - A temporal convolution becomes the identity (slim's centre initialisation); its normalisation stays as built. If a
+    - A temporal convolution becomes the identity (slim's center initialization); its normalization stays as built. If a
       (2+1)D pair has another width than the 2D layer, as many filters as fit are copied, and the identity joins them. A
       ReLU lies in between, so this is a starting point and not the same function.
     - Where frames are read as channels (R(2+1)D, section 3.1), each gets the same filter, divided by their number.
@@ -76,7 +76,7 @@ def _as_named_in(own: Mapping[str, Tensor], image: Mapping[str, Tensor]) -> dict
     return renamed
 
 
-def _inflate_one(tensor: Tensor, reference: Tensor, is_factorised: bool) -> Tensor:
+def _inflate_one(tensor: Tensor, reference: Tensor, is_factorized: bool) -> Tensor:
     if tensor.dim() != reference.dim() or tensor.dim() == 0:
         return tensor
     if tensor.dim() == 5 and tensor.shape[2] == 1:
@@ -85,7 +85,7 @@ def _inflate_one(tensor: Tensor, reference: Tensor, is_factorised: bool) -> Tens
         if folds > 1 and not rest and len(tensor) == len(reference):
             # The channels of a folded clip are its first channel in every frame, then its second, …
             tensor = tensor.repeat_interleave(folds, 1) / folds
-    if is_factorised and tensor.shape[1:] == reference.shape[1:]:
+    if is_factorized and tensor.shape[1:] == reference.shape[1:]:
         rows = min(len(tensor), len(reference))
         widened = reference.clone()
         widened[:rows] = tensor[:rows]
@@ -105,7 +105,7 @@ def average_stem(state: Mapping[str, Tensor], in_channels: int, stem: str) -> di
         stem: name of the stem's kernel.
 
     Returns:
-        The tensors; the normalisation of the colours is replaced by none.
+        The tensors; the normalization of the colors is replaced by none.
     """
     changed = dict(state)
     kernel = changed[stem].mean(1, keepdim=True)

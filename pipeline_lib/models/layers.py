@@ -1,4 +1,4 @@
-"""Convolution, normalisation and pooling of all networks, with TensorFlow's 'SAME' padding if wanted."""
+"""Convolution, normalization and pooling of all networks, with TensorFlow's 'SAME' padding if wanted."""
 
 from collections.abc import Iterable
 from typing import Any, cast
@@ -192,14 +192,14 @@ class PaddedMaxPool3d(nn.Module):
 
 
 class ConvNorm(nn.Module):
-    """Convolution, optional batch normalisation, optional ReLU.
+    """Convolution, optional batch normalization, optional ReLU.
 
     Args:
         in_channels: channels of the input.
         out_channels: channels of the output.
         kernel: (T, H, W).
         stride: (T, H, W).
-        norm: the batch normalisation, or None for a convolution with a bias.
+        norm: the batch normalization, or None for a convolution with a bias.
         activation: whether a ReLU follows.
         padding: see ``PaddedConv3d``.
         spatial_dilation: pixels between the taps of the kernel along H and W; only with symmetric padding.
@@ -240,7 +240,7 @@ class ConvNorm(nn.Module):
 
 
 def batch_norm(channels: int, *, eps: float, momentum: float, scale: bool = True) -> nn.BatchNorm3d:
-    """A batch normalisation; without ``scale`` its weight is the constant 1 (TF-slim's default).
+    """A batch normalization; without ``scale`` its weight is the constant 1 (TF-slim's default).
 
     The constant is a buffer that is not saved, because the fused kernels need a weight.
     """
@@ -279,7 +279,7 @@ class SelfGate(nn.Module):
         return x_BCTHW * weights
 
 
-def he_initialise(modules: Iterable[nn.Module]) -> None:
+def he_initialize(modules: Iterable[nn.Module]) -> None:
     """Draw the weights of all 3D convolutions as He et al. do for networks with ReLUs (ICCV 2015), by their outputs."""
     for module in modules:
         for convolution in module.modules():
@@ -289,12 +289,12 @@ def he_initialise(modules: Iterable[nn.Module]) -> None:
 
 @torch.no_grad()
 def start_as_differences(weight: Tensor, tap: int, gain: float) -> None:
-    """Make random filters into filters of the difference of two neighbouring frames, in place.
+    """Make random filters into filters of the difference of two neighboring frames, in place.
 
     Args:
         weight: (C', C, T, H, W).
         tap: the earlier of the two frames, 0 … T − 2.
-        gain: factor on the filters. A normalisation follows, so their size changes only how fast they learn. It should
+        gain: factor on the filters. A normalization follows, so their size changes only how fast they learn. It should
             bring them near σ = 1, because with small ones a few steps of AdamW let the still background through, which
             is far stronger than what moves.
     """

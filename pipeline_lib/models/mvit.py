@@ -81,7 +81,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
         body.conv_proj = nn.Conv3d(
             in_channels, patches.out_channels, patches.kernel_size, patches.stride, patches.padding
         )
-    # The trunk ends in the class token after the last normalisation.
+    # The trunk ends in the class token after the last normalization.
     body.head = nn.Identity()  # type: ignore[assignment]
     endpoints = {"conv_proj": patch_grid} | {f"blocks.{at}": token_grid for at in range(len(settings))}
     head = PooledHead(settings[-1].output_channels, num_classes, given.dropout or 0.0, std=0.02)

@@ -71,7 +71,7 @@ class VideoNetwork(nn.Module, ABC):
         head: from the trunk's output to logits; a training without a classifier replaces it. The subclass sets it after
             the trunk, because weights are drawn in the order of the modules.
         input_scale, input_shift: (C,) buffers; a clip is first mapped to clip · scale + shift. They are 1 and 0 except
-            for imported weights that were trained with another normalisation than [-1, 1], which are saved with them.
+            for imported weights that were trained with another normalization than [-1, 1], which are saved with them.
         ending: what a training added behind an endpoint and kept (``ObjectiveSettings.ending``); most networks lack it.
             Another training that starts from the weights leaves it out.
         added_parts: prefixes of tensor names. The network may start from the weights of a smaller network that lacks
@@ -104,7 +104,7 @@ class VideoNetwork(nn.Module, ABC):
 
     @abstractmethod
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
-        """Activations of a clip that is checked and normalised; see ``forward_features``.
+        """Activations of a clip that is checked and normalized; see ``forward_features``.
 
         Nothing after the deepest of the named endpoints is computed.
         """
@@ -332,8 +332,8 @@ class ProjectionHead(nn.Module):
         num_outputs: width of the embedding.
         num_hidden: hidden layers.
         hidden_width: their width; None is that of the features.
-        normalised: a batch normalisation after every layer, the last one without scale and shift, as in SimCLR's heads
-            (Chen et al. 2020). It centres embeddings, so that the pathways do not stay in separate cones.
+        normalized: a batch normalization after every layer, the last one without scale and shift, as in SimCLR's heads
+            (Chen et al. 2020). It centers embeddings, so that the pathways do not stay in separate cones.
     """
 
     def __init__(
@@ -342,17 +342,17 @@ class ProjectionHead(nn.Module):
         num_outputs: int,
         num_hidden: int,
         hidden_width: int | None = None,
-        normalised: bool = False,
+        normalized: bool = False,
     ) -> None:
         super().__init__()
         widths = [in_features, *[hidden_width or in_features] * num_hidden, num_outputs]
         self.layers = nn.ModuleList(nn.Linear(a, b) for a, b in zip(widths[:-1], widths[1:], strict=True))
-        # A 3D normalisation on 1×1×1 maps, because that kind is synchronised over processes.
-        norms = [nn.BatchNorm3d(c, affine=at < num_hidden) for at, c in enumerate(widths[1:])] if normalised else []
+        # A 3D normalization on 1×1×1 maps, because that kind is synchronized over processes.
+        norms = [nn.BatchNorm3d(c, affine=at < num_hidden) for at, c in enumerate(widths[1:])] if normalized else []
         self.norms = nn.ModuleList(norms)
 
     def forward(self, features_BC: Tensor) -> Tensor:
-        """Embeddings (B, num_outputs), not normalised."""
+        """Embeddings (B, num_outputs), not normalized."""
         x = features_BC
         for position, layer in enumerate(self.layers):
             x = layer(F.relu(x) if position else x)

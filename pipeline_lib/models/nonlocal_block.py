@@ -7,9 +7,9 @@ from torch import Tensor, nn
 class NonLocal(nn.Module):
     """x + W · softmax(θ(x)ᵀ φ(x)) g(x) over all positions in time and space (embedded Gaussian).
 
-    Wang et al., Non-local Neural Networks, section 3.3, with the supplement's two differences: no batch normalisation
+    Wang et al., Non-local Neural Networks, section 3.3, with the supplement's two differences: no batch normalization
     inside, and no sub-sampling of φ and g. The inner width is half the input's. The last layer starts at zero, so that
-    the block starts as the identity (Wang et al., section 4.1, start its normalisation's scale at zero for the same
+    the block starts as the identity (Wang et al., section 4.1, start its normalization's scale at zero for the same
     reason). The scores are not divided by √channels, as in the original embedded Gaussian.
     """
 

@@ -9,7 +9,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from pipeline_lib.configuration.networks import ImageNet, NetworkOptions
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 LAST_LAYER = 10
 """The number of Inception's highest layer that may convolve over time (S3D-G, Figure 2)."""
@@ -68,11 +68,11 @@ class InceptionOptions(NetworkOptions):
     non_local: bool = False
     """Non-local blocks right before ``Mixed_5b`` and ``Mixed_5c`` (D3D's supplement, section 4)."""
     variant: Literal["slim", "torchvision"] = "slim"
-    """``torchvision`` has temporal normalisation, a scale in each normalisation, and symmetric padding."""
+    """``torchvision`` has temporal normalization, a scale in each normalization, and symmetric padding."""
     padding: Padding | None = None
     """Overrides the variant's: ``same`` is TensorFlow's, which slim's released weights need."""
     norm_scale: bool | None = None
-    """Overrides whether normalisation has a scale; torchvision's 2D Inception v1 needs it."""
+    """Overrides whether normalization has a scale; torchvision's 2D Inception v1 needs it."""
     temporal_stride: bool = True
     """False removes temporal strides and temporal pooling, so that an I2D does not see the order."""
     temporal_start: TemporalStart = "identity"
@@ -90,7 +90,7 @@ class InceptionOptions(NetworkOptions):
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
     """Weight of a new batch in the running statistics; short runs need more."""
     batch_norm_eps: float = Field(default=1e-3, gt=0)
-    """ε of the batch normalisations."""
+    """ε of the batch normalizations."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -124,7 +124,7 @@ class InceptionOptions(NetworkOptions):
 
     @property
     def imagenet(self) -> ImageNet | None:
-        """Inception v1; torchvision's normalisations have a scale, which TF-slim's lack."""
+        """Inception v1; torchvision's normalizations have a scale, which TF-slim's lack."""
         return ImageNet("torchvision/googlenet", {"norm_scale": True})
 
     @property
@@ -173,7 +173,7 @@ class PredictedFlowOptions(NetworkOptions):
     minimum_depth: Positive = 16
     """Least number of channels of a layer."""
     norm_scale: bool = False
-    """Whether the normalisations of both have a scale, as a temporal stream from torchvision's 2D Inception v1 does."""
+    """Whether the normalizations of both have a scale, as a temporal stream from torchvision's 2D Inception v1 does."""
     temporal_start: TemporalStart = "identity"
     """What the k×1×1 convolutions of both do before training (see ``InceptionOptions``)."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
@@ -240,7 +240,7 @@ class ResNetOptions(_ResNetRelative):
     batch_norm_momentum: float = Field(default=0.1, gt=0, le=1)
     """Weight of a new batch in the running statistics."""
     batch_norm_eps: float = Field(default=1e-3, gt=0)
-    """ε of the batch normalisations: 1e-3 in VMZ (c2/lib/models/builder/video_model.py), 1e-5 in torchvision."""
+    """ε of the batch normalizations: 1e-3 in VMZ (c2/lib/models/builder/video_model.py), 1e-5 in torchvision."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -288,7 +288,7 @@ class SlowOptions(_ResNetRelative):
     num_hidden: int = Field(default=0, ge=0)
     """Hidden layers of a projection head; 0 is a linear classifier."""
     zero_init_final_norm: bool = True
-    """Whether the scale of each residual block's last batch normalisation starts at 0, so that the block starts as its
+    """Whether the scale of each residual block's last batch normalization starts at 0, so that the block starts as its
     shortcut: ``ZERO_INIT_FINAL_BN: True`` in MoDist's release (amazon-science/self-supervised-maclr, configs/UCF101)
     and in PySlowFast's configs/Kinetics/SLOW_8x8_R50.yaml. Weights of a start replace it."""
     dilated_res5: bool = False
@@ -298,7 +298,7 @@ class SlowOptions(_ResNetRelative):
     batch_norm_momentum: float = Field(default=0.1, gt=0, le=1)
     """Weight of a new batch in the running statistics."""
     batch_norm_eps: float = Field(default=1e-5, gt=0)
-    """ε of the batch normalisations."""
+    """ε of the batch normalizations."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:

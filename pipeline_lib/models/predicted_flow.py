@@ -108,6 +108,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         ClipInput(in_channels),
         num_classes,
     )
-    # The temporal stream that it starts from saw flow, so its normalisation does not apply to these RGB clips.
+    # The temporal stream that it starts from saw flow, so its normalization does not apply to these RGB clips.
     network.added_parts = (f"stages.{PREDICTION}.", "input_scale", "input_shift")
     return network

@@ -33,7 +33,7 @@ ASPECT_RATIOS = (0.5, 1.0, 2.0)
 PROPOSAL_CHANNELS = 512
 """``first_stage_box_predictor_depth``."""
 CODE_WEIGHTS = (10.0, 10.0, 5.0, 5.0)
-"""Of the centre and of the logarithm of the size, in both stages (``FasterRcnnBoxCoder``)."""
+"""Of the center and of the logarithm of the size, in both stages (``FasterRcnnBoxCoder``)."""
 ANCHOR_IOU, BACKGROUND_IOU = 0.7, 0.3
 """An anchor that overlaps somebody by more than the first is one of his, by less than the second background."""
 ANCHORS, ANCHORS_ON_PEOPLE = 256, 0.5

@@ -3,7 +3,7 @@
 What varies is the kind of the convolutions per group (Figure 1). Blocks, widths and strides are Table 1's: the stem
 strides over space only; conv3_1, conv4_1 and conv5_1 stride over space, and over time where the group convolves
 over time (section 4.1: with 2D convolutions "downsampling becomes only spatial"). The widths of (2+1)D pairs and the
-constants of batch normalisation (ε 10⁻³, a new batch's weight 0.1, Caffe2's momentum 0.9) are those of the authors'
+constants of batch normalization (ε 10⁻³, a new batch's weight 0.1, Caffe2's momentum 0.9) are those of the authors'
 release (facebookresearch/VMZ, c2/lib/models/builder/video_model.py).
 """
 
@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.layers import ConvNorm, Triple, batch_norm, he_initialise
+from pipeline_lib.models.layers import ConvNorm, Triple, batch_norm, he_initialize
 from pipeline_lib.models.network import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.options import Kind, ResNetOptions, WidthRule
 
@@ -29,7 +29,7 @@ def middle_width(in_channels: int, out_channels: int, t: int = 3, d: int = 3) ->
 
 
 class Convolution(nn.Module):
-    """A 2D, 3D or (2+1)D convolution with its normalisations; between the (2+1)D halves lies a ReLU (section 3.5).
+    """A 2D, 3D or (2+1)D convolution with its normalizations; between the (2+1)D halves lies a ReLU (section 3.5).
 
     Args:
         in_channels: channels of the input.
@@ -39,7 +39,7 @@ class Convolution(nn.Module):
         kind: what varies.
         middle: M, for ``2plus1d``.
         activation: whether a ReLU follows.
-        eps: ε of the normalisations.
+        eps: ε of the normalizations.
         momentum: weight of a new batch in their running statistics.
     """
 
@@ -57,15 +57,15 @@ class Convolution(nn.Module):
         momentum: float,
     ) -> None:
         super().__init__()
-        factorised = kind == "2plus1d"
-        width = middle if factorised else out_channels
+        factorized = kind == "2plus1d"
+        width = middle if factorized else out_channels
         self.spatial = ConvNorm(
             in_channels,
             width,
             (3 if kind == "3d" else 1, kernel, kernel),
-            (1, *stride[1:]) if factorised else stride,
+            (1, *stride[1:]) if factorized else stride,
             norm=batch_norm(width, eps=eps, momentum=momentum),
-            activation=factorised or activation,
+            activation=factorized or activation,
         )
         self.temporal = (
             ConvNorm(
@@ -76,7 +76,7 @@ class Convolution(nn.Module):
                 norm=batch_norm(out_channels, eps=eps, momentum=momentum),
                 activation=activation,
             )
-            if factorised
+            if factorized
             else None
         )
 
@@ -190,7 +190,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             )
             channels, stride = out_channels, (1, 1, 1)
         stages[GROUPS[index + 1]] = nn.Sequential(*blocks)
-    he_initialise(stages.values())
+    he_initialize(stages.values())
     return StagedNetwork(
         stages,
         PooledHead(channels, num_classes, given.dropout or 0.0),

@@ -25,7 +25,7 @@ def box_scores(logits: Tensor, settings: Detection, num_classes: int) -> Tensor:
     return logits.softmax(dim=1)[:, :num_classes]
 
 
-def recognised(scores: Tensor, targets: Tensor) -> Tensor:
+def recognized(scores: Tensor, targets: Tensor) -> Tensor:
     """Whether the most probable class of each box is one of its labels, float32 (N,).
 
     Of somebody who does nothing that has a class: whether no class has a probability of one half or more.

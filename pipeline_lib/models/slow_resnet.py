@@ -15,7 +15,7 @@ from pipeline_lib.models.layers import (
     PaddedMaxPool3d,
     Triple,
     batch_norm,
-    he_initialise,
+    he_initialize,
     start_as_differences,
 )
 from pipeline_lib.models.network import ClipInput, PooledHead, StagedNetwork
@@ -37,8 +37,8 @@ class ResidualBlock(nn.Module):
         temporal_kernel: T, odd.
         stride: spatial stride.
         bottleneck: which of the two blocks.
-        zero_init_final_norm: whether the scale of the last normalisation starts at 0 (``transform_final_bn`` there).
-        eps: ε of the normalisations.
+        zero_init_final_norm: whether the scale of the last normalization starts at 0 (``transform_final_bn`` there).
+        eps: ε of the normalizations.
         momentum: weight of a new batch in their running statistics.
         dilation: pixels between the taps of the 3×3 kernels.
     """
@@ -134,7 +134,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             )
             channels = out_channels
         stages[f"res{index + 2}"] = nn.Sequential(*blocks)
-    he_initialise(stages.values())
+    he_initialize(stages.values())
     if given.stem_start == "differences":
         # The gain undoes He's σ. With stride 2 this tap and the next never meet the padding of a clip of even length.
         start_as_differences(stem.conv.weight, given.stem_kernel // 2, math.sqrt(given.width * math.prod(kernel) / 2))

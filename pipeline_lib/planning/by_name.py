@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.cards import cores
 from pipeline_lib.errors import UserError
 

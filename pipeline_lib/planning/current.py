@@ -1,10 +1,10 @@
-"""Whether what exists is what the configuration asks for: by the records in the artefacts, not by files' times.
+"""Whether what exists is what the configuration asks for: by the records in the artifacts, not by files' times.
 
 Snakemake decides by times, and by a memory of parameters and code in ``.snakemake`` of one working folder. Output that
-was copied to another clone has neither. So each artefact's record (its parameters, code and the contents that it was
+was copied to another clone has neither. So each artifact's record (its parameters, code and the contents that it was
 made from) is compared with the plan when a workflow starts, and the times are set to what the comparison says: an
-artefact that differs gets an old time and leaves Snakemake's memory, so that it is made again; one that agrees is never
-older than what it was made from, so that Snakemake leaves it alone. No artefact is changed or deleted.
+artifact that differs gets an old time and leaves Snakemake's memory, so that it is made again; one that agrees is never
+older than what it was made from, so that Snakemake leaves it alone. No artifact is changed or deleted.
 """
 
 import os
@@ -16,12 +16,12 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.atomic import write_json
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.fingerprint import code_fingerprint
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import Record, content_digest, read_record
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.atomic import write_json
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import Record, content_digest, read_record
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.errors import UserError
 from pipeline_lib.plain_data import parse_json
 from pipeline_lib.planning.expectations import Expectations, Expected
@@ -32,20 +32,20 @@ FLAGS = ("videos", "manifest")
 """What may have no input but a flag."""
 
 OLD = 1.0
-"""The time, seconds since 1970, of an artefact that has to be made again."""
+"""The time, seconds since 1970, of an artifact that has to be made again."""
 
 
 @dataclass(frozen=True)
 class Stale:
-    """An artefact that is made again, and why; ``is_kept`` if its time cannot be set, so that Snakemake keeps it."""
+    """An artifact that is made again, and why; ``is_kept`` if its time cannot be set, so that Snakemake keeps it."""
 
-    artefact: Path
+    artifact: Path
     reason: str
     is_kept: bool = False
 
 
 class Reconciliation:
-    """Compares artefacts with the plan; the content of each file is asked for once.
+    """Compares artifacts with the plan; the content of each file is asked for once.
 
     Args:
         layout: of the output root.
@@ -73,7 +73,7 @@ class Reconciliation:
         return self._fingerprints[modules]
 
     def difference(self, expected: Expected) -> str | None:
-        """Why an artefact is not what the plan wants, or None."""
+        """Why an artifact is not what the plan wants, or None."""
         record = read_record(expected.carrier)
         if record is None:
             return "its record is damaged, or of an earlier version"
@@ -91,7 +91,7 @@ class Reconciliation:
         return None if found is None or self.accepted.get(key) == self.identity(expected, record) else found
 
     def identity(self, expected: Expected, record: Record) -> str:
-        """Digest of all that an artefact is compared with, and of what it is: what a user accepts as equivalent."""
+        """Digest of all that an artifact is compared with, and of what it is: what a user accepts as equivalent."""
         inputs = {key: self._now(key, expected.reads) for key in record.get("inputs", {}) if self.layout.owns(key)}
         now = [self._fingerprint(expected.modules), dict(expected.parameters), inputs, dict(expected.outside or {})]
         lists = self._other_lists(expected, record)
@@ -160,7 +160,7 @@ def _short(value: Any) -> str:
 
 
 def _read_accepted(path: Path) -> dict[str, str]:
-    """What a user has said to be equivalent to what the configuration asks for: key of an artefact → identity."""
+    """What a user has said to be equivalent to what the configuration asks for: key of an artifact → identity."""
     try:
         found = parse_json(path.read_text(encoding="utf-8"))
         return {str(key): str(value) for key, value in found.items()}
@@ -185,12 +185,12 @@ def _flags(plan: Plan) -> list[Path]:
 def reconcile(plan: Plan, accepted: Set[Path] = frozenset()) -> list[Stale]:
     """Set the times of what exists to what its record says, and return what has to be made again.
 
-    An artefact that has to be made again does not count for those behind it: Snakemake looks at these when it is made.
+    An artifact that has to be made again does not count for those behind it: Snakemake looks at these when it is made.
 
     Args:
         plan: of the configuration.
-        accepted: artefacts of which the user says that they are equivalent to what the configuration asks for
-            (``snakemake --touch TARGET``). It is remembered beside the artefacts until something changes again.
+        accepted: artifacts of which the user says that they are equivalent to what the configuration asks for
+            (``snakemake --touch TARGET``). It is remembered beside the artifacts until something changes again.
 
     Raises:
         UserError: a part of the configuration cannot be planned.
@@ -247,29 +247,29 @@ def _set_time(path: Path, seconds: float | None) -> bool:
     return True
 
 
-def _forget(artefact: Path) -> None:
-    """Take an artefact out of Snakemake's memory, which lies in the working folder.
+def _forget(artifact: Path) -> None:
+    """Take an artifact out of Snakemake's memory, which lies in the working folder.
 
     Snakemake passes over a newer input that is small and has the content that it remembers: new videos would not count,
-    and a damaged artefact would stay.
+    and a damaged artifact would stay.
     """
     with suppress(OSError):
-        _memory("metadata", artefact).unlink()
+        _memory("metadata", artifact).unlink()
 
 
-def _is_whole(artefact: Path) -> None:
-    """Tell Snakemake that an artefact is complete, whether it saw it finish or not.
+def _is_whole(artifact: Path) -> None:
+    """Tell Snakemake that an artifact is complete, whether it saw it finish or not.
 
     A stage that outlives a killed Snakemake may finish before the next one starts. That one would delete what it made,
     weeks of training perhaps, and make it again.
     """
     with suppress(OSError):
-        _memory("incomplete", artefact).unlink()
+        _memory("incomplete", artifact).unlink()
 
 
-def _memory(kind: str, artefact: Path) -> Path:
-    """Where Snakemake remembers something of an artefact."""
-    name = urlsafe_b64encode(os.fsencode(artefact)).decode()
+def _memory(kind: str, artifact: Path) -> Path:
+    """Where Snakemake remembers something of an artifact."""
+    name = urlsafe_b64encode(os.fsencode(artifact)).decode()
     # As Snakemake names the file (snakemake/persistence/file.py, _record_path): a long name is cut into folders.
     *folders, last = [name[start : start + 254] for start in range(0, len(name), 254)]
     return Path(".snakemake", kind, *(f"@{folder}" for folder in folders), last)
@@ -301,12 +301,12 @@ def described(stale: Sequence[Stale], layout: Layout) -> str:
 
 
 def _by_reason(stale: Sequence[Stale], layout: Layout, most: int = 12) -> list[str]:
-    """A line for each artefact and its reason, equal reasons of one folder together."""
+    """A line for each artifact and its reason, equal reasons of one folder together."""
     groups: dict[tuple[str, str], list[str]] = {}
     for one in stale:
-        key = layout.key(one.artefact) or one.artefact.name
+        key = layout.key(one.artifact) or one.artifact.name
         folder = key.rpartition("/")[0]
-        place = folder if one.artefact.suffix in (".h5", ".parquet") and "evaluations" not in key else key
+        place = folder if one.artifact.suffix in (".h5", ".parquet") and "evaluations" not in key else key
         groups.setdefault((place, one.reason), []).append(key)
     lines = [
         f"  {place}{f' ({len(keys)} shards)' if len(keys) > 1 else ''}: {reason}"

@@ -1,6 +1,6 @@
-"""What the plan wants of the artefacts that exist: with which parameters, code and inputs each is made.
+"""What the plan wants of the artifacts that exist: with which parameters, code and inputs each is made.
 
-``current.py`` compares it with the artefacts' records.
+``current.py`` compares it with the artifacts' records.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import digest, file_digest
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.configuration.experiments import Experiment
 from pipeline_lib.configuration.presence import missing_data
 from pipeline_lib.configuration.tasks import TASKS, judged_modalities
@@ -30,7 +30,7 @@ TIMESTAMP = ".snakemake_timestamp"
 
 @dataclass(frozen=True)
 class Expected:
-    """An artefact as the plan wants it.
+    """An artifact as the plan wants it.
 
     Attributes:
         carrier: the file with the record.
@@ -38,8 +38,8 @@ class Expected:
         modules: of its stage.
         parameters: those of its record that the plan knows, as plain data.
         reads: the files that its rule names as inputs.
-        flag: an input of a rule that reads no artefact; its time says that the rule has to run.
-        outside: name → digest of inputs that are no artefacts, as they are now; None if they are not compared.
+        flag: an input of a rule that reads no artifact; its time says that the rule has to run.
+        outside: name → digest of inputs that are no artifacts, as they are now; None if they are not compared.
         changed: what else has changed that no record tells, in words.
         lists: name in a training's record → what the list of videos that it reads is made with (``build_index``).
     """
@@ -90,7 +90,7 @@ def training_lists(run: Run) -> dict[str, tuple[Any, ...]]:
 
 
 class Expectations:
-    """What the plan wants of every artefact that exists, each after those that it is made from.
+    """What the plan wants of every artifact that exists, each after those that it is made from.
 
     Args:
         plan: of the configuration.

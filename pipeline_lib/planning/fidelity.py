@@ -20,7 +20,7 @@ _UNSHAPING = (
     *("source", "log_steps", "checkpoint_steps", "checkpoint_minutes", "keep_checkpoints"),
     *("validation_steps", "validation_videos", "maximum_skipped_steps"),
 )
-# Keys of a data set that say where it lies and how it is checked, not which videos it has.
+# Keys of a dataset that say where it lies and how it is checked, not which videos it has.
 _PLACES = (
     *(
         "annotations",

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from snakemake import persistence
 
-from pipeline_lib.artefacts.layout import WEIGHTS
+from pipeline_lib.artifacts.layout import WEIGHTS
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 _FORCED = "PIPELINE_FORCED_TRAININGS"
 """Their folders, in the environment: a job on a cluster plans anew, and only for itself."""

@@ -24,7 +24,7 @@ from pipeline_lib.manifests.matching import VIDEO_ENDINGS, FileIndex, is_hidden,
 from pipeline_lib.manifests.pool import TIMED_OUT, probe_each
 from pipeline_lib.manifests.probing import Probe
 from pipeline_lib.manifests.schema import ListedVideo, Listing
-from pipeline_lib.manifests.source_groups import recognised, sources_of
+from pipeline_lib.manifests.source_groups import recognized, sources_of
 from pipeline_lib.media.decoder import DecodingError, DecodingOptions, decode_video
 
 SAMPLE = 32
@@ -171,7 +171,7 @@ def _lists_of(folder: Path) -> dict[str, str]:
 
 
 def _whole_listing(folder: Path, lists: dict[str, str]) -> tuple[Dataset, Listing]:
-    """The data set that a folder is, and its listing.
+    """The dataset that a folder is, and its listing.
 
     Raises:
         UserError: there is no class folder with a video.
@@ -234,7 +234,7 @@ def look(folder: Path, chosen: Path | None = None) -> OwnVideos:
     undivided = read_listing(dataset.model_copy(update={"validation_share": 0.0})).videos
     is_divided = any(video.subsets[0] == "validation" for video in undivided)
     has_groups = bool(lists) and any(video.group for video in videos)
-    rule = None if has_groups or is_divided else recognised(videos)
+    rule = None if has_groups or is_divided else recognized(videos)
     grouping = _given_groups(videos) if has_groups else rule.about if rule is not None else ""
     changes: dict[str, object] = {"group_pattern": None if rule is None else rule.pattern}
     if not is_divided:

@@ -20,7 +20,7 @@ def missing(plan: Plan, name: str) -> list[str]:
     except UserError as error:
         return [str(error)]
     found = [
-        f"data set {dataset}: {missing_data(dataset, plan.configuration.datasets[dataset])[0]}"
+        f"dataset {dataset}: {missing_data(dataset, plan.configuration.datasets[dataset])[0]}"
         for dataset in dict.fromkeys(run.dataset for run in runs)
         if missing_data(dataset, plan.configuration.datasets[dataset])
     ]
@@ -34,7 +34,7 @@ def missing(plan: Plan, name: str) -> list[str]:
 
 
 def lacking(plan: Plan, name: str) -> str:
-    """Names of the data sets that are not configured and of the weights that are not there, behind a table."""
+    """Names of the datasets that are not configured and of the weights that are not there, behind a table."""
     words = [problem.partition(":")[0].partition(",")[0].split()[-1] for problem in missing(plan, name)]
     return ", ".join(word.rpartition("/")[2].removesuffix(".safetensors") for word in words)
 

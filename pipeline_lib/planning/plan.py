@@ -1,4 +1,4 @@
-"""From a checked configuration to jobs: what each stage gets, and which artefacts a target asks for."""
+"""From a checked configuration to jobs: what each stage gets, and which artifacts a target asks for."""
 
 import json
 import os
@@ -7,8 +7,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.experiments import Ensemble, Experiment, Target, member_name, refuse_imported
 from pipeline_lib.configuration.loading import CONFIGURATION_FILE, load
@@ -29,7 +29,7 @@ from pipeline_lib.configuration.specification import (
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.annotation_files import files_below
 from pipeline_lib.manifests.code import manifest_modules
-from pipeline_lib.models.catalogue import NETWORKS
+from pipeline_lib.models.catalog import NETWORKS
 from pipeline_lib.planning.fidelity import as_published, differences
 from pipeline_lib.planning.networks_as_they_are import fetch_named_weights
 from pipeline_lib.planning.run import Run, with_sources
@@ -93,7 +93,7 @@ class Plan:
 
     @cached_property
     def generated_names(self) -> list[str]:
-        """The data sets that are generated."""
+        """The datasets that are generated."""
         datasets = self.configuration.datasets.items()
         return [name for name, dataset in datasets if dataset.is_generated and dataset.subset_of is None]
 
@@ -248,7 +248,7 @@ class Plan:
         return ManifestSpecification(name=name, dataset=Dataset(format="generated", generated=dataset.generated))
 
     def dataset(self, name: str) -> Dataset:
-        """The data set as ``manifest build`` reads it; a generated one is the list that ``generate`` wrote."""
+        """The dataset as ``manifest build`` reads it; a generated one is the list that ``generate`` wrote."""
         dataset = self.configuration.datasets[name]
         if dataset.subset_of is not None:
             # The rest comes with the manifest of the whole.
@@ -344,13 +344,13 @@ class Plan:
         )
 
     def manifest_modules(self, name: str) -> list[str]:
-        """The modules that build a data set's manifest."""
+        """The modules that build a dataset's manifest."""
         return manifest_modules(self.dataset(name))
 
     # Targets and reports
 
     def datasets_behind(self, name: str) -> list[str]:
-        """The data sets that a target needs, including those of its sources; each once, in order.
+        """The datasets that a target needs, including those of its sources; each once, in order.
 
         Raises:
             UserError: an experiment behind the target does not fit what it starts or learns from.

@@ -16,7 +16,7 @@ from pipeline_lib.clips.class_names import as_words
 from pipeline_lib.configuration.experiments import IMAGENET, RANDOM
 from pipeline_lib.configuration.messages import nearest, parsed
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import INCEPTION, NETWORKS
+from pipeline_lib.models.catalog import INCEPTION, NETWORKS
 from pipeline_lib.models.importing.sources import SOURCES
 from pipeline_lib.planning.own_videos import Measured, OwnVideos
 from pipeline_lib.planning.sharding import shards_for
@@ -31,7 +31,7 @@ PROTOCOLS = ((1.5, "one_clip", 1), (3.0, "two_clips", 2), (7.0, "five_clips", 5)
 MANY_CORES = 16
 LARGEST_BATCH = 24
 LEAST_CLIPS = 4
-"""Of a batch: fewer clips are too few for batch normalisation."""
+"""Of a batch: fewer clips are too few for batch normalization."""
 CLIPS_OF_A_PASS = 6
 """On a GPU, of 64 frames of 224 × 224 pixels, as in S3D-G and D3D: some 5 GB of its memory."""
 MANY_VIDEOS = 10_000
@@ -86,8 +86,8 @@ class Proposal:
         num_frames, spacing, stride, crop: of a clip.
         protocol, num_clips: of the evaluation.
         motion, motion_seen, bound: method; how far pixels were seen to move, and where the stored flow is clipped.
-        batch, steps, epochs, optimiser, base_rate, rate_clips: of the recipe; the rate is for ``rate_clips`` clips.
-        pass_clips: that one forward pass takes on a GPU, and a batch normalisation sees.
+        batch, steps, epochs, optimizer, base_rate, rate_clips: of the recipe; the rate is for ``rate_clips`` clips.
+        pass_clips: that one forward pass takes on a GPU, and a batch normalization sees.
         num_shards, num_threads: jobs per stage, and threads of a training on the CPU.
         probe: how the manifest looks at the videos.
         horizontal_flip: whether a mirrored clip keeps its class.
@@ -110,7 +110,7 @@ class Proposal:
     batch: int
     steps: int
     epochs: int
-    optimiser: str
+    optimizer: str
     base_rate: float
     rate_clips: int
     pass_clips: int
@@ -179,7 +179,7 @@ def stored_rate(measured: Measured) -> tuple[float | None, str]:
         if low < 45:
             return None, f"Null keeps each video's own rate; all have about {low:.3g}"
         half = low / 2
-        return float(round(half)), f"Half of the videos' {low:.3g}: neighbouring frames hardly differ"
+        return float(round(half)), f"Half of the videos' {low:.3g}: neighboring frames hardly differ"
     rate = next((rate for rate in RATES if rate <= low * 1.01), RATES[-1])
     return rate, f"The videos have {low:.3g} to {high:.3g}: one that nearly all reach, so that no frame is stored twice"
 
@@ -208,15 +208,15 @@ def clip_length(frames: np.ndarray, rate: float, student: Network, machine: Mach
 
 
 def recipe_size(num_train: int, student: Network) -> tuple[int, int, int, str, float, int]:
-    """Clips of a batch, steps, epochs, the optimiser, its rate, and the clips of a batch that the rate is for."""
+    """Clips of a batch, steps, epochs, the optimizer, its rate, and the clips of a batch that the rate is for."""
     batch = max(1, min(LARGEST_BATCH, max(LEAST_CLIPS, num_train // 4 // 2 * 2), num_train))
     epochs = 60 if num_train < 1000 else 30 if num_train < 10_000 else 15
     # The demo's, with which small networks leave the plateau on which SGD keeps them (docs/claim_trainings.md).
-    optimiser, rate, clips = "adamw", 0.002, 24
+    optimizer, rate, clips = "adamw", 0.002, 24
     if student.start != RANDOM:
         # The start knows much already, and S3D-G's fine-tuning (section 5.2) has 0.01 at 48 clips.
-        epochs, optimiser, rate, clips = max(10, epochs // 2), "sgd", 0.01, 48
-    return batch, max(60, round(epochs * num_train / batch)), epochs, optimiser, rate, clips
+        epochs, optimizer, rate, clips = max(10, epochs // 2), "sgd", 0.01, 48
+    return batch, max(60, round(epochs * num_train / batch)), epochs, optimizer, rate, clips
 
 
 def clips_of_a_pass(batch: int, num_frames: int, crop: int, has_small_maps: bool) -> int:
@@ -269,7 +269,7 @@ def propose(
     num_frames, spacing, stride, why_clip = clip_length(frames, float(np.median(rates)), student, machine)
     clips = 1.0 if spacing == "segments" else float(np.median(frames)) / (num_frames * stride)
     protocol, num_clips = next((name, number) for most, name, number in PROTOCOLS if clips <= most)
-    batch, steps, epochs, optimiser, base_rate, rate_clips = recipe_size(own.count("train"), student)
+    batch, steps, epochs, optimizer, base_rate, rate_clips = recipe_size(own.count("train"), student)
     sided = [name for name in own.classes if SIDED.search(as_words(name))]
     alike = NETWORKS[student.name].module == NETWORKS[flow_network.name].module == INCEPTION
     return Proposal(
@@ -287,7 +287,7 @@ def propose(
         batch=batch,
         steps=steps,
         epochs=epochs,
-        optimiser=optimiser,
+        optimizer=optimizer,
         base_rate=base_rate,
         rate_clips=rate_clips,
         pass_clips=clips_of_a_pass(batch, num_frames, crop, alike),

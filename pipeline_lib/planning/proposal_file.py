@@ -21,7 +21,7 @@ DATA_FILES = ("own_videos.yaml.j2",)
 
 
 def name_for(folder: Path, taken: Collection[str]) -> str:
-    """A name for a data set by its folder: letters, digits and underscores, as the configuration wants it.
+    """A name for a dataset by its folder: letters, digits and underscores, as the configuration wants it.
 
     Args:
         folder: with the videos.
@@ -47,7 +47,7 @@ def is_text(name: str) -> bool:
 def names_of(name: str) -> dict[str, str]:
     """Everything that the file names: name → what it is."""
     return {
-        name: "data set, recipe, target",
+        name: "dataset, recipe, target",
         f"{name}_frames": "frame format",
         f"{name}_flow": "motion",
         f"teacher_{name}": "experiment",
@@ -74,7 +74,7 @@ def overlay_text(
     """The file's text.
 
     Args:
-        name: of the data set, the recipe and the target.
+        name: of the dataset, the recipe and the target.
         own: the videos.
         measured: what a sample of them is like.
         proposal: the settings.

@@ -1,4 +1,4 @@
-"""One run: where its artefacts lie, what its jobs get, and which runs it starts or learns from."""
+"""One run: where its artifacts lie, what its jobs get, and which runs it starts or learns from."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -6,8 +6,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.layout import Layout, shard_names
-from pipeline_lib.artefacts.records import read_record
+from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.configuration.experiments import IMAGENET, IMPORTED, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.networks import ImageNet
@@ -23,11 +23,11 @@ from pipeline_lib.configuration.specification import (
 from pipeline_lib.configuration.tasks import TASKS, judged_modalities, streams
 from pipeline_lib.configuration.training import Recipe, merged
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import NETWORKS, resolve
+from pipeline_lib.models.catalog import NETWORKS, resolve
 
 
-def with_catalogue_options(model: Model) -> Model:
-    """The network with all its options, so that an edit to the catalogue changes the specification."""
+def with_catalog_options(model: Model) -> Model:
+    """The network with all its options, so that an edit to the catalog changes the specification."""
     return Model(name=model.name, options=resolve(model.name)[1] | model.options)
 
 
@@ -39,7 +39,7 @@ class Run:
 
     Attributes:
         experiment: name of the experiment or the ensemble.
-        split: of its data set, from 1.
+        split: of its dataset, from 1.
         seed: of the training.
         configuration: a checked configuration; runs of one configuration are compared by the other three.
     """
@@ -72,7 +72,7 @@ class Run:
             )
         return entry
 
-    # Where its artefacts lie
+    # Where its artifacts lie
 
     @cached_property
     def layout(self) -> Layout:
@@ -105,7 +105,7 @@ class Run:
 
     @property
     def retrievals(self) -> list[Path]:
-        """The nearest-neighbour figures; none if the experiment does not ask for them."""
+        """The nearest-neighbor figures; none if the experiment does not ask for them."""
         entry = self.entry
         asked = entry.retrieval if isinstance(entry, Experiment) else None
         return [] if asked is None else [self.layout.retrieval(*self.place, asked)]
@@ -132,7 +132,7 @@ class Run:
     def _source(self, name: str) -> "Run":
         """The run of experiment ``name`` that this one starts or learns from.
 
-        It has the same split if both use one data set, or parts of one, because a network of another split has seen
+        It has the same split if both use one dataset, or parts of one, because a network of another split has seen
         this one's validation videos; otherwise the first split. It has the same seed if there is one; otherwise the
         first seed.
 
@@ -207,7 +207,7 @@ class Run:
     @property
     def model(self) -> Model:
         """Its network with all options."""
-        return with_catalogue_options(self.named_model)
+        return with_catalog_options(self.named_model)
 
     @cached_property
     def members(self) -> list["Run"]:
@@ -221,7 +221,7 @@ class Run:
 
     @property
     def sources(self) -> list["Run"]:
-        """The runs whose artefacts its job reads: teacher and starts, or an ensemble's members."""
+        """The runs whose artifacts its job reads: teacher and starts, or an ensemble's members."""
         if isinstance(self.entry, Ensemble):
             return self.members
         return [run for run in (self.teacher, self.start, self.flow_start) if run is not None]
@@ -241,9 +241,9 @@ class Run:
 
     @cached_property
     def objective(self) -> Objective:
-        """What its training minimises, with all options of the networks in it."""
+        """What its training minimizes, with all options of the networks in it."""
         objective = self.trained.objective
-        update: dict[str, Any] = {key: with_catalogue_options(model) for key, model in objective.networks.items()}
+        update: dict[str, Any] = {key: with_catalog_options(model) for key, model in objective.networks.items()}
         if self.configuration.start == RANDOM:
             update |= objective.random_start
         return objective.model_copy(update=update)
@@ -252,13 +252,13 @@ class Run:
 
     @property
     def dataset(self) -> str:
-        """The data set that it is evaluated on; an ensemble's is its members'."""
+        """The dataset that it is evaluated on; an ensemble's is its members'."""
         entry = self.entry
         return self.members[0].dataset if isinstance(entry, Ensemble) else entry.dataset
 
     @property
     def shards_below(self) -> str:
-        """The data set below whose name the shards lie that it reads."""
+        """The dataset below whose name the shards lie that it reads."""
         return self.configuration.datasets[self.dataset].shards_below(self.dataset)
 
     @property

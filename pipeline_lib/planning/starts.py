@@ -9,13 +9,13 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.configuration.messages import one_message, parsed
 from pipeline_lib.configuration.networks import Start, image_misfits, misfits
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import NETWORKS
+from pipeline_lib.models.catalog import NETWORKS
 from pipeline_lib.models.importing.availability import unfetchable
 from pipeline_lib.models.importing.sources import SOURCES, Source
 from pipeline_lib.planning.run import Run

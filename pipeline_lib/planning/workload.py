@@ -13,8 +13,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.stage import read_sidecar
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.configuration.data import Dataset, Filter
 from pipeline_lib.configuration.experiments import Experiment
 from pipeline_lib.configuration.formats import FORMATS
@@ -36,7 +36,7 @@ OPENED_PER_CORE = 250.0
 FRAMES_PER_CORE = 250.0
 """Frames of 340×256 per second that one core decodes, scales and encodes as JPEG, measured on that processor."""
 BYTES_PER_FRAME = 0.16
-"""Bytes per pixel of a JPEG frame of quality 75, and of a grey flow frame of quality 95 over its two halves."""
+"""Bytes per pixel of a JPEG frame of quality 75, and of a gray flow frame of quality 95 over its two halves."""
 ASPECT = 4 / 3
 FRAMES_PER_SECOND = 25.0
 
@@ -49,7 +49,7 @@ class Speeds:
         gpu_teraflops: operations per second (multiply and add are two) that a training reaches on one GPU, in 10¹².
         gpu_pairs: pairs of 340×256 per second of flow on one GPU.
         core_gigaflops: operations per second of one core in training, in 10⁹; 20 is what the narrow networks of small
-            data sets reach (EgoGestAR, two trainings on two cores at 2.4 GHz).
+            datasets reach (EgoGestAR, two trainings on two cores at 2.4 GHz).
     """
 
     gpu_teraflops: float | None = None
@@ -79,7 +79,7 @@ def _count_rows(path: Path) -> int:
 
 @lru_cache(maxsize=8)
 def _listed(section: str, whole: str | None) -> tuple[int, int] | None:
-    """Videos in all and on the training list of a data set without a manifest; None if they are not known yet."""
+    """Videos in all and on the training list of a dataset without a manifest; None if they are not known yet."""
     parse = Dataset.model_validate_json
     videos = listed_videos(parse(section), None if whole is None else parse(whole))
     return None if videos is None else (len(videos), sum(video.subsets[0] == "train" for video in videos))
@@ -111,7 +111,7 @@ def _listed_parts(section: str) -> ListedParts | None:
 
 
 def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
-    """Number of videos of a data set: on all lists, on the training list, and where the numbers are from.
+    """Number of videos of a dataset: on all lists, on the training list, and where the numbers are from.
 
     Raises:
         UserError: there is no manifest and no list to count.
@@ -172,14 +172,14 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
 
 @lru_cache(maxsize=8)
 def _listed_keyframes(section: str) -> tuple[int, int, int]:
-    """Videos in all, on the training list, and keyframes of a detection data set without a manifest."""
+    """Videos in all, on the training list, and keyframes of a detection dataset without a manifest."""
     listing = read_listing(Dataset.model_validate_json(section))
     on_training = sum(video.subsets[0] == "train" for video in listing.videos)
     return len(listing.videos), on_training, len(all_keyframes(listing))
 
 
 def keyframes_per_video(plan: Plan, dataset: str) -> float:
-    """Keyframes of an average video of a detection data set."""
+    """Keyframes of an average video of a detection dataset."""
     section, summary = plan.configuration.datasets[dataset], plan.layout.summary(dataset)
     if summary.exists():
         content = read_summary(summary)
@@ -255,7 +255,7 @@ def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
         speeds: of a GPU and of a core.
 
     Raises:
-        UserError: there is no such target, or no list or manifest to count a data set's videos.
+        UserError: there is no such target, or no list or manifest to count a dataset's videos.
     """
     names = plan.experiments_of(target)
     runs = trainings_behind(plan.runs(*names))

@@ -1,4 +1,4 @@
-"""The chain from a figure back to the annotation file: a walk over the artefacts' own records.
+"""The chain from a figure back to the annotation file: a walk over the artifacts' own records.
 
 Every record names its inputs by their paths below the output root, with the digests of what was read. Each is compared
 with what the path holds now, so that the chain also tells which inputs have changed since then. The walk knows no
@@ -13,10 +13,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.layout import GENERATED, METRICS, RETRIEVAL, SCORES, SUMMARY, WEIGHTS, Layout
-from pipeline_lib.artefacts.records import Record, content_digest, contents_digest, read_metadata, read_record
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.stage import read_sidecar
+from pipeline_lib.artifacts.layout import GENERATED, METRICS, RETRIEVAL, SCORES, SUMMARY, WEIGHTS, Layout
+from pipeline_lib.artifacts.records import Record, content_digest, contents_digest, read_metadata, read_record
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.errors import UserError
 from pipeline_lib.plain_data import parse_json
 
@@ -29,14 +29,14 @@ HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, GENERATED)
 
 @dataclass
 class Link:
-    """One artefact of the chain, or all of a folder that were read together.
+    """One artifact of the chain, or all of a folder that were read together.
 
     Attributes:
         name: its path below the output root; of several files with a ``*``, and how many there are.
         facts: lines about it.
         state: ``""``, or what is wrong (``changed since``, ``missing``).
         inputs: what it was made from.
-        record: the artefact's own record, the first file's: parameters, inputs, versions, digests.
+        record: the artifact's own record, the first file's: parameters, inputs, versions, digests.
     """
 
     name: str
@@ -75,8 +75,8 @@ def _versions(record: Record) -> str:
     return ", ".join(f"{name} {value}" for name, value in sorted(versions.items()))
 
 
-def _made(artefact: Path, record: Record) -> list[str]:
-    """How an artefact was made, from its record, and where and when, from its sidecar."""
+def _made(artifact: Path, record: Record) -> list[str]:
+    """How an artifact was made, from its record, and where and when, from its sidecar."""
     facts = []
     if "digest" in record:
         code = str(record.get("code", "unknown"))
@@ -86,7 +86,7 @@ def _made(artefact: Path, record: Record) -> list[str]:
         facts.append(f"filter {json.dumps({name: value for name, value in chosen.items() if value}, sort_keys=True)}")
     if _versions(record):
         facts.append(f"made with {_versions(record)}")
-    sidecar = read_sidecar(artefact)
+    sidecar = read_sidecar(artifact)
     if sidecar:
         gpu = f" ({sidecar['gpu']})" if sidecar.get("gpu") else ""
         finished = str(sidecar.get("finished", "unknown")).replace("T", " ")[:19]
@@ -96,7 +96,7 @@ def _made(artefact: Path, record: Record) -> list[str]:
 
 
 def _counts(records: Sequence[Record]) -> list[str]:
-    """``N videos, M rejected`` of one artefact or of several together."""
+    """``N videos, M rejected`` of one artifact or of several together."""
     total: Counter[str] = Counter()
     for record in records:
         total.update(record.get("counts", {}))
@@ -123,7 +123,7 @@ def _names(keys: Sequence[str]) -> str:
 
 
 class Chain:
-    """Builds the links of the artefacts below one output root."""
+    """Builds the links of the artifacts below one output root."""
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
@@ -136,7 +136,7 @@ class Chain:
 
         Args:
             name: as shown, without the number of files.
-            paths: one artefact, or those of one folder that were read together.
+            paths: one artifact, or those of one folder that were read together.
             state: what is wrong with them.
         """
         key = (name, paths[0], len(paths))
@@ -219,10 +219,10 @@ class Chain:
 
 
 def chain_of(path: Path) -> Link:
-    """The chain behind an artefact.
+    """The chain behind an artifact.
 
     Args:
-        path: any artefact below an output root (metrics.json, scores.h5, weights.safetensors, a shard, a report, a
+        path: any artifact below an output root (metrics.json, scores.h5, weights.safetensors, a shard, a report, a
             file of a manifest), or the folder of one.
 
     Raises:
@@ -237,7 +237,7 @@ def chain_of(path: Path) -> Link:
     layout = Layout.above(paths[0]) if paths else None
     if layout is None:
         raise UserError(
-            f"{path} is not one artefact of an output root: give a metrics.json, a scores.h5, a weights.safetensors, a "
+            f"{path} is not one artifact of an output root: give a metrics.json, a scores.h5, a weights.safetensors, a "
             "shard, a report or a manifest."
         )
     chain = Chain(layout)

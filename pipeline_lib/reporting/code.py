@@ -2,6 +2,6 @@
 
 from pipeline_lib.configuration.tasks import TASKS
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 REPORT = ("pipeline_lib.reporting.report", *(f"pipeline_lib.tasks.{task}.presentation" for task in TASKS))

@@ -1,4 +1,4 @@
-"""Reads everything that a report shows from the small artefacts of its experiments."""
+"""Reads everything that a report shows from the small artifacts of its experiments."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.artefacts.layout import WEIGHTS, Layout
-from pipeline_lib.artefacts.manifest_summary import read_summary, shards_below
-from pipeline_lib.artefacts.records import check_beside, read_metadata
-from pipeline_lib.artefacts.sealing import damage_named
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import WEIGHTS, Layout
+from pipeline_lib.artifacts.manifest_summary import read_summary, shards_below
+from pipeline_lib.artifacts.records import check_beside, read_metadata
+from pipeline_lib.artifacts.sealing import damage_named
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.configuration.specification import ReportedExperiment, ReportSpecification
 from pipeline_lib.evaluation.results import read_metrics
 from pipeline_lib.media.shards import Shard
@@ -41,7 +41,7 @@ class Curve:
 
 @dataclass(frozen=True)
 class Retrieval:
-    """The nearest-neighbour figures of an experiment's features, over its runs."""
+    """The nearest-neighbor figures of an experiment's features, over its runs."""
 
     experiment: ReportedExperiment
     records: list[Mapping[str, Any]]
@@ -53,7 +53,7 @@ class Retrieval:
 
 @dataclass
 class DatasetSummary:
-    """A data set as its manifest has it, less what the frames and motion stages could not use."""
+    """A dataset as its manifest has it, less what the frames and motion stages could not use."""
 
     name: str
     digest: str
@@ -93,7 +93,7 @@ class Report:
         return None
 
     def groups(self, result: Result) -> dict[str, str]:
-        """Id → group, of the videos of a result's data set that have one."""
+        """Id → group, of the videos of a result's dataset that have one."""
         return next((one.groups for one in self.datasets if one.name == result.experiment.dataset), {})
 
 
@@ -135,11 +135,11 @@ def _rejected_later(folders: Iterable[Path]) -> dict[str, str]:
 def read_dataset(
     layout: Layout, name: str, places: Collection[tuple[str, str | None]] = (), split: int = 1
 ) -> DatasetSummary:
-    """A data set's counts and its rejected videos, from its manifest and its shards.
+    """A dataset's counts and its rejected videos, from its manifest and its shards.
 
     Args:
         layout: of the output root.
-        name: of the data set.
+        name: of the dataset.
         places: frame formats, each with a motion kind or None, in which somebody reads it; what is no longer there
             counts as sound.
         split: official split.

@@ -1,7 +1,7 @@
-"""What the experiments of a report cost: hours, processors or GPUs, and memory, from the sidecars of their artefacts.
+"""What the experiments of a report cost: hours, processors or GPUs, and memory, from the sidecars of their artifacts.
 
 These figures differ from machine to machine and from day to day, and the page does not. So they are never part of the
-page: the terminal shows them, and a small page beside the report (``{target}.cost.html``), which is no artefact.
+page: the terminal shows them, and a small page beside the report (``{target}.cost.html``), which is no artifact.
 """
 
 from collections.abc import Sequence
@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.stage import read_sidecar
+from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.reporting.collect import Report
 from pipeline_lib.templates import templates
 from pipeline_lib.text_table import text_table
 
-SHAPES_NO_ARTEFACT = True
+SHAPES_NO_ARTIFACT = True
 
 DATA_FILES = ("costs.html.j2", "page.css")
 

@@ -10,13 +10,13 @@ import numpy as np
 import pandas as pd
 import simplejpeg
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.manifest_summary import shards_below
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.manifest_summary import shards_below
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.errors import UserError
-from pipeline_lib.flow.colour import flow_to_rgb
-from pipeline_lib.flow.quantisation import Quantisation, decode_image
+from pipeline_lib.flow.color import flow_to_rgb
+from pipeline_lib.flow.quantization import Quantization, decode_image
 from pipeline_lib.media.shards import Shard
 from pipeline_lib.reporting.collect import Report
 
@@ -49,7 +49,7 @@ class Strip:
 
 @dataclass(frozen=True)
 class Gallery:
-    """Videos of one data set with one kind of motion."""
+    """Videos of one dataset with one kind of motion."""
 
     dataset: str
     motion: str
@@ -69,8 +69,8 @@ def picture(image: np.ndarray, height: int = PICTURE_HEIGHT, photo: bool = False
     return Picture(f"data:image/{kind};base64,{base64.b64encode(encoded.tobytes()).decode()}", width, height)
 
 
-def colour_wheel_picture(size: int = 120) -> Picture:
-    """The legend of flow pictures: the colour at each place is that of the motion from the centre to it."""
+def color_wheel_picture(size: int = 120) -> Picture:
+    """The legend of flow pictures: the color at each place is that of the motion from the center to it."""
     axis = np.linspace(-1.08, 1.08, 2 * size, dtype=np.float32)
     u, v = np.meshgrid(axis, axis)
     rgb = flow_to_rgb(np.stack([u, v]), maximum=1.0)
@@ -81,11 +81,11 @@ def colour_wheel_picture(size: int = 120) -> Picture:
 
 
 def motion_picture(values: np.ndarray, longest: float) -> np.ndarray:
-    """Motion (C, H, W) as RGB (H, W, 3): flow by the colour wheel, one channel in grey."""
+    """Motion (C, H, W) as RGB (H, W, 3): flow by the color wheel, one channel in gray."""
     if len(values) == 2:
         return flow_to_rgb(values, maximum=longest)
-    grey = np.clip(np.abs(values[0]) / max(longest, 1e-6), 0, 1)
-    return np.repeat((255 * grey).astype(np.uint8)[..., None], 3, axis=-1)
+    gray = np.clip(np.abs(values[0]) / max(longest, 1e-6), 0, 1)
+    return np.repeat((255 * gray).astype(np.uint8)[..., None], 3, axis=-1)
 
 
 def _chosen(layout: Layout, dataset: str) -> pd.DataFrame:
@@ -104,7 +104,7 @@ def _chosen(layout: Layout, dataset: str) -> pd.DataFrame:
 
 
 def gallery(layout: Layout, dataset: str, frame_format: str, motion: str) -> Gallery | None:
-    """Pictures of a data set's motion, or None if its shards have been deleted."""
+    """Pictures of a dataset's motion, or None if its shards have been deleted."""
     strips: list[Strip] = []
     unit, stored = "px", shards_below(layout, dataset)
     # Of a kind that only training videos have, each shard would be opened for every other video.
@@ -123,9 +123,9 @@ def gallery(layout: Layout, dataset: str, frame_format: str, motion: str) -> Gal
             with_motion[paths[1]] = motions.index.keys()
             if row.id not in frames.index or row.id not in motions.index:
                 continue
-            quantisation = Quantisation.from_record(motions.record)
-            strips.append(_strip(frames, motions, quantisation, str(row.id), str(row.label)))
-            unit = quantisation.unit
+            quantization = Quantization.from_record(motions.record)
+            strips.append(_strip(frames, motions, quantization, str(row.id), str(row.label)))
+            unit = quantization.unit
             frames.close()
             motions.close()
         except DamageError:
@@ -135,7 +135,7 @@ def gallery(layout: Layout, dataset: str, frame_format: str, motion: str) -> Gal
     return Gallery(dataset, motion, strips, unit) if strips else None
 
 
-def _strip(frames: Shard, motions: Shard, quantisation: Quantisation, id: str, labels: str) -> Strip:
+def _strip(frames: Shard, motions: Shard, quantization: Quantization, id: str, labels: str) -> Strip:
     video = frames.videos[frames.index[id]]
     indices = sorted({int(moment * (video.num_frames - 1)) for moment in MOMENTS})
     values = {}
@@ -143,7 +143,7 @@ def _strip(frames: Shard, motions: Shard, quantisation: Quantisation, id: str, l
     for index in indices:
         images[index] = simplejpeg.decode_jpeg(frames.read(frames.index[id], index, index + 1)[0], colorspace="RGB")
         jpeg = motions.read(motions.index[id], index, index + 1)[0]
-        values[index] = quantisation.dequantise(decode_image(jpeg, video.height))
+        values[index] = quantization.dequantize(decode_image(jpeg, video.height))
     lengths = np.concatenate([np.sqrt((value**2).sum(axis=0)).ravel() for value in values.values()])
     longest = max(float(np.quantile(lengths, 0.995)), 0.5)
     moments = [

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 
 from pipeline_lib.evaluation.gradcam_maps import GradCam
 from pipeline_lib.flow.film import write_film
-from pipeline_lib.reporting.drawings.gradcam import MOMENTS, PANEL_INCHES, bare, colour_bar, figure_of, rows_of
+from pipeline_lib.reporting.drawings.gradcam import MOMENTS, PANEL_INCHES, bare, color_bar, figure_of, rows_of
 from pipeline_lib.reporting.standalone import write_picture
 from pipeline_lib.tasks.drawing import STYLE
 
@@ -30,7 +30,7 @@ def film_pictures(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:
             name = row.name if row.overlaid else "frame\n0.00 s"
             axes.set_title(name, fontsize=10, fontweight="normal", loc="center")
             bare(axes)
-        colour_bar(figure, [grid[-1]])
+        color_bar(figure, [grid[-1]])
         for clip, frame in cams[0].moments(cams[0].seconds.size):
             second = float(cams[0].seconds[clip, frame])
             grid[0].title.set_text(f"frame\n{second:.2f} s")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import simplejpeg
 
-from pipeline_lib.artefacts.manifest_summary import frames_shards
+from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.shards import Shard
 from pipeline_lib.reporting.collect import Report
@@ -26,20 +26,20 @@ class ShownMistake:
 
     Attributes:
         mistake: the video, its class and what it was taken for.
-        recognised_by: the other experiments of the report that recognise the video, under the same protocol.
+        recognized_by: the other experiments of the report that recognize the video, under the same protocol.
         moments: number and picture of frames, in the order of the video; none if its frames are not there.
         shard: that the pictures are from, or None.
     """
 
     mistake: Mistake
-    recognised_by: list[str]
+    recognized_by: list[str]
     moments: list[tuple[int, Picture]]
     shard: Path | None
 
 
 @dataclass(frozen=True)
 class MistakeGallery:
-    """The mistakes of one experiment on one data set.
+    """The mistakes of one experiment on one dataset.
 
     Attributes:
         result: the experiment under its protocol.
@@ -60,7 +60,7 @@ class MistakeGallery:
 
 
 def headlines(report: Report, comparisons: Sequence[Comparison]) -> list[Result]:
-    """The result of each data set whose mistakes are shown: what the report compares first, or else the best one."""
+    """The result of each dataset whose mistakes are shown: what the report compares first, or else the best one."""
     chosen: dict[str, Result] = {}
     for entry in comparisons:
         if entry.difference is not None:
@@ -74,7 +74,7 @@ def headlines(report: Report, comparisons: Sequence[Comparison]) -> list[Result]
 
 
 def _frame_format(report: Report, result: Result) -> str | None:
-    """The frames that an experiment sees; an ensemble's are those of another experiment on the data set."""
+    """The frames that an experiment sees; an ensemble's are those of another experiment on the dataset."""
     own = result.experiment
     formats = [one.frame_format for one in report.specification.experiments if one.dataset == own.dataset]
     return own.frame_format or next((one for one in formats if one is not None), None)
@@ -94,7 +94,7 @@ def _moments(path: Path, id: str) -> list[tuple[int, Picture]]:
 
 
 def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list[MistakeGallery]:
-    """The most confident mistakes of the first run of each data set's headline; none of a network without mistakes."""
+    """The most confident mistakes of the first run of each dataset's headline; none of a network without mistakes."""
     galleries = []
     for result in headlines(report, comparisons):
         presentation, run, dataset = load_presentation(result.task), result.runs[0], result.experiment.dataset
@@ -102,7 +102,7 @@ def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list
         ids = [mistake.id for mistake in found.most_confident]
         if not ids:
             continue
-        recognised = {}
+        recognized = {}
         for other in report.results:
             alike = [
                 one.predictions
@@ -110,14 +110,14 @@ def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list
                 if (one.split, one.metrics["manifest"]) == (run.split, run.metrics["manifest"])
             ]
             if other.name != result.name and (other.task, other.protocol) == (result.task, result.protocol) and alike:
-                recognised[other.name] = presentation.recognised(alike[0], ids)
+                recognized[other.name] = presentation.recognized(alike[0], ids)
         frame_format = _frame_format(report, result)
         shards = {} if frame_format is None else frames_shards(report.layout, dataset, frame_format, ids)
         shown = []
         for mistake in found.most_confident:
             shard = shards.get(mistake.id)
             moments = [] if shard is None else _moments(shard, mistake.id)
-            others = [name for name, known in recognised.items() if mistake.id in known]
+            others = [name for name, known in recognized.items() if mistake.id in known]
             shown.append(ShownMistake(mistake, others, moments, shard if moments else None))
         galleries.append(MistakeGallery(result, f"{run.split}-{run.seed}", found, shown))
     return galleries

@@ -3,9 +3,9 @@
 import hashlib
 from pathlib import Path
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.records import Record
-from pipeline_lib.artefacts.sealing import DamageError, damage_named
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.sealing import DamageError, damage_named
 
 _KEY = "page"
 _EMPTY = "0" * 64

@@ -1,6 +1,6 @@
-"""The report stage: one self-contained HTML page from the small artefacts of some experiments.
+"""The report stage: one self-contained HTML page from the small artifacts of some experiments.
 
-Equal artefacts give equal bytes: no dates, hosts or random ids on the page.
+Equal artifacts give equal bytes: no dates, hosts or random ids on the page.
 """
 
 import json
@@ -10,25 +10,25 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import (
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import (
     LIBRARY_VERSION,
     Record,
     content_digest,
     distribution_versions,
     read_record,
 )
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.configuration.specification import ReportSpecification
-from pipeline_lib.evaluation.results import NUM_NEIGHBOURS
+from pipeline_lib.evaluation.results import NUM_NEIGHBORS
 from pipeline_lib.reporting.code import REPORT
 from pipeline_lib.reporting.collect import Report, collect
 from pipeline_lib.reporting.compare import Comparison, compare, pair_labels, teacher_distances
 from pipeline_lib.reporting.costs import costs_page, costs_path
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.reporting.drawings.registry import pictures
-from pipeline_lib.reporting.flow_pictures import Gallery, colour_wheel_picture, galleries
+from pipeline_lib.reporting.flow_pictures import Gallery, color_wheel_picture, galleries
 from pipeline_lib.reporting.mistake_pictures import MistakeGallery, mistake_galleries
 from pipeline_lib.reporting.page_file import with_placeholder, write_page
 from pipeline_lib.reporting.paper_tables import paper_views
@@ -67,7 +67,7 @@ def _cards(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]
         runs = "one run" if len(result.runs) == 1 else f"mean of {len(result.runs)} runs"
         rank = -value if column.rising else value
         shown.append((result.experiment.dataset, column.label, rank, text, result.name, runs))
-    # Figures of different data sets have no order: the best ones of each figure, those of the report's first one first.
+    # Figures of different datasets have no order: the best ones of each figure, those of the report's first one first.
     kinds = list(dict.fromkeys(one[:2] for one in shown))
     several = len({dataset for dataset, *_ in shown}) > 1
     best = sorted(shown, key=lambda one: (kinds.index(one[:2]), one[2]))[: 4 - len(cards)]
@@ -95,8 +95,8 @@ def _legends(report: Report, tables: Sequence[Table]) -> list[str]:
     return found
 
 
-def shown_artefacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
-    """The artefacts that the page is made from, and one shard of each kind, because the others were made alike."""
+def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
+    """The artifacts that the page is made from, and one shard of each kind, because the others were made alike."""
     paths = [*report.inputs, *(path for gallery in shown for strip in gallery.strips for path in strip.shards)]
     paths += sorted({one.shard for gallery in mistakes for one in gallery.shown if one.shard is not None})
     for path in tuple(paths):
@@ -107,7 +107,7 @@ def shown_artefacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence
 
 
 def _origins(layout: Layout, paths: Sequence[Path]) -> tuple[list[tuple[str, str, str]], list[dict[str, Any]]]:
-    """Versions of everything that made the artefacts, and the origin of each of them."""
+    """Versions of everything that made the artifacts, and the origin of each of them."""
     versions: dict[tuple[str, str], set[str]] = defaultdict(set)
     rows = []
     for path in paths:
@@ -144,7 +144,7 @@ def page(
         mistakes: the most confident ones.
     """
     comparisons = compare(report)
-    versions, origins = _origins(report.layout, shown_artefacts(report, shown, mistakes))
+    versions, origins = _origins(report.layout, shown_artifacts(report, shown, mistakes))
     tables = result_tables(report)
     tasks = dict.fromkeys(result.task for result in report.results)
     headline = " or ".join(load_presentation(task).columns[0].label for task in tasks)
@@ -166,11 +166,11 @@ def page(
         distances=distances,
         distance_names=list(dict.fromkeys(name for row in distances for name in row.distance or {})),
         retrievals=report.retrievals,
-        num_neighbours=NUM_NEIGHBOURS,
+        num_neighbors=NUM_NEIGHBORS,
         galleries=shown,
         mistakes=mistakes,
         costs_name=costs_path(report.layout.report(report.specification.name)).name,
-        wheel=colour_wheel_picture() if shown else None,
+        wheel=color_wheel_picture() if shown else None,
         datasets=report.datasets,
         versions=versions,
         origins=origins,
@@ -184,7 +184,7 @@ def page(
 
 
 def write_report(specification: ReportSpecification, root: Path, output: Path) -> Report:
-    """Write the page atomically, unless it exists already for the same artefacts; return what it shows.
+    """Write the page atomically, unless it exists already for the same artifacts; return what it shows.
 
     Args:
         specification: which experiments, and what people read about them.
@@ -197,11 +197,11 @@ def write_report(specification: ReportSpecification, root: Path, output: Path) -
     with Stage("report", REPORT, output) as stage:
         report = collect(specification, root)
         shown, mistakes = galleries(report), mistake_galleries(report, compare(report))
-        inputs = {path: content_digest(path) for path in shown_artefacts(report, shown, mistakes)}
+        inputs = {path: content_digest(path) for path in shown_artifacts(report, shown, mistakes)}
         versions = distribution_versions(["jinja2", "matplotlib", "numpy", "scipy", "opencv-contrib-python-headless"])
         if not stage.is_finished(specification.model_dump(mode="json"), inputs, versions):
             write_page(output, page(report, shown, with_placeholder(stage.record), mistakes))
-            stage.finish({"artefacts": len(inputs)})
+            stage.finish({"artifacts": len(inputs)})
         # Beside the page and never in it: other machines take other times.
         write_bytes(costs_path(output), costs_page(report).encode())
     return report

@@ -13,8 +13,8 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
 
     Beside these four it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns; shares are in
     [0, 1]), ``curves`` (each validation figure of the training's log: step → value), and of a classifier ``mistaken``
-    (the sorted ids of the videos that it does not recognise) and, if the data set has groups, ``groups`` (name → how
-    many of its videos are recognised, and how many mistaken).
+    (the sorted ids of the videos that it does not recognize) and, if the dataset has groups, ``groups`` (name → how
+    many of its videos are recognized, and how many mistaken).
     """
     for result in report.results:
         presentation, groups = load_presentation(result.task), report.groups(result)
@@ -40,7 +40,7 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
                 if groups:
                     right, wrong = (
                         Counter(groups[id] for id in ids if id in groups)
-                        for ids in (presentation.recognised(run.predictions, list(groups)), record["mistaken"])
+                        for ids in (presentation.recognized(run.predictions, list(groups)), record["mistaken"])
                     )
                     record["groups"] = {name: [right[name], wrong[name]] for name in sorted(right | wrong)}
             yield record

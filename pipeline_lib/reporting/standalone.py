@@ -7,7 +7,7 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from pipeline_lib.artefacts.atomic import write_bytes
+from pipeline_lib.artifacts.atomic import write_bytes
 
 STYLE: Any = {
     "font.size": 10,

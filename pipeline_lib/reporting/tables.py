@@ -70,7 +70,7 @@ class Row:
 
 @dataclass(frozen=True)
 class Table:
-    """The rows of one data set under one protocol."""
+    """The rows of one dataset under one protocol."""
 
     task: str
     dataset: str
@@ -140,7 +140,7 @@ class Marks:
 
 
 def result_tables(report: Report) -> list[Table]:
-    """One table per data set and protocol, its rows in the order of the specification."""
+    """One table per dataset and protocol, its rows in the order of the specification."""
     tables = []
     places = dict.fromkeys((result.task, result.experiment.dataset, result.protocol) for result in report.results)
     for task, dataset, protocol in places:

@@ -1,7 +1,7 @@
 """Checks that everything below an output root is as it was written.
 
 Two ways lead to that. A stage writes the SHA-256 of its files to its sidecar, which covers every byte. Without a
-sidecar (a copy may have left it out) an artefact's own checksums cover all that a later stage reads of it.
+sidecar (a copy may have left it out) an artifact's own checksums cover all that a later stage reads of it.
 """
 
 import os
@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from multiprocessing import get_context
 from pathlib import Path
 
-from pipeline_lib.artefacts.digest import file_digest
-from pipeline_lib.artefacts.layout import (
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.layout import (
     GENERATED,
     MANIFEST,
     METRICS,
@@ -24,10 +24,10 @@ from pipeline_lib.artefacts.layout import (
     WEIGHTS,
     Layout,
 )
-from pipeline_lib.artefacts.progress import Progress
-from pipeline_lib.artefacts.records import check_beside, check_weights_file
-from pipeline_lib.artefacts.sealing import DamageError, read_sealed_json, remaking
-from pipeline_lib.artefacts.tables import check_table
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import check_beside, check_weights_file
+from pipeline_lib.artifacts.sealing import DamageError, read_sealed_json, remaking
+from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.shards import Shard
 from pipeline_lib.reporting.costs import COSTS_SUFFIX
@@ -36,12 +36,12 @@ from pipeline_lib.tasks.files import check_predictions
 
 _SIDECAR = ".run.json"
 _MADE_TOGETHER = {SUMMARY: [MANIFEST], SCORES: [METRICS], WEIGHTS: [TRAINING_LOG, SPECIFICATION]}
-"""What belongs beside an artefact that has no sidecar to tell it, by the artefact's name."""
+"""What belongs beside an artifact that has no sidecar to tell it, by the artifact's name."""
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A damaged or missing artefact: its path, what is wrong, and the command that makes it again, if a rule does."""
+    """A damaged or missing artifact: its path, what is wrong, and the command that makes it again, if a rule does."""
 
     path: Path
     what: str
@@ -56,7 +56,7 @@ class Verification:
         num_files: checked.
         num_bytes: in these.
         damaged: those that are not as they were written.
-        missing: those that other artefacts say should be there.
+        missing: those that other artifacts say should be there.
         unreadable: those that the disk did not give, with its message.
         unknown: files that nothing says anything about.
     """
@@ -173,12 +173,12 @@ def _files(folder: Path) -> Iterator[Path]:
     """The files below a folder, sorted; no logs, events or costs, nothing hidden (locks, unfinished parts)."""
     for place, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in ("logs", "tensorboard"))
-        # A page of costs is for people and from the sidecars; no artefact.
+        # A page of costs is for people and from the sidecars; no artifact.
         yield from (Path(place) / name for name in sorted(names) if name[0] != "." and not name.endswith(COSTS_SUFFIX))
 
 
 def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
-    """SHA-256 by path, as sidecars and generated data sets tell it; and what else should be there, with the reason."""
+    """SHA-256 by path, as sidecars and generated datasets tell it; and what else should be there, with the reason."""
     digests: dict[Path, str] = {}
     companions: dict[Path, str] = {}
     for path in paths:
@@ -188,7 +188,7 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
                 named = read_sealed_json(path).get("files", {})
             except UserError:
                 continue
-            # What a data set says of its videos is kept where its sidecar is left out.
+            # What a dataset says of its videos is kept where its sidecar is left out.
             for name, value in named.items():
                 digests.setdefault(path.parent / name, str(value))
         elif path.name in _MADE_TOGETHER and "downloads" not in path.parts[-3:-1]:
@@ -201,22 +201,22 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
 
 
 def verify(folder: Path, num_workers: int) -> Verification:
-    """Check all artefacts below a folder, several files at a time; the memory does not grow with their number or size.
+    """Check all artifacts below a folder, several files at a time; the memory does not grow with their number or size.
 
     Args:
         folder: an output root, or a folder below one.
         num_workers: processes.
 
     Raises:
-        UserError: there is no such folder, or no artefact below it.
+        UserError: there is no such folder, or no artifact below it.
     """
     if not folder.is_dir():
         raise UserError(f"{folder}: there is no such folder; give the output root, or a folder below it.")
     root = root_of(folder)
-    paths = [path for path in _files(folder) if _is_artefact(root, path)]
+    paths = [path for path in _files(folder) if _is_artifact(root, path)]
     if not paths:
         # Of a wrong folder "0 damaged, 0 missing" would be no comfort.
-        raise UserError(f"{folder}: no artefact lies in it; give the output root, or a folder below it.")
+        raise UserError(f"{folder}: no artifact lies in it; give the output root, or a folder below it.")
     digests, companions = _expected(paths)
     found = Verification()
     with Progress("verify", len(paths), "files") as progress:
@@ -243,7 +243,7 @@ def verify(folder: Path, num_workers: int) -> Verification:
     return found
 
 
-def _is_artefact(root: Path, path: Path) -> bool:
+def _is_artifact(root: Path, path: Path) -> bool:
     """Whether a file is of the kinds that stages write, and not, say, a public checkpoint as its publisher wrote it."""
     parts = path.absolute().relative_to(root.absolute()).parts
     if parts[0] not in (*Layout.rooms(), "exports") or parts[:2] == ("imported", "downloads"):

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from torch import nn
 
-from pipeline_lib.artefacts.records import Record
+from pipeline_lib.artifacts.records import Record
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.protocol_clips import ProtocolClips
 from pipeline_lib.tasks.outputs import Forward, VideoOutputs
@@ -64,7 +64,7 @@ class Task(Protocol):
         Args:
             known: the classes that the network was trained on.
             index: the videos.
-            origin: the weights and the data set, for the message.
+            origin: the weights and the dataset, for the message.
 
         Raises:
             UserError: the network was not trained to predict this.

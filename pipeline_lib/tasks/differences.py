@@ -16,7 +16,7 @@ LEAST_GROUPS = 3
 
 @dataclass(frozen=True)
 class ResampledGroups:
-    """What a bootstrap draws: whole groups of videos, because videos of one source are recognised or mistaken together.
+    """What a bootstrap draws: whole groups of videos, because videos of one source are recognized or mistaken together.
 
     Attributes:
         names: of the groups; a video without one is a group of its own, under its id.
@@ -121,9 +121,9 @@ class Difference:
 
     @classmethod
     def of_splits(cls, found: "Sequence[Difference]") -> "Difference":
-        """The mean over the splits of a data set, which are all that there are.
+        """The mean over the splits of a dataset, which are all that there are.
 
-        Splits that judge some of the same videos err together. A group is taken to favour the first experiment
+        Splits that judge some of the same videos err together. A group is taken to favor the first experiment
         equally in every split that has it, which is the most that it can do.
         """
         if len(found) == 1:

@@ -1,6 +1,6 @@
-"""Drawings: what one is, and how it becomes inline SVG whose colours follow the page's light or dark theme.
+"""Drawings: what one is, and how it becomes inline SVG whose colors follow the page's light or dark theme.
 
-Text and axes are drawn in a marker colour, nearly black, which ``currentColor`` replaces in a page; the lines' colours
+Text and axes are drawn in a marker color, nearly black, which ``currentColor`` replaces in a page; the lines' colors
 are readable on light and dark. There are no dates and no random ids, so that equal data gives equal bytes.
 """
 
@@ -17,8 +17,8 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 INK = "#010203"
-# Okabe & Ito's colours for the colour-blind, made darker or lighter to be readable on white and on near-black.
-COLOURS = ("#3b82d6", "#e0782f", "#2e9e6b", "#c05bb5", "#c9a227", "#d1495b", "#5fb3d9", "#8a8f98")
+# Okabe & Ito's colors for the color-blind, made darker or lighter to be readable on white and on near-black.
+COLORS = ("#3b82d6", "#e0782f", "#2e9e6b", "#c05bb5", "#c9a227", "#d1495b", "#5fb3d9", "#8a8f98")
 
 STYLE: Any = {
     "svg.fonttype": "none",

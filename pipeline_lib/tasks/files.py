@@ -6,8 +6,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from pipeline_lib.artefacts.records import Record, require_record
-from pipeline_lib.artefacts.sealing import DamageError, damage_named
+from pipeline_lib.artifacts.records import Record, require_record
+from pipeline_lib.artifacts.sealing import DamageError, damage_named
 from pipeline_lib.configuration.experiments import Averaged
 from pipeline_lib.configuration.tasks import TASKS
 from pipeline_lib.errors import UserError

@@ -170,7 +170,7 @@ class PredictionComparison:
 
 @dataclass(frozen=True)
 class Mistake:
-    """A video that a network does not recognise.
+    """A video that a network does not recognize.
 
     Attributes:
         id: of the video.
@@ -274,8 +274,8 @@ class Presentation(Protocol):
         """The most confident mistakes of one run, at most ``count``."""
         ...
 
-    def recognised(self, predictions: Path, ids: Sequence[str]) -> set[str]:
-        """Which of these videos one run recognises."""
+    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
+        """Which of these videos one run recognizes."""
         ...
 
     def sections(self, results: Sequence[Result]) -> list[Section]:

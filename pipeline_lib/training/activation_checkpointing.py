@@ -1,7 +1,7 @@
 """Activation checkpointing: the backward pass computes a block's activations again, so that none of them are kept.
 
 The weights after a step are the same: random numbers are drawn again, and statistics are counted once. It costs about
-a third more time and saves most of the memory, so that a recipe whose batch normalisation sees many clips, such as
+a third more time and saves most of the memory, so that a recipe whose batch normalization sees many clips, such as
 MoDist's, fits on fewer GPUs (Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost").
 
 Whether a GPU has room for a pass without it is tried and not computed: what cuDNN wants beside the activations depends
@@ -23,7 +23,7 @@ from pipeline_lib.training.batch_norm import batch_norms
 
 # Of a GPU's memory: clips with more boxes than those of the trial need more, and so does memory in pieces.
 _SPARE_SHARE = 0.05
-# A trained value's gradient, what an optimiser keeps of it (two moments at most), and its moving average.
+# A trained value's gradient, what an optimizer keeps of it (two moments at most), and its moving average.
 _COPIES_OF_WEIGHTS = 4
 
 
@@ -68,8 +68,8 @@ def has_room(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: 
     """Whether a device has room for a forward and a backward pass that keep all activations.
 
     Args:
-        module: what is trained, in train mode; its weights and statistics stay as they are. Batch normalisations must
-            not be synchronised, because a process that finds no room would leave the others waiting.
+        module: what is trained, in train mode; its weights and statistics stay as they are. Batch normalizations must
+            not be synchronized, because a process that finds no room would leave the others waiting.
         total_loss: computes the loss of a step's largest pass.
         device: where it runs. Only a GPU is tried: a CPU's process that wants too much memory is ended, and not told.
     """

@@ -1,4 +1,4 @@
-"""Batch normalisation: frozen or not, its momentum, statistics computed again at the end, and several processes."""
+"""Batch normalization: frozen or not, its momentum, statistics computed again at the end, and several processes."""
 
 from collections.abc import Callable, Iterable
 from typing import Self, TypeVar
@@ -13,7 +13,7 @@ Batch = TypeVar("Batch")
 
 
 class _FixedStatistics(_BatchNorm):
-    """Normalises by the statistics that it has, in training too; scale and shift may be trained."""
+    """Normalizes by the statistics that it has, in training too; scale and shift may be trained."""
 
     def train(self, mode: bool = True) -> Self:  # noqa: ARG002
         """Stay in eval mode."""
@@ -29,20 +29,20 @@ class FixedBatchNorm3d(_FixedStatistics, nn.BatchNorm3d):
 
 
 def fix_statistics(network: nn.Module) -> None:
-    """Let every batch normalisation of a network keep its running statistics from now on."""
+    """Let every batch normalization of a network keep its running statistics from now on."""
     _replace(network, nn.BatchNorm2d, FixedBatchNorm2d)
     _replace(network, nn.BatchNorm3d, FixedBatchNorm3d)
 
 
 def freeze(network: nn.Module) -> None:
-    """Keep the statistics, scales and shifts of every batch normalisation as they are now."""
+    """Keep the statistics, scales and shifts of every batch normalization as they are now."""
     for module in batch_norms(network):
         module.requires_grad_(False)
     fix_statistics(network)
 
 
 def batch_norms(network: nn.Module) -> list[_BatchNorm]:
-    """All batch normalisations of a network that learn their statistics."""
+    """All batch normalizations of a network that learn their statistics."""
     found = [module for module in network.modules() if isinstance(module, _BatchNorm)]
     return [module for module in found if not isinstance(module, _FixedStatistics)]
 
@@ -61,7 +61,7 @@ def set_momentum(network: nn.Module, momentum: float) -> None:
 def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: Iterable[Batch]) -> None:
     """Compute the running statistics again, as the plain mean over training batches with the final weights.
 
-    One process does this alone, so its normalisations must not be synchronised (``separate``).
+    One process does this alone, so its normalizations must not be synchronized (``separate``).
 
     Wu & Johnson, "Rethinking 'Batch' in BatchNorm" (2021), section 3.2 ("PreciseBN").
 
@@ -94,15 +94,15 @@ def _sum_over_ranks(values: torch.Tensor) -> torch.Tensor:
     return total
 
 
-class SynchronisedBatchNorm3d(nn.BatchNorm3d):
-    """Batch normalisation over the micro-batches of all processes, on the CPU.
+class SynchronizedBatchNorm3d(nn.BatchNorm3d):
+    """Batch normalization over the micro-batches of all processes, on the CPU.
 
     torch's own ``SyncBatchNorm`` refuses CPU tensors; this one uses differentiable all-reduces, which gloo has. It
     computes the mean and then the squared distances from it, as one process does.
     """
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Normalise (B, C, T, H, W)."""
+        """Normalize (B, C, T, H, W)."""
         if not self.training:
             return super().forward(input)
         values = input.float()
@@ -113,14 +113,14 @@ class SynchronisedBatchNorm3d(nn.BatchNorm3d):
         dist.all_reduce(count)
         share = own / int(count)
         mean = _sum_over_ranks(values.mean(dim=(0, 2, 3, 4)) * share)
-        centred = values - mean.view(shape)
-        variance = _sum_over_ranks(centred.square().mean(dim=(0, 2, 3, 4)) * share)
+        centered = values - mean.view(shape)
+        variance = _sum_over_ranks(centered.square().mean(dim=(0, 2, 3, 4)) * share)
         if self.track_running_stats:
             self._update(mean.detach(), variance.detach(), int(count))
-        normalised = centred * torch.rsqrt(variance + self.eps).view(shape)
+        normalized = centered * torch.rsqrt(variance + self.eps).view(shape)
         if self.affine:
-            normalised = normalised * self.weight.view(shape) + self.bias.view(shape)
-        result: torch.Tensor = normalised.to(input.dtype)
+            normalized = normalized * self.weight.view(shape) + self.bias.view(shape)
+        result: torch.Tensor = normalized.to(input.dtype)
         return result
 
     @torch.no_grad()
@@ -132,19 +132,19 @@ class SynchronisedBatchNorm3d(nn.BatchNorm3d):
         self.running_var.lerp_(variance * (count / max(count - 1, 1)), share)
 
 
-def synchronise(network: nn.Module, device: torch.device) -> None:
+def synchronize(network: nn.Module, device: torch.device) -> None:
     """Let every ``BatchNorm3d`` of a network see the clips of all processes; its parameters and statistics stay.
 
     Args:
         network: a network that is trained by several processes.
-        device: where it runs: torch's ``SyncBatchNorm`` on a GPU, ``SynchronisedBatchNorm3d`` on the CPU.
+        device: where it runs: torch's ``SyncBatchNorm`` on a GPU, ``SynchronizedBatchNorm3d`` on the CPU.
     """
-    _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else SynchronisedBatchNorm3d)
+    _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else SynchronizedBatchNorm3d)
 
 
 def separate(network: nn.Module) -> None:
-    """Undo ``synchronise``, for work that one process does alone."""
-    for kind in (nn.SyncBatchNorm, SynchronisedBatchNorm3d):
+    """Undo ``synchronize``, for work that one process does alone."""
+    for kind in (nn.SyncBatchNorm, SynchronizedBatchNorm3d):
         _replace(network, kind, nn.BatchNorm3d)
 
 
@@ -155,7 +155,7 @@ def _replace(network: nn.Module, old: type[_BatchNorm], new: type[_BatchNorm]) -
                 replacement = new(
                     child.num_features, child.eps, child.momentum, child.affine, child.track_running_stats
                 )
-                # The same tensors and not copies, because an optimiser may hold them already.
+                # The same tensors and not copies, because an optimizer may hold them already.
                 replacement.__dict__["_parameters"] = child._parameters
                 replacement.__dict__["_buffers"] = child._buffers
                 # A constant scale is a buffer that no file holds.

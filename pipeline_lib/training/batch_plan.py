@@ -33,16 +33,16 @@ class BatchPlan:
 
     Attributes:
         global_batch: clips of a step.
-        groups: sizes of the groups that a batch normalisation sees, in the order of the global batch; all are equal,
+        groups: sizes of the groups that a batch normalization sees, in the order of the global batch; all are equal,
             but the last one may be smaller.
         parts: of each process, one per forward pass, at least one.
-        synchronised: each group is spread over all processes.
+        synchronized: each group is spread over all processes.
     """
 
     global_batch: int
     groups: tuple[int, ...]
     parts: tuple[tuple[Part, ...], ...]
-    synchronised: bool
+    synchronized: bool
 
     @property
     def num_ranks(self) -> int:
@@ -70,7 +70,7 @@ class BatchPlan:
 
     def arithmetic(self) -> str:
         """The plan as a line of text."""
-        seen = f"batch normalisation sees {self.groups[0]} clips"
+        seen = f"batch normalization sees {self.groups[0]} clips"
         if self.groups[-1] != self.groups[0]:
             seen += f", in the last group {self.groups[-1]}"
         processes = f"{self.num_ranks} process{'es' if self.num_ranks > 1 else ''}"
@@ -87,41 +87,41 @@ class BatchPlan:
         )
 
 
-def plan_batches(recipe: Recipe, num_ranks: int, synchronised: bool = False) -> BatchPlan:
-    """Divide the global batch into the groups that batch normalisation sees, and these over the processes.
+def plan_batches(recipe: Recipe, num_ranks: int, synchronized: bool = False) -> BatchPlan:
+    """Divide the global batch into the groups that batch normalization sees, and these over the processes.
 
     The groups do not depend on the number of processes. Group k goes to process k modulo ``num_ranks``; if batch
-    normalisation is synchronised, every process takes its share of each group.
+    normalization is synchronized, every process takes its share of each group.
 
     Args:
-        recipe: names the global batch, and the batch that batch normalisation sees (6 in S3D-G and D3D: 56 and 64
+        recipe: names the global batch, and the batch that batch normalization sees (6 in S3D-G and D3D: 56 and 64
             GPUs × 6 clips).
         num_ranks: processes, one device each.
-        synchronised: batch normalisation is synchronised over the processes.
+        synchronized: batch normalization is synchronized over the processes.
 
     Raises:
         UserError: a group has fewer clips than there are processes to share it.
     """
     total, size = recipe.global_batch, recipe.batch_norm_batch
     if size is None:
-        groups = [total] if synchronised else _even(total, min(num_ranks, total))
+        groups = [total] if synchronized else _even(total, min(num_ranks, total))
     else:
         groups = [size] * (total // size) + ([total % size] if total % size else [])
-    if synchronised and min(groups) < num_ranks:
+    if synchronized and min(groups) < num_ranks:
         raise UserError(
-            f"recipe.synchronise_batch_norm: {num_ranks} processes cannot share a batch normalisation of "
+            f"recipe.synchronize_batch_norm: {num_ranks} processes cannot share a batch normalization of "
             f"{min(groups)} clips (recipe.batch_norm_batch: {size}, recipe.global_batch: {total}). Use at most "
             f"{min(groups)} processes, or a larger batch_norm_batch that divides global_batch."
         )
     parts: list[list[Part]] = [[] for _ in range(num_ranks)]
     first = 0
     for group, num_clips in enumerate(groups):
-        shares = enumerate(_even(num_clips, num_ranks)) if synchronised else [(group % num_ranks, num_clips)]
+        shares = enumerate(_even(num_clips, num_ranks)) if synchronized else [(group % num_ranks, num_clips)]
         for rank, share in shares:
             parts[rank].append(Part(first, share, len(parts[rank]) * num_ranks + rank))
             first += share
     idle = Part(0, groups[0], 0, counts=False)
-    return BatchPlan(total, tuple(groups), tuple(tuple(own) or (idle,) for own in parts), synchronised)
+    return BatchPlan(total, tuple(groups), tuple(tuple(own) or (idle,) for own in parts), synchronized)
 
 
 def _even(total: int, num_parts: int) -> list[int]:

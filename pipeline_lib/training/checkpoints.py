@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from pipeline_lib.artefacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
 from pipeline_lib.plain_data import parse_json
 
 

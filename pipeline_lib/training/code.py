@@ -1,7 +1,7 @@
 """Which modules a training runs. This module imports no torch, so that a workflow can ask while it is parsed."""
 
 from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.tasks.files import metrics_module, task_module
 
 RUN = "pipeline_lib.training.run"

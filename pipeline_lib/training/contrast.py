@@ -7,7 +7,7 @@ from torch import Tensor, nn
 EMPTY = -1
 """Video index of a bank's empty row."""
 
-NUM_NEIGHBOURS, VOTE_TEMPERATURE = 20, 0.07
+NUM_NEIGHBORS, VOTE_TEMPERATURE = 20, 0.07
 """Constants of the k-NN monitor; the weighting is that of Wu et al. 2018 (Instance Discrimination, section 3.4)."""
 
 
@@ -15,9 +15,9 @@ def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, 
     """InfoNCE of MoDist's equation 1, averaged over the batch.
 
     Args:
-        queries: (B, D) float, L2-normalised; gradients flow here.
-        keys: (B, D) float, L2-normalised; the positive of each query. No gradient flows into them.
-        negatives: (N, D) float, L2-normalised rows of a memory bank.
+        queries: (B, D) float, L2-normalized; gradients flow here.
+        keys: (B, D) float, L2-normalized; the positive of each query. No gradient flows into them.
+        negatives: (N, D) float, L2-normalized rows of a memory bank.
         allowed: (B, N) bool, False where a negative must not count (the query's own video, an empty row).
         temperature: τ > 0; the paper's value is 0.1.
 
@@ -33,7 +33,7 @@ def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, 
 class MemoryBank(nn.Module):
     """A ring of momentum embeddings with the index of the video that each came from.
 
-    Empty rows are masked. Waiting until the bank is full would never end for a data set that is smaller than the bank,
+    Empty rows are masked. Waiting until the bank is full would never end for a dataset that is smaller than the bank,
     as in every trial; the first steps only have fewer negatives.
 
     Args:
@@ -83,18 +83,18 @@ class MemoryBank(nn.Module):
 def vote(bank: MemoryBank, queries: Tensor, video_index: Tensor) -> Tensor:
     """The label that a bank's rows give each query: the k-NN monitor of a training without labels.
 
-    The ``NUM_NEIGHBOURS`` most similar rows of other videos vote, each with the weight exp(cosine / 0.07).
+    The ``NUM_NEIGHBORS`` most similar rows of other videos vote, each with the weight exp(cosine / 0.07).
 
     Args:
         bank: its rows carry labels.
-        queries: (B, D), L2-normalised.
+        queries: (B, D), L2-normalized.
         video_index: (B,) int64, of the queries.
 
     Returns:
         (B,) int64; ``EMPTY`` if no row may vote.
     """
     similarity = (queries.detach() @ bank.embeddings.T).masked_fill(~bank.allowed(video_index), float("-inf"))
-    nearest = similarity.topk(min(NUM_NEIGHBOURS, similarity.shape[1]), dim=1)
+    nearest = similarity.topk(min(NUM_NEIGHBORS, similarity.shape[1]), dim=1)
     # Weights relative to the largest (cosine 1) cannot overflow; rows that may not vote have the weight 0.
     weights = torch.exp((nearest.values - 1.0) / VOTE_TEMPERATURE)
     votes = bank.labels[nearest.indices]
@@ -110,10 +110,10 @@ def vote(bank: MemoryBank, queries: Tensor, video_index: Tensor) -> Tensor:
 def update_momentum(online: nn.Module, momentum: nn.Module, coefficient: float) -> None:
     """θ′ ← m θ′ + (1 − m) θ over the parameters; MoDist calls m λ.
 
-    The momentum network keeps its own buffers, because its batch normalisation sees the keys, as in MoCo.
+    The momentum network keeps its own buffers, because its batch normalization sees the keys, as in MoCo.
 
     Args:
-        online: the network that the optimiser trains.
+        online: the network that the optimizer trains.
         momentum: its slow copy, of the same structure.
         coefficient: m, the momentum; the paper's value is 0.999.
     """

@@ -1,4 +1,4 @@
-"""What a training sees: the lists of its data set, and their clips in micro-batches, step after step."""
+"""What a training sees: the lists of its dataset, and their clips in micro-batches, step after step."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -7,8 +7,8 @@ from itertools import accumulate
 
 from torch.utils.data import Dataset
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.clips.dataset import (
     Batch,
     ClipReader,
@@ -35,7 +35,7 @@ def open_training_list(
     """The videos that are trained on.
 
     Args:
-        specification: names data set, split and motion.
+        specification: names dataset, split and motion.
         layout: of the output root.
         objective: says whether motion is read.
         overfit: take only the first so many videos.
@@ -89,7 +89,7 @@ def open_validation_list(specification: TrainingSpecification, layout: Layout) -
     except UserError as error:
         if recipe.validation_steps or isinstance(error, DamageError):
             raise
-        # A data set need not have a validation list, and a curve decides nothing.
+        # A dataset need not have a validation list, and a curve decides nothing.
         print(f"no validation curve: {error}", file=sys.stderr)
         return None
 
@@ -162,7 +162,7 @@ class MicroBatches:
     def of_all_ranks(self, first_step: int, num_batches: int) -> Iterator[Batch]:
         """At least ``num_batches`` batches from a step on, whole steps, for one process.
 
-        A batch holds all clips that a batch normalisation sees, also if several processes shared them.
+        A batch holds all clips that a batch normalization sees, also if several processes shared them.
         """
         sizes = self.plan.groups
         num_steps = -(-num_batches // len(sizes))

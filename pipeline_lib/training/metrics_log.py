@@ -1,4 +1,4 @@
-"""A training's figures: JSON lines that are part of the artefact, and TensorBoard events that are not."""
+"""A training's figures: JSON lines that are part of the artifact, and TensorBoard events that are not."""
 
 import json
 import resource
@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.progress import Progress
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.configuration.training import Recipe
 
 
@@ -40,7 +40,7 @@ class MetricsLog:
     """``metrics.jsonl`` and TensorBoard events.
 
     The JSON lines hold no times, so that two runs of one seed give equal bytes. TensorBoard events hold wall times, so
-    they are not part of the reproducible artefact.
+    they are not part of the reproducible artifact.
 
     Args:
         path: the JSON lines.
@@ -90,7 +90,7 @@ class MetricsLog:
 
 
 class Means:
-    """Sums of named values since the last line, kept on the device so that a step needs no synchronisation."""
+    """Sums of named values since the last line, kept on the device so that a step needs no synchronization."""
 
     def __init__(self) -> None:
         self.sums: dict[str, torch.Tensor] = {}

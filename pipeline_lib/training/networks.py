@@ -1,4 +1,4 @@
-"""Networks by specification: built, initialised, loaded for evaluation."""
+"""Networks by specification: built, initialized, loaded for evaluation."""
 
 import importlib
 from collections import Counter
@@ -15,7 +15,7 @@ from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.inflation import inflate, is_new
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.models.two_streams import TwoStreams
@@ -47,7 +47,7 @@ def build_network(model: Model, num_classes: int, modality: str, dropout: float 
     """A network with random weights, drawn from torch's global generator.
 
     Args:
-        model: name in the catalogue, and options of the family's builder.
+        model: name in the catalog, and options of the family's builder.
         num_classes: size of the logits.
         modality: ``rgb`` (3 channels), ``flow`` (2 channels), or ``rgb+flow``: a network on each (``TwoStreams``).
         dropout: probability before the classifier.
@@ -83,7 +83,7 @@ def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
     return names[0] == names[1]
 
 
-def initialise(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:
+def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:
     """Copy weights from another run or from an imported file, whose image network is inflated (``inflate``).
 
     A classifier that the source lacks, or has for other classes, stays random. Parts that only this network has stay
@@ -127,7 +127,7 @@ def initialise(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
             remedy = "It must be an image network of this network's family, with its widths."
             if all(name.endswith(".norm.weight") for name in wrong):
                 fits = "true" if wrong[0] in tensors else "false"
-                remedy = f"Only the scale of the normalisations differs: set the option norm_scale to {fits}."
+                remedy = f"Only the scale of the normalizations differs: set the option norm_scale to {fits}."
         raise UserError(f"start: {path} holds another network: {shown} differ. {remedy}")
     network.load_state_dict({name: tensor for name, tensor in tensors.items() if name not in differing}, strict=False)
     return sorted([*differing, *absent])

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.checkpoint_files import read_checkpoint
 from pipeline_lib.models.importing.publishers import check_digest, classes, convert

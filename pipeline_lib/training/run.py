@@ -9,13 +9,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from pipeline_lib.artefacts.atomic import write_bytes, write_json
-from pipeline_lib.artefacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
-from pipeline_lib.artefacts.records import beside_digests, content_digest, distribution_versions, torch_versions
-from pipeline_lib.artefacts.stage import Stage
+from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.sampling import INITIALISATION, generator
+from pipeline_lib.clips.sampling import INITIALIZATION, generator
 from pipeline_lib.configuration.experiments import RANDOM
 from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.configuration.specification import TrainingSpecification
@@ -44,7 +44,7 @@ from pipeline_lib.training.networks import (
     autocast,
     build_network,
     grouped,
-    initialise,
+    initialize,
     load_network,
     place,
     same_classes,
@@ -73,7 +73,7 @@ def train(
         output: the run's folder. Written: ``weights.safetensors`` (last), ``metrics.jsonl``, ``specification.json``;
             ``tensorboard/`` and, until the end, ``checkpoints/``.
         num_workers: decoding processes; None chooses. The result does not depend on it.
-        overfit: train only on the first so many videos, again and again. A network that cannot memorise them has a
+        overfit: train only on the first so many videos, again and again. A network that cannot memorize them has a
             fault. It is for trial folders; the workflow never sets it.
 
     Returns:
@@ -111,11 +111,11 @@ def train(
         if not recipe.steps:
             if ranks.is_first:
                 network = first_network(specification, layout, index.classes, ranks)
-                write_artefacts(output, network, b"", specification, index, stage, {})
+                write_artifacts(output, network, b"", specification, index, stage, {})
                 stage.finish({})
             ranks.barrier()
             return 0
-        plan = plan_batches(recipe, ranks.num_ranks, recipe.synchronise_batch_norm)
+        plan = plan_batches(recipe, ranks.num_ranks, recipe.synchronize_batch_norm)
         rate = rate_arithmetic(recipe.schedule, recipe.global_batch)
         ranks.say(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
         if recipe.schedule.warmup_steps >= recipe.steps:
@@ -125,7 +125,7 @@ def train(
         network = first_network(specification, layout, index.classes, ranks)
         module = objective.attach(network)
         for attribute, path in further_starts(specification, layout).items():
-            initialise(getattr(network.ending, attribute), path)
+            initialize(getattr(network.ending, attribute), path)
             ranks.say(f"{attribute} started from {path}")
         module = prepare_module(module, recipe, device)
         teacher = (
@@ -147,8 +147,8 @@ def train(
         batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(recipe.sampling, objective))
         if not keeps_activations(specification, module, losses, batches, device, ranks):
             checkpoint_activations(module)
-        if recipe.synchronise_batch_norm and ranks.num_ranks > 1:
-            batch_norm.synchronise(module, device)
+        if recipe.synchronize_batch_norm and ranks.num_ranks > 1:
+            batch_norm.synchronize(module, device)
         validation = None
         if validation_index is not None:
             validation = Validation(
@@ -198,7 +198,7 @@ def train(
             if ranks.is_first:
                 network = trainer.final_network()
                 found = {} if starts is None else {"motion_starts": starts._asdict()}
-                write_artefacts(output, network, metrics.log, specification, index, stage, found)
+                write_artifacts(output, network, metrics.log, specification, index, stage, found)
                 stage.finish(figures(trainer) | found)
                 ranks.say(f"time in this run: {shares(trainer.times.summary())}")
                 checkpoints.remove()
@@ -213,9 +213,9 @@ def memory_message(specification: TrainingSpecification, plan: BatchPlan) -> str
         remedies.append("set hardware.compile: false, which lets the backward pass compute activations again")
     elif specification.hardware.activation_checkpointing == "never":
         remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
-    if plan.synchronised or specification.recipe.batch_norm_batch is None:
+    if plan.synchronized or specification.recipe.batch_norm_batch is None:
         remedies.append("take more GPUs (hardware.gpus_per_training; on a cluster its profile)")
-    if not plan.synchronised:
+    if not plan.synchronized:
         remedies.append("set a smaller recipe.batch_norm_batch, which begins the training anew and changes it a little")
     return (
         f"experiment {specification.experiment}: the GPU has no memory for {plan.micro_batch} clips in one pass. "
@@ -298,10 +298,10 @@ def first_network(
     Raises:
         UserError: the other run's weights are of another network, or a part of the network would stay random.
     """
-    torch.manual_seed(int(generator(specification.seed, INITIALISATION, 0).integers(2**62)))
+    torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
     for seen, start in start_paths(specification, layout).items():
-        fresh = initialise(network.streams[seen] if isinstance(network, TwoStreams) else network, start, classes)
+        fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, start, classes)
         ranks.say(f"started from {start}; random: {grouped(fresh) or 'nothing'}")
         if fresh and not specification.recipe.steps:
             raise UserError(
@@ -313,7 +313,7 @@ def first_network(
 
 
 def prepare_module(module: EndpointForward, recipe: Recipe, device: torch.device) -> EndpointForward:
-    """Move the module to its device and set up its batch normalisations as the recipe says; none is synchronised."""
+    """Move the module to its device and set up its batch normalizations as the recipe says; none is synchronized."""
     if recipe.frozen_batch_norm:
         batch_norm.freeze(module)
     if recipe.batch_norm_momentum is not None:
@@ -331,7 +331,7 @@ def keeps_activations(
 ) -> bool:
     """Whether the activations of a pass are kept for its backward pass, as configured or, with ``auto``, as they fit.
 
-    A smaller pass would need less too, but change what a batch normalisation sees, and with it the weights.
+    A smaller pass would need less too, but change what a batch normalization sees, and with it the weights.
     """
     hardware = specification.hardware
     if hardware.activation_checkpointing != "auto":
@@ -342,7 +342,7 @@ def keeps_activations(
     def total_loss() -> torch.Tensor:
         clips = to_network_input(batches.largest(ranks.rank), device)
         module.train()
-        # They are not synchronised yet, and a process may have a single clip, which has no deviation to divide by.
+        # They are not synchronized yet, and a process may have a single clip, which has no deviation to divide by.
         for norm in batch_norm.batch_norms(module):
             norm.eval()
         with autocast(device, specification.recipe.precision):
@@ -399,7 +399,7 @@ def input_description(specification: TrainingSpecification, motion_bound: float)
     }
 
 
-def write_artefacts(
+def write_artifacts(
     output: Path,
     network: nn.Module,
     log: bytes,

@@ -27,7 +27,7 @@ def rate_arithmetic(schedule: Schedule, global_batch: int) -> str:
 
 
 def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:
-    """Rate of optimiser step ``step``, counted from 0.
+    """Rate of optimizer step ``step``, counted from 0.
 
     The step schedule multiplies by ``factor`` at each milestone since the last restart, at which the rate returns to
     ``base_rate`` (I3D's flow stream: google-deepmind/kinetics-i3d, README.md, "Provided checkpoints"). The

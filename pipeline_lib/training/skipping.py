@@ -7,8 +7,8 @@ from torch import nn
 class SkippedSteps:
     """Skips a step without any effect, as often as the recipe allows.
 
-    When a loss turns out not to be finite, the optimiser has not run yet. The forward passes have changed only buffers
-    (statistics of batch normalisation), so these are copied before each step.
+    When a loss turns out not to be finite, the optimizer has not run yet. The forward passes have changed only buffers
+    (statistics of batch normalization), so these are copied before each step.
 
     Args:
         module: the trained module.

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import torch
 
-PHASES = ("data", "forward", "backward", "optimiser", "communication", "checkpoint", "validation")
+PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoint", "validation")
 
 
 class PhaseTimes:
@@ -29,7 +29,7 @@ class PhaseTimes:
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Count the block's time for a phase."""
-        if self._events and name in ("forward", "backward", "optimiser"):
+        if self._events and name in ("forward", "backward", "optimizer"):
             begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
             begin.record()
             yield

@@ -24,7 +24,7 @@ from pipeline_lib.training.inputs import MicroBatches
 from pipeline_lib.training.metrics_log import Metrics
 from pipeline_lib.training.networks import autocast
 from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
-from pipeline_lib.training.optimisers import averaged, build_optimiser
+from pipeline_lib.training.optimizers import averaged, build_optimizer
 from pipeline_lib.training.saving import Saving
 from pipeline_lib.training.schedules import learning_rate, scaled
 from pipeline_lib.training.signals import StopRequest
@@ -37,7 +37,7 @@ class Losses(Protocol):
     """An objective with its teacher."""
 
     def __call__(self, student: Forward, batch: Outputs) -> Outputs:
-        """Named losses, scalars; ``total`` is minimised, the others are logged."""
+        """Named losses, scalars; ``total`` is minimized, the others are logged."""
         ...
 
 
@@ -103,7 +103,7 @@ class Trainer:
         self.step = 0
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch)
-        self.optimiser = build_optimiser(module, recipe.optimiser, self.schedule.base_rate)
+        self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.base_rate)
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
         self.skipped = SkippedSteps(module, recipe.maximum_skipped_steps)
         self.times = PhaseTimes(runtime.device)
@@ -133,9 +133,9 @@ class Trainer:
         return True
 
     def _one_step(self, model: Any, batches: Iterator[Batch], rate: float) -> bool:
-        """One step of the optimiser on the global batch; True if a process got a signal to stop."""
+        """One step of the optimizer on the global batch; True if a process got a signal to stop."""
         plan = self.batches.plan
-        for group in self.optimiser.param_groups:
+        for group in self.optimizer.param_groups:
             group["lr"] = rate
         self.skipped.remember()
         self.module.begin_step()
@@ -162,12 +162,12 @@ class Trainer:
                 sums[name] = sums[name] + value if name in sums else value
         with self.times.phase("communication"):
             means, all_finite, stop = self._mean_over_ranks(sums)
-        with self.times.phase("optimiser"):
+        with self.times.phase("optimizer"):
             if all_finite:
                 self._update(means)
             elif not self.skipped.undo():
                 raise self._not_finite(videos)
-            self.optimiser.zero_grad(set_to_none=True)
+            self.optimizer.zero_grad(set_to_none=True)
         return stop
 
     def _forward(self, model: Any, batch: Outputs, group: int) -> Outputs:
@@ -191,9 +191,9 @@ class Trainer:
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
         """Update the weights, then what the objective and the average do after a step; count the losses."""
-        if self.recipe.optimiser.clip_gradient_norm is not None:
-            nn.utils.clip_grad_norm_(self.weights, self.recipe.optimiser.clip_gradient_norm)
-        self.optimiser.step()
+        if self.recipe.optimizer.clip_gradient_norm is not None:
+            nn.utils.clip_grad_norm_(self.weights, self.recipe.optimizer.clip_gradient_norm)
+        self.optimizer.step()
         self.module.end_step(self.runtime.ranks)
         if self.average is not None:
             self.average.update_parameters(self.module)
@@ -206,7 +206,7 @@ class Trainer:
             f"the loss is not finite at step {self.step} (recipe.maximum_skipped_steps: {self.skipped.allowed}). "
             f"Clips of the step are from {ids}. "
             f"Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. "
-            "Lower recipe.schedule.base_rate, set recipe.optimiser.clip_gradient_norm, or look at those videos. With a "
+            "Lower recipe.schedule.base_rate, set recipe.optimizer.clip_gradient_norm, or look at those videos. With a "
             "higher maximum_skipped_steps the training goes on from that checkpoint."
         )
 
@@ -248,7 +248,7 @@ class Trainer:
         """Everything that the next step depends on, except the scores, which ``saving`` keeps."""
         return {
             "module": self.module.state_dict(),
-            "optimiser": self.optimiser.state_dict(),
+            "optimizer": self.optimizer.state_dict(),
             "average": None if self.average is None else self.average.state_dict(),
             "metrics": self.metrics.state(),
             "skipped": self.skipped.count,
@@ -274,7 +274,7 @@ class Trainer:
             return
         self.step, state = found
         self._load_weights(state)
-        self.optimiser.load_state_dict(state["optimiser"])
+        self.optimizer.load_state_dict(state["optimizer"])
         self.metrics.restore(state["metrics"])
         self.saving.restore(state["saving"])
         self.skipped.count = int(state["skipped"])

@@ -9,11 +9,11 @@ from typing import Any
 import safetensors.torch
 import torch
 
-from pipeline_lib.artefacts.atomic import write_bytes
-from pipeline_lib.artefacts.digest import canonical_json
-from pipeline_lib.artefacts.digest import digest as value_digest
-from pipeline_lib.artefacts.records import SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
-from pipeline_lib.artefacts.sealing import damage_named, sealed
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.digest import digest as value_digest
+from pipeline_lib.artifacts.records import SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
+from pipeline_lib.artifacts.sealing import damage_named, sealed
 from pipeline_lib.plain_data import parse_json
 
 

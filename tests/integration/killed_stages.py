@@ -22,7 +22,7 @@ from warm import Program, warm_process
 
 # The signal goes to the stage and to all that it has started, or to it alone; its helpers must end by themselves then.
 WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM alone")
-# What holds times, hosts, progress or plans, and what the bytes of an artefact do not depend on.
+# What holds times, hosts, progress or plans, and what the bytes of an artifact do not depend on.
 _PASSING = (
     *(".run.json", ".lock", ".partial", ".sqlite", "tensorboard", "outcomes.jsonl", ".log"),
     *(".cost.html", "/.planned/", ".searched.json"),

@@ -1,4 +1,4 @@
-"""The experiments of the papers' tables in small: least widths, one step, a few videos in each data set's layout."""
+"""The experiments of the papers' tables in small: least widths, one step, a few videos in each dataset's layout."""
 
 import csv
 import json
@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.configuration.experiments import Experiment
-from pipeline_lib.models.catalogue import NETWORKS
+from pipeline_lib.models.catalog import NETWORKS
 from pipeline_lib.models.options import InceptionOptions, PredictedFlowOptions, ResNetOptions, SlowOptions
 from pipeline_lib.planning.plan import Plan
 from pipeline_lib.planning.run import with_sources

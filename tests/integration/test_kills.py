@@ -48,19 +48,19 @@ def journal_lines(project: Project, shard: str) -> int:
         return 0
 
 
-def begun(project: Project, artefact: str) -> bool:
-    """Whether the stage that makes an artefact is in its middle."""
-    if artefact == TEACHER:
+def begun(project: Project, artifact: str) -> bool:
+    """Whether the stage that makes an artifact is in its middle."""
+    if artifact == TEACHER:
         return bool(list((project.folder / TEACHER).parent.glob("checkpoints/step_*.pt")))
-    return journal_lines(project, artefact) >= 1
+    return journal_lines(project, artifact) >= 1
 
 
-def drop(project: Project, artefact: str) -> bytes:
-    """Remove a finished artefact; returns what it was."""
-    path = project.folder / artefact
+def drop(project: Project, artifact: str) -> bytes:
+    """Remove a finished artifact; returns what it was."""
+    path = project.folder / artifact
     content = path.read_bytes()
     path.unlink()
-    if artefact == TEACHER:
+    if artifact == TEACHER:
         for leftover in ("checkpoints", "tensorboard"):
             shutil.rmtree(path.parent / leftover, ignore_errors=True)
         for leftover in ("metrics.jsonl", "specification.json"):
@@ -68,46 +68,46 @@ def drop(project: Project, artefact: str) -> bytes:
     return content
 
 
-def did_less(project: Project, artefact: str) -> bool:
+def did_less(project: Project, artifact: str) -> bool:
     """Whether the second run took over work of the first."""
-    if artefact == TEACHER:
+    if artifact == TEACHER:
         log = (project.output / "logs/train/teacher_demo/1-0.log").read_text()
         found = re.search(r"going on after step (\d+)", log)
         return found is not None and 0 < int(found.group(1)) < 10
-    sidecar = json.loads((project.folder / f"{artefact}.run.json").read_text())
+    sidecar = json.loads((project.folder / f"{artifact}.run.json").read_text())
     return int(sidecar["figures"]["videos_resumed"]) > 0
 
 
-@pytest.mark.parametrize("artefact", [FRAMES, MOTION, TEACHER])
-def test_a_killed_stage_goes_on(project: Project, artefact: str) -> None:
-    original = drop(project, artefact)
-    with project.start(artefact) as snakemake:
-        wait_for(lambda: begun(project, artefact))
-        for worker in workers(project, COMMANDS[artefact]):
+@pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
+def test_a_killed_stage_goes_on(project: Project, artifact: str) -> None:
+    original = drop(project, artifact)
+    with project.start(artifact) as snakemake:
+        wait_for(lambda: begun(project, artifact))
+        for worker in workers(project, COMMANDS[artifact]):
             worker.kill()
         snakemake.communicate(timeout=120)
     assert snakemake.returncode != 0, "the kill came too late"
-    assert not (project.folder / artefact).exists()
-    project.succeed(artefact)
-    assert did_less(project, artefact)
-    assert (project.folder / artefact).read_bytes() == original
+    assert not (project.folder / artifact).exists()
+    project.succeed(artifact)
+    assert did_less(project, artifact)
+    assert (project.folder / artifact).read_bytes() == original
 
 
-@pytest.mark.parametrize("artefact", [FRAMES, MOTION, TEACHER])
-def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artefact: str) -> None:
-    original = drop(project, artefact)
-    with project.start(artefact) as snakemake:
-        wait_for(lambda: begun(project, artefact))
+@pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
+def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artifact: str) -> None:
+    original = drop(project, artifact)
+    with project.start(artifact) as snakemake:
+        wait_for(lambda: begun(project, artifact))
         # Held in the middle, so that the orphan certainly still runs when the second run starts.
-        orphans = workers(project, COMMANDS[artefact])
+        orphans = workers(project, COMMANDS[artifact])
         for orphan in orphans:
             orphan.suspend()
-        assert orphans and not (project.folder / artefact).exists(), "the kill came too late"
+        assert orphans and not (project.folder / artifact).exists(), "the kill came too late"
         program(snakemake.pid).kill()
         snakemake.communicate()
-    if artefact == FRAMES:
+    if artifact == FRAMES:
         # Snakemake's lock is the same whatever was made: looked at once, because each start takes seconds.
-        refused = project.run(artefact)
+        refused = project.run(artifact)
         assert refused.status != 0
         assert "unlock" in refused.text
         command = project.command()
@@ -118,20 +118,20 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
         FRAMES: "frames/generated/short64_native/000.log",
         MOTION: "motion/generated/short64_native/tvl1_small/000.log",
         TEACHER: "train/teacher_demo/1-0.log",
-    }[artefact]
-    with project.start(artefact) as second:
+    }[artifact]
+    with project.start(artifact) as second:
         wait_for(lambda: "waiting for process" in text_of(project.output / "logs" / log))
-        assert not (project.folder / artefact).exists()
+        assert not (project.folder / artifact).exists()
         for orphan in orphans:
             with suppress(psutil.NoSuchProcess):
                 orphan.resume()
         text, _ = second.communicate(timeout=300)
     assert second.returncode == 0, text[-3000:]
-    assert (project.folder / artefact).read_bytes() == original
+    assert (project.folder / artifact).read_bytes() == original
     psutil.wait_procs(orphans, timeout=60)
-    assert (project.folder / artefact).read_bytes() == original
-    if artefact == FRAMES:
-        assert "Nothing to be done" in project.succeed(artefact).text
+    assert (project.folder / artifact).read_bytes() == original
+    if artifact == FRAMES:
+        assert "Nothing to be done" in project.succeed(artifact).text
 
 
 def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Project) -> None:

@@ -21,11 +21,11 @@ datasets:
 frame_formats:
   short256_25fps: {{short_side: 64}}
 protocols:
-  memorised: {{num_clips: 3, subset: train}}
+  memorized: {{num_clips: 3, subset: train}}
 recipes:
   d3d:
-    source: memorises nine clips
-    optimiser: {{name: adamw, weight_decay: 1.0e-7}}
+    source: memorizes nine clips
+    optimizer: {{name: adamw, weight_decay: 1.0e-7}}
     schedule: {{name: step, base_rate: 0.002, milestones: [60], factor: 0.1}}
     steps: 80
     global_batch: 9
@@ -35,10 +35,10 @@ recipes:
     dropout: 0.0
     sampling: {{num_frames: 8, crop: 48, resize: null, short_side: [48, 48]}}
 experiments:
-  teacher_k400: {{model: {{options: {{depth_multiplier: 0.125}}}}, protocols: [all_frames_250, memorised]}}
+  teacher_k400: {{model: {{options: {{depth_multiplier: 0.125}}}}, protocols: [all_frames_250, memorized]}}
   d3d_k400:
     model: {{options: {{depth_multiplier: 0.125}}}}
-    protocols: [all_frames_250, memorised]
+    protocols: [all_frames_250, memorized]
     # At λ = 1 the student takes over what a teacher of nine clips confuses.
     objective: {{weight: 0.1}}
 """
@@ -68,7 +68,7 @@ def test_every_listed_clip_is_accepted_or_has_its_own_reason(kinetics: Project) 
 @pytest.mark.media
 @pytest.mark.parametrize("experiment", ["teacher_k400", "d3d_k400"])
 def test_networks_know_their_own_training_clips(kinetics: Project, experiment: str) -> None:
-    path = kinetics.output / "evaluations" / experiment / "1-0/memorised/metrics.json"
+    path = kinetics.output / "evaluations" / experiment / "1-0/memorized/metrics.json"
     metrics = json.loads(path.read_text())
     assert metrics["num_videos"] == 9
     # Of 400 classes. After 70 steps, five seeds of each network knew all nine, but for a teacher that knew six.
@@ -106,7 +106,7 @@ experiments:
     model: {name: s3dg_slim, options: {depth_multiplier: 0.125}}
     recipe: d3d
     recipe_changes: {steps: 2, schedule: {milestones: [1]}}
-    protocols: [memorised]
+    protocols: [memorized]
 """
 
 
@@ -119,7 +119,7 @@ def test_a_part_of_kinetics_extracts_no_frames_again(kinetics: Project, tmp_path
     outcome = copy.succeed("part_of_kinetics")
     assert "rule extract_frames" not in outcome.text and "rule extract_motion" not in outcome.text
     assert not (copy.output / "frames" / "part").exists()
-    metrics = json.loads((copy.output / "evaluations/part_of_kinetics/1-0/memorised/metrics.json").read_text())
+    metrics = json.loads((copy.output / "evaluations/part_of_kinetics/1-0/memorized/metrics.json").read_text())
     summary = json.loads((copy.output / "manifests/part/summary.json").read_text())
     assert metrics["num_videos"] == summary["subsets"]["subset_1"]["train"]["accepted"] <= 5
     assert metrics["manifest"] == summary["digest"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from small_project import copy_sources
 
-from pipeline_lib.artefacts.stage import read_sidecar
+from pipeline_lib.artifacts.stage import read_sidecar
 
 SMALL = """
 motions:
@@ -46,7 +46,7 @@ def test_the_demo_of_pretraining_runs_and_knows_what_an_edit_concerns(repository
         figures = json.loads((folder / "retrieval.json").read_text())["metrics"]
         assert set(figures) == {"recall_at_1", "recall_at_5", "recall_at_10", "knn_top1"}
         assert f"{name}_demo_linear" in page
-    assert "Nearest neighbours" in page and "k-NN" in page
+    assert "Nearest neighbors" in page and "k-NN" in page
 
     # An experiment is a target of its own name; what it needs is there.
     project.succeed("random_demo_linear")

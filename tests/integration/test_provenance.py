@@ -1,4 +1,4 @@
-"""From a metric of a real run back to the annotation files, through every artefact's own record."""
+"""From a metric of a real run back to the annotation files, through every artifact's own record."""
 
 import json
 import subprocess
@@ -9,8 +9,8 @@ from typing import Any
 
 from small_project import Project
 
-from pipeline_lib.artefacts.digest import file_digest
-from pipeline_lib.artefacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.manifests.shard_lists import read_shard_list, write_shard_list
 
 METRICS = "output/evaluations/rgb_flow_demo/1-0/two_clips/metrics.json"

@@ -12,7 +12,7 @@ import torchvision
 from safetensors.torch import load_file
 from small_project import Project
 
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.slow_resnet import build
 
 EXPERIMENT = """
@@ -118,8 +118,8 @@ def test_a_file_that_was_put_at_its_place_is_imported_by_its_rule(
     assert "its name says d76dad2f: it is truncated or altered" in outcome.text
     assert not (public.folder / wanted[1]).exists()
     imported = load_file(public.folder / wanted[0])
-    learnt = {name for name in imported if not name.endswith("num_batches_tracked")}
-    assert learnt == {*ours, "input_scale", "input_shift"}
+    learned = {name for name in imported if not name.endswith("num_batches_tracked")}
+    assert learned == {*ours, "input_scale", "input_shift"}
     assert all(torch.equal(imported[name], tensor) for name, tensor in ours.items())
 
 

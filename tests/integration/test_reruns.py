@@ -66,7 +66,7 @@ def test_an_ensemble_follows_its_members(project: Project) -> None:
 
 
 def test_flow_code_reruns_flow_and_what_follows_but_no_frames(project: Project) -> None:
-    file = project.folder / "pipeline_lib/flow/quantisation.py"
+    file = project.folder / "pipeline_lib/flow/quantization.py"
     file.write_text(file.read_text() + "\nEDITED = 1\n")
     outcome = project.plan("demo")
     jobs = set(outcome.jobs)
@@ -76,7 +76,7 @@ def test_flow_code_reruns_flow_and_what_follows_but_no_frames(project: Project) 
 
 
 def test_docstrings_and_comments_rerun_nothing(project: Project) -> None:
-    for name in ("flow/quantisation", "training/trainer", "media/frames_stage", "models/inception3d"):
+    for name in ("flow/quantization", "training/trainer", "media/frames_stage", "models/inception3d"):
         path = f"pipeline_lib/{name}.py"
         project.edit(path, '"""', '"""Edited: ')
         file = project.folder / path

@@ -35,12 +35,12 @@ def num_nodes() -> int:
 def trained(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> tuple[Project, str]:
     """The RGB network, trained by two tasks on two nodes, with all that comes before; and what Snakemake said."""
     project = sources.copy(tmp_path_factory.mktemp("slurm") / "project")
-    # So that one process computes the same: groups of clips that batch normalisation sees in any case, no dropout.
+    # So that one process computes the same: groups of clips that batch normalization sees in any case, no dropout.
     project.edit(
         "small.yaml", "    global_batch: 4\n", "    global_batch: 4\n    batch_norm_batch: 2\n    dropout: 0.0\n"
     )
     slurm.site_profile(project, nodes=num_nodes(), **TWO_TASKS)
-    # As with a large data set: more shards are ready than jobs may be in the queue.
+    # As with a large dataset: more shards are ready than jobs may be in the queue.
     project.edit("small.yaml", "    num_shards: 2\n", "    num_shards: 3\n")
     project.edit("profiles/site/config.yaml", "jobs: 100\n", "jobs: 2\n")
     return project, slurm.succeed(project, WEIGHTS).text

@@ -54,7 +54,7 @@ _egogestar_linear: &egogestar_linear
   <<: *egogestar
   recipe: claim_linear
   recipe_changes: {}
-  objective: &linear {name: classification, frozen: true, standardised: true}
+  objective: &linear {name: classification, frozen: true, standardized: true}
 
 egogestar_modist_linear:
   <<: *egogestar_linear

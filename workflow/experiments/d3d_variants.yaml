@@ -88,7 +88,7 @@ d3d_cosine_mini: {<<: [*cosine, *student_mini], description: "D3D with a cosine 
 
 # From no paper: AdamW's usual decay and betas, a rate of 1e-3 at 384 clips, 2.5 % of warm-up.
 _adamw: &adamw
-  optimiser: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, clip_gradient_norm: 1.0}
+  optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, clip_gradient_norm: 1.0}
   schedule: &warm {name: cosine, base_rate: 0.001, milestones: [], warmup_steps: 3500}
 _adamw_2000: &adamw_2000 {<<: *adamw, schedule: {<<: *warm, warmup_steps: 2000}}
 
@@ -130,7 +130,7 @@ _flow_mini: &flow_mini {<<: *mini, stage: pretrain, motion: tvl1}
 
 # The paper prints no weight. At S3D-G's rate of 0.1 a flow loss of weight 1 is infinite after three steps. With 0.01 a decoder learns
 # on fixed features; clipped gradients let it follow a network that changes.
-_finite: &finite {recipe_changes: {optimiser: {clip_gradient_norm: 5.0}}}
+_finite: &finite {recipe_changes: {optimizer: {clip_gradient_norm: 5.0}}}
 _loss_pwc: &loss_pwc
   <<: *finite
   objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, weight: 0.01}

@@ -2,7 +2,7 @@
 # Action detection: who does what, and where (docs/detection.md).
 
 # The demo: generated films with several objects, in the annotated boxes. Objects are as large as in the demo's other videos, so that its networks
-# recognise them.
+# recognize them.
 _demo: &demo
   stage: finetune
   dataset: generated_boxes

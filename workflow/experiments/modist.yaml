@@ -45,7 +45,7 @@ _demo_linear: &demo_linear
   <<: *demo
   stage: finetune
   recipe: demo_linear
-  objective: {name: classification, frozen: true, standardised: true}
+  objective: {name: classification, frozen: true, standardized: true}
   protocols: [two_clips]
   retrieval: two_clips
 

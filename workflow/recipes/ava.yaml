@@ -3,8 +3,8 @@
 source: >-
   MoDist (Xiao et al. 2021), section 4.4: 20 epochs, batch 64, rate 0.1, 8 frames, every eighth. What it does not print is that of
   facebookresearch/SlowFast, configs/AVA/SLOW_8x8_R50_SHORT.yaml and SLOWFAST_32x2_R50_SHORT.yaml
-# Nesterov and no decay of normalisations are PySlowFast's defaults (slowfast/config/defaults.py).
-optimiser: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-7, weight_decay_norm: 0.0}
+# Nesterov and no decay of normalizations are PySlowFast's defaults (slowfast/config/defaults.py).
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-7, weight_decay_norm: 0.0}
 schedule:
   name: step
   base_rate: 0.1

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
-optimiser: {name: adamw, weight_decay: 1.0e-7}
+optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, base_rate: 0.001, warmup_steps: 40}
 steps: 400
 global_batch: 16

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "A linear classifier on frozen features, for two CPU cores (docs/claim_modist.md)."
-optimiser: {name: adamw, weight_decay: 1.0e-7}
+optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, base_rate: 0.03}
 steps: 100
 global_batch: 32

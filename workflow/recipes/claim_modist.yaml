@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for two CPU cores, on a fold of the gestures' first training list: the best for MoDist and for RGB-only (docs/claim_modist.md)."
-optimiser: {name: adamw, weight_decay: 1.0e-5}
+optimizer: {name: adamw, weight_decay: 1.0e-5}
 schedule: {name: cosine, base_rate: 0.003, warmup_steps: 40}
 steps: 300
 global_batch: 16
-synchronise_batch_norm: true
+synchronize_batch_norm: true
 batch_norm_momentum: 0.1
 # Four seconds: a whole gesture, or nearly.
 sampling: {num_frames: 16, stride: 2, past_end: clamp, crop: 32, resize: [36, 36]}

@@ -2,7 +2,7 @@
 # D3D, its baseline and its teacher on Kinetics: "the same S3D-G hyperparameters", 140k steps on 64 GPUs × 6. One recipe for the
 # three, so that they see equally many clips.
 source: "D3D (Stroud et al. 2020), section 5.3; S3D-G (Xie et al. 2018), section 3.2"
-optimiser:
+optimizer:
   name: sgd
   momentum: 0.9          # S3D-G section 3.2
   weight_decay: 1.0e-7   # released code (tensorflow/models, research/slim/nets/s3dg.py)
@@ -14,7 +14,7 @@ schedule:
   factor: 0.1
 steps: 140000            # D3D section 5.3
 global_batch: 384        # 64 GPUs × 6 clips (D3D section 5.3)
-batch_norm_batch: 6      # each GPU normalises its own 6 clips
+batch_norm_batch: 6      # each GPU normalizes its own 6 clips
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2             # keep probability 0.8 (s3dg.py)
 precision: bfloat16

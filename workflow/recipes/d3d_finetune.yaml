@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # Fine-tuning of D3D on UCF101 and HMDB51.
 source: "D3D (Stroud et al. 2020), section 5.4: 10k steps on 10 GPUs × 6; rates of S3D-G (Xie et al. 2018), section 5.2"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
   base_rate: 0.01        # S3D-G: 0.01 for 6k steps, then 0.001 for 2k; here in proportion to 10k

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # D3D's probes: a decoder predicts flow from the features of a frozen network, or the network is trained with it.
 source: "D3D (Stroud et al. 2020), section 5.2: 100k iterations on 2 GPUs × 6, otherwise S3D-G's hyperparameters (Xie et al. 2018, section 3.2)"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}   # S3D-G section 3.2; decay: tensorflow/models, s3dg.py
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}   # S3D-G section 3.2; decay: tensorflow/models, s3dg.py
 schedule:
   name: step
   # The paper prints no rate. S3D-G's, which belongs to its 336 clips, in proportion: 0.0036 for these 12. With 0.1 itself

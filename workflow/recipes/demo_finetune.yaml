@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores."
-optimiser: {name: adamw, weight_decay: 1.0e-7}
+optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, base_rate: 0.001, warmup_steps: 20}
 steps: 120
 global_batch: 24

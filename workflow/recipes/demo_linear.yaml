@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores: a linear classifier on frozen features."
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 0.0}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0}
 schedule: {name: cosine, base_rate: 0.1}
 steps: 300
 global_batch: 32

@@ -1,16 +1,16 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores; the shape is MoDist's (SGD, cosine, two clips of each video)."
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-5}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-5}
 schedule: {name: cosine, base_rate: 0.06, warmup_steps: 50}
 steps: 600
 global_batch: 24
-synchronise_batch_norm: true
+synchronize_batch_norm: true
 reestimate_batch_norm: 20
 sampling:
   num_frames: 8
   stride: 2
   crop: 56
   short_side: [64, 72]
-  colours: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grey: 0.2, blur: 0.5}   # MoDist, section 4.1
+  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 checkpoint_steps: 100

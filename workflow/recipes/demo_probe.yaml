@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores: a flow decoder on frozen features."
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7, clip_gradient_norm: 1.0}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7, clip_gradient_norm: 1.0}
 schedule: {name: cosine, base_rate: 0.02, warmup_steps: 20}
 steps: 120
 global_batch: 12

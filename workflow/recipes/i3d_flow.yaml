@@ -2,7 +2,7 @@
 # I3D's flow stream, as in I3D's own paper: after a first run it trained on, from the first rate again. S3D-G's and D3D's flow
 # streams follow their RGB streams: recipes s3dg and d3d.
 source: "I3D (Carreira and Zisserman 2017); every number from its release: google-deepmind/kinetics-i3d, README.md"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
   base_rate: 0.1

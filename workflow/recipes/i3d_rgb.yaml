@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # I3D's RGB stream, as in I3D's own paper. S3D-G's tables train I3D as they train S3D-G: recipe s3dg.
 source: "I3D (Carreira and Zisserman 2017); every number from its release: google-deepmind/kinetics-i3d, README.md"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
   base_rate: 0.1

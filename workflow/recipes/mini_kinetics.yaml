@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # S3D-G and its relatives on Mini-Kinetics-200.
 source: "S3D-G (Xie et al. 2018), section 3.2"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
   base_rate: 0.1

@@ -2,7 +2,7 @@
 # MoDist's pre-training for 600 epochs of Kinetics-400: 240,000 / 1,024 = 234 steps an epoch. The paper (section 4.1) prints
 # pool, momentum, τ, dimension and augmentation, but no rate, batch or decay; those are CVRL's, whose networks the paper uses.
 source: "MoDist, section 4.1; rate, batch, warm-up and decay of CVRL (Qian et al. 2021)"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
 schedule:
   name: cosine
   base_rate: 0.32        # at a batch of 1,024
@@ -10,7 +10,7 @@ schedule:
 steps: 140400            # 600 epochs
 global_batch: 1024       # divides the banks' 65,536 rows
 batch_norm_batch: 256    # over all processes: 8 GPUs × 32 videos, of two clips each, in 4 passes
-synchronise_batch_norm: true   # so that batch statistics do not tell a query its key
+synchronize_batch_norm: true   # so that batch statistics do not tell a query its key
 sampling:
   num_frames: 8
   stride: 8
@@ -18,7 +18,7 @@ sampling:
   past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]
-  colours: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grey: 0.2, blur: 0.5}   # MoDist, section 4.1
+  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16
 checkpoint_steps: 1000

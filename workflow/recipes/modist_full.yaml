@@ -2,7 +2,7 @@
 # The whole network fine-tuned on UCF101 (HMDB51: as many epochs). The paper prints the inputs, the authors' release the rest:
 # 10 × 20 epochs of 9,537 training videos, 149 steps each, the first 1.7 × 20 of them warm-up.
 source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its release, MaCLR: configs/UCF101/SLOW_32x8_R50.yaml and slowfast/config/defaults.py"
-optimiser:
+optimizer:
   name: sgd
   momentum: 0.9
   nesterov: true         # defaults.py, SOLVER.NESTEROV
@@ -23,6 +23,6 @@ sampling:
   area: [0.3, 1.0]       # TRAIN_JITTER_AREAS
   aspect: [0.5, 2.0]     # TRAIN_JITTER_ASPECT_RATIOS
   # COLOR_JITTER.PROB and GRAYSCALE.PROB; the ratios are those of defaults.py, which also leave the blur out.
-  colours: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.6, grey: 0.5}
+  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.6, gray: 0.5}
 dropout: 0.5
 precision: bfloat16

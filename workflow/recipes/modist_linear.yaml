@@ -2,7 +2,7 @@
 # A linear classifier on frozen features in eval mode, for UCF101 (HMDB51: as many epochs). The paper prints the inputs, the
 # authors' release the rest: 4 × 50 epochs of 9,537 training videos, 37.25 steps each.
 source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its release, MaCLR: configs/UCF101/SLOW_32x8_R50_CLSONLY.yaml and slowfast/config/defaults.py"
-optimiser: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nesterov: defaults.py, SOLVER.NESTEROV
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nesterov: defaults.py, SOLVER.NESTEROV
 schedule: {name: cosine, base_rate: 32.0}
 steps: 7450
 global_batch: 256

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # MoDist's ablations: 100 epochs of 60,000 videos ("K400-mini", section 4.1): 59 steps an epoch. All else as in modist.yaml.
 source: "MoDist, sections 4.1 and 4.2 (Table 3); rate, batch, warm-up and decay of CVRL (Qian et al. 2021)"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
 schedule:
   name: cosine
   base_rate: 0.32
@@ -9,7 +9,7 @@ schedule:
 steps: 5900              # 100 epochs
 global_batch: 1024
 batch_norm_batch: 256
-synchronise_batch_norm: true
+synchronize_batch_norm: true
 sampling:
   num_frames: 8
   stride: 8
@@ -17,6 +17,6 @@ sampling:
   past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]
-  colours: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grey: 0.2, blur: 0.5}   # MoDist, section 4.1
+  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16

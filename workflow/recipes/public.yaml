@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # A public network as it is. Its experiment says how its publisher takes clips.
 source: "Nothing is trained."
-optimiser: {name: sgd}
+optimizer: {name: sgd}
 schedule: {name: cosine, base_rate: 1.0}
 steps: 0
 global_batch: 1

@@ -2,7 +2,7 @@
 # R(2+1)D and the networks it is compared with, on Kinetics and Sports-1M, 16-frame clips (8-frame ones: sampling.num_frames 8).
 # An epoch is 1M clips: 1,000,000 / 2,048 = 488 steps (VMZ rounds down).
 source: "R(2+1)D (Tran et al. 2018), section 4.1; what it does not print: facebookresearch/VMZ"
-optimiser:
+optimizer:
   name: sgd
   momentum: 0.9
   nesterov: true         # VMZ, c2/tools/train_net.py: MomentumSGDUpdate(momentum=0.9, nesterov=1)

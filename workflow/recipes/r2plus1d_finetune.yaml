@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # R(2+1)D on Kinetics from Sports-1M. An epoch is 488 steps, as in r2plus1d.
 source: "R(2+1)D (Tran et al. 2018), section 4.4: 0.001, divided by 10 every 4 epochs, 15 epochs; all else as in section 4.1"
-optimiser: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
 schedule:
   name: step
   base_rate: 0.001       # ten times less than 0.01, which is of a GPU's 32 clips

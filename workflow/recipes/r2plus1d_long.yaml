@@ -3,7 +3,7 @@
 # 32 frames from random weights take 59.8 h for 45 epochs, 1.33 h each; the 8-frame network takes 11.8 h, and fine-tuned 20.5 h
 # in all. (20.5 − 11.8) h / 1.33 h = 6.5 epochs of 488 steps.
 source: "R(2+1)D (Tran et al. 2018), section 4.3, Table 3: length by its hours; rate of section 4.4, its steps in proportion"
-optimiser: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
 schedule:
   name: step
   base_rate: 0.001       # section 4.4's for fine-tuning, of a GPU's 32 clips

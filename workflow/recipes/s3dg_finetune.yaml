@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # Fine-tuning of S3D-G on UCF101 and HMDB51.
 source: "S3D-G (Xie et al. 2018), section 5.2: 8 GPUs × 6, 0.01 for 6k steps, 0.001 for 2k"
-optimiser: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule: {name: step, base_rate: 0.01, milestones: [6000], factor: 0.1}
 steps: 8000
 global_batch: 48

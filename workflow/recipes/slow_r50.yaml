@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # PySlowFast's Slow-R50 8×8, MoDist's supervised baseline. An epoch of Kinetics-400 is 240,000 / 64 = 3,750 steps.
 source: "facebookresearch/SlowFast, configs/Kinetics/SLOW_8x8_R50.yaml"
-optimiser: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4, weight_decay_norm: 0.0}
+optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4, weight_decay_norm: 0.0}
 schedule:
   name: cosine
   base_rate: 0.1         # at a batch of 64

@@ -71,7 +71,7 @@ r2plus1d_table2:
     - [r2plus1d_18_16f_k400, mc3_18_16f_k400]
   notes:
     - >-
-      The accuracy of a video is the mean over ten clips with a centre crop (section 4.1). The paper prints one count of
+      The accuracy of a video is the mean over ten clips with a center crop (section 4.1). The paper prints one count of
       parameters for both lengths; ours is of the network on 8 frames.
     - >-
       The text gives R(2+1)D's gain over 2D networks on 16 frames as 6.3 to 9.8 points; the table's numbers make it 6.5

@@ -81,7 +81,7 @@ s3dg_table3:
     - [s3dg_something, s3d_something]
   notes:
     - >-
-      The test list has no public labels; its accuracy comes from the data set's own server, to which a file of
+      The test list has no public labels; its accuracy comes from the dataset's own server, to which a file of
       predictions is sent.
 
 s3dg_table4:
@@ -245,7 +245,7 @@ s3dg_figure4:
   notes:
     - >-
       The figure's points are not printed. The numbers here stand in section 4.4, footnote 5 and Table 3 for the same
-      network and data set.
+      network and dataset.
     - >-
       Top-heavy networks are 3D in layer K and above, bottom-heavy ones in layer K and below. With K = 0 the first and
       with K = 10 the second are I3D or S3D itself.

@@ -24,7 +24,7 @@ from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import RAFTParameters
 from pipeline_lib.flow.methods import pair_indices
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 from pipeline_lib.flow.raft.lookup import CorrelationPyramid
 from pipeline_lib.flow.raft.update import UpdateStep
 from pipeline_lib.flow.raft.weights import load_weights
@@ -51,21 +51,21 @@ def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
 
 
 class _FrameNorm(nn.Module):
-    """Instance normalisation. For one frame it is batch normalisation, which needs no copy in channels-last memory."""
+    """Instance normalization. For one frame it is batch normalization, which needs no copy in channels-last memory."""
 
     def __init__(self, eps: float) -> None:
         super().__init__()
         self.eps = eps
 
     def forward(self, maps: torch.Tensor) -> torch.Tensor:
-        """Normalise maps (B, C, H, W) over H and W."""
+        """Normalize maps (B, C, H, W) over H and W."""
         if len(maps) > 1:
             return F.instance_norm(maps, eps=self.eps)
         return F.batch_norm(maps, None, None, training=True, eps=self.eps)
 
 
 def _norm_frames(module: nn.Module) -> None:
-    """Replace every instance normalisation by ``_FrameNorm``."""
+    """Replace every instance normalization by ``_FrameNorm``."""
     for name, child in module.named_children():
         if isinstance(child, nn.InstanceNorm2d):
             setattr(module, name, _FrameNorm(child.eps))
@@ -192,14 +192,14 @@ class RAFT:
 class RAFTMethod:
     """RAFT as a motion method of RGB frames."""
 
-    colour = True
+    color = True
     versions = ("torchvision",)
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int) -> None:
         values = parsed(RAFTParameters, kind.parameters, f"motion method {kind.method}: parameters")
         self._raft = RAFT(values, device, num_threads)
         self.parameters: dict[str, object] = values.model_dump() | {"weights_sha256": self._raft.digest}
-        self.quantisation = Quantisation(kind.channels, kind.bound)
+        self.quantization = Quantization(kind.channels, kind.bound)
         self._device = device
 
     def _batch(self, height: int, width: int) -> int:

@@ -5,7 +5,7 @@ import re
 
 import torch
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.motions import RAFTParameters
 from pipeline_lib.errors import UserError
 from pipeline_lib.named_weights import fetch

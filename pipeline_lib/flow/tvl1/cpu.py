@@ -72,7 +72,7 @@ class TVL1:
         )
 
     def pyramid(self, frame: np.ndarray) -> list[np.ndarray]:
-        """Packed levels of a grey frame (H, W), values 0 … 255, the finest first.
+        """Packed levels of a gray frame (H, W), values 0 … 255, the finest first.
 
         Compute it once per frame: it is the same for the first and for the second frame of a pair.
 

@@ -148,7 +148,7 @@ class BatchedTVL1:
             self._capture()
 
     def __call__(self, frames: torch.Tensor) -> torch.Tensor:
-        """Flow (num_frames − abs(gap), 2, H, W) float32 of grey frames (num_frames, 1, H, W), 0 … 255.
+        """Flow (num_frames − abs(gap), 2, H, W) float32 of gray frames (num_frames, 1, H, W), 0 … 255.
 
         A later call does not overwrite the result.
         """

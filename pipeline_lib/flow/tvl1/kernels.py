@@ -36,7 +36,7 @@ _HALF = np.float32(0.5)
 
 @njit(**_OPTIONS)
 def pack_level(image, packed):  # type: ignore[no-untyped-def]
-    """Fill ``packed`` (whose margin is zero already) with an image (H, W) and its centred gradients."""
+    """Fill ``packed`` (whose margin is zero already) with an image (H, W) and its centered gradients."""
     height, width = image.shape
     for y in range(height):
         above, below = max(y - 1, 0), min(y + 1, height - 1)
@@ -49,7 +49,7 @@ def pack_level(image, packed):  # type: ignore[no-untyped-def]
 
 @njit(**_INLINED)
 def _tap(position, size, scale):  # type: ignore[no-untyped-def]
-    """Left neighbour and weight of the right one for a half-pixel centre, as in ``cv::resize``."""
+    """Left neighbor and weight of the right one for a half-pixel center, as in ``cv::resize``."""
     source = np.float32((position + 0.5) * scale - 0.5)
     left = int(np.floor(source))
     weight = source - np.float32(left)
@@ -144,7 +144,7 @@ def warp_level(first, packed, u, constants, places, weights, samples):  # type: 
     """
     height, width = first.shape[0] - 2 * MARGIN, first.shape[1] - 2 * MARGIN
     for y in range(height):
-        # Two loops, because the compiler does not vectorise one with too many arrays that might overlap.
+        # Two loops, because the compiler does not vectorize one with too many arrays that might overlap.
         for x in range(width):
             position, floor = _within(np.float32(x) + u[0, y, x], width)
             places[0, x] = np.int32(floor) + np.int32(MARGIN - 1)

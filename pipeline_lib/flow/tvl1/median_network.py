@@ -12,7 +12,7 @@ from typing import Any
 from numba import njit
 
 _OPTIONS: dict[str, Any] = {"nogil": True, "fastmath": True, "cache": True, "error_model": "numpy"}
-# Inlined, because a loop with a call is not vectorised.
+# Inlined, because a loop with a call is not vectorized.
 _INLINED: dict[str, Any] = _OPTIONS | {"forceinline": True}
 
 

@@ -14,7 +14,7 @@ from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import TVL1Parameters
 from pipeline_lib.errors import UserError
 from pipeline_lib.flow.methods import pair_indices
-from pipeline_lib.flow.quantisation import Quantisation
+from pipeline_lib.flow.quantization import Quantization
 from pipeline_lib.flow.tvl1.cpu import TVL1
 from pipeline_lib.flow.tvl1.parameters import MINIMUM_SIDE, level_sizes
 from pipeline_lib.flow.tvl1.torch_solver import pyramid, tvl1_from_pyramids
@@ -39,13 +39,13 @@ def opencv_object(parameters: TVL1Parameters) -> "cv2.optflow.DualTVL1OpticalFlo
 class TVL1OnCPU:
     """Each thread computes consecutive pairs and makes the pyramid of each of their frames once."""
 
-    colour = False
+    color = False
     versions = ("numba", "numpy", "opencv-contrib-python-headless")
 
     def __init__(self, kind: Motion, num_threads: int) -> None:
         self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantisation = Quantisation(kind.channels, kind.bound)
+        self.quantization = Quantization(kind.channels, kind.bound)
         self._num_threads = num_threads
         self._pool = ThreadPoolExecutor(num_threads)
         self._local = threading.local()
@@ -97,13 +97,13 @@ class TVL1OnCPU:
 class TVL1OnGPU:
     """All pairs of a call in one batch; each frame's pyramid is made once."""
 
-    colour = False
+    color = False
     versions = ("torch", "triton")
 
     def __init__(self, kind: Motion, device: torch.device) -> None:
         self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantisation = Quantisation(kind.channels, kind.bound)
+        self.quantization = Quantization(kind.channels, kind.bound)
         self._device = device
         self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
 
@@ -115,9 +115,9 @@ class TVL1OnGPU:
         """See ``methods.MotionMethod``."""
         height, width = frames.shape[1:3]
         level_sizes(height, width, self._values)
-        grey = torch.from_numpy(frames).to(self._device, non_blocking=True)[:, None]
+        gray = torch.from_numpy(frames).to(self._device, non_blocking=True)[:, None]
         if self._values.mode == "opencv":
-            levels = pyramid(grey, self._values)
+            levels = pyramid(gray, self._values)
             first, second = (list(side) for side in zip(*pair_indices(len(frames), gap), strict=True))
             return tvl1_from_pyramids(
                 [level[first] for level in levels], [level[second] for level in levels], self._values
@@ -127,9 +127,9 @@ class TVL1OnGPU:
         size = max(num_pairs, min(self.pairs_per_call(height, width), 1 << (num_pairs - 1).bit_length()))
         missing = size - num_pairs
         if missing:
-            grey = torch.cat([grey, grey[-1:].expand(missing, -1, -1, -1)])
+            gray = torch.cat([gray, gray[-1:].expand(missing, -1, -1, -1)])
         try:
-            return self._solver(len(grey), height, width, gap)(grey)[:num_pairs]
+            return self._solver(len(gray), height, width, gap)(gray)[:num_pairs]
         except RuntimeError:
             # If memory ran out, the caller tries a smaller call next, which needs what the other graphs hold.
             self._batched.clear()

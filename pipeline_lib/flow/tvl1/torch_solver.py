@@ -23,7 +23,7 @@ def cubic_weights(offset: torch.Tensor) -> list[torch.Tensor]:
 
 
 def _linear_axis(size: int, target: int, scale: float, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
-    """Left index and weight of the right neighbour for each of ``target`` half-pixel centres, clamped at the ends."""
+    """Left index and weight of the right neighbor for each of ``target`` half-pixel centers, clamped at the ends."""
     # In double precision, as in cv::resize: single precision gets the weights of a wide image wrong by 1e-5.
     position = ((torch.arange(target, device=device, dtype=torch.float64) + 0.5) * scale - 0.5).float()
     left = torch.floor(position)
@@ -49,7 +49,7 @@ def resize_linear(images: torch.Tensor, size: tuple[int, int], scale: tuple[floa
     return b + (rows[..., (top + 1).clamp_max(height - 1), :] - b) * down[:, None]
 
 
-def centred_gradient(images: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+def centered_gradient(images: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """½(next − previous) along x and y, indices clamped, of (B, 1, H, W)."""
     wide = F.pad(images, (1, 1, 0, 0), mode="replicate")
     high = F.pad(images, (0, 0, 1, 1), mode="replicate")
@@ -176,7 +176,7 @@ def pyramid(frames: torch.Tensor, parameters: TVL1Parameters) -> list[torch.Tens
     for index, size in enumerate(level_sizes(height, width, parameters)):
         if index:
             images = resize_linear(images, size, (1 / parameters.scale_step,) * 2)
-        levels.append(torch.cat([images, *centred_gradient(images)], dim=1))
+        levels.append(torch.cat([images, *centered_gradient(images)], dim=1))
     return levels
 
 
@@ -186,7 +186,7 @@ def tvl1_from_pyramids(
     """TV-L1 flow of a batch of pairs.
 
     Args:
-        first: ``pyramid`` of B grey frames. Consecutive pairs share their frames' pyramids.
+        first: ``pyramid`` of B gray frames. Consecutive pairs share their frames' pyramids.
         second: ``pyramid`` of the frames that the flow leads to.
         parameters: ``mode`` chooses the rule for the iterations.
 

@@ -2,7 +2,7 @@
 
 ``iterate_tiles`` keeps a tile and its halo in registers for several iterations. With every iteration, errors from the
 edge reach one pixel further in. So after n iterations the outer n pixels are wrong, and only the middle is written
-back. ``tl.gather`` reads neighbours inside the tile.
+back. ``tl.gather`` reads neighbors inside the tile.
 
 Planes are float32 and contiguous: u (B, 2, H, W); p (B, 4, H, W) with p11, p12, p21, p22; constants (B, 4, H, W) with
 the gradient along x and y, the constant part of ρ, 1 / |gradient|²; levels (N, 3, H, W). ``active`` is int32 (B,).
@@ -34,7 +34,7 @@ def _sort5(a, b, c, d, e):
 
 @triton.jit
 def _column(pointer, x, y, height, width, mask):
-    """Five vertical neighbours in column x (clamped), sorted."""
+    """Five vertical neighbors in column x (clamped), sorted."""
     column = tl.minimum(tl.maximum(x, 0), width - 1)
     a = tl.load(pointer + tl.maximum(y - 2, 0) * width + column, mask=mask, other=0.0)
     b = tl.load(pointer + tl.maximum(y - 1, 0) * width + column, mask=mask, other=0.0)

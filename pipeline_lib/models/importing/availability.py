@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pipeline_lib import hub
-from pipeline_lib.artefacts.atomic import atomic_path
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.downloads.reachability import unreachable
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.sources import Source

@@ -9,7 +9,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.names import NameMap
 from pipeline_lib.models.network import VideoNetwork
 
-# Entries that a checkpoint may lack: counters that nothing reads, and the normalisation of the input.
+# Entries that a checkpoint may lack: counters that nothing reads, and the normalization of the input.
 OPTIONAL = ("num_batches_tracked", "input_scale", "input_shift")
 
 
@@ -60,7 +60,7 @@ def rename(tensors: Mapping[str, Tensor], name_map: NameMap) -> tuple[dict[str, 
 
 
 def resolve_last(renamed: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Tensor]:
-    """Replace ``LAST`` in names by the last half of that convolution: ``temporal`` where it is factorised."""
+    """Replace ``LAST`` in names by the last half of that convolution: ``temporal`` where it is factorized."""
     own = network.state_dict()
     resolved: dict[str, Tensor] = {}
     for name, tensor in renamed.items():

@@ -1,6 +1,6 @@
 """From the tensor names of public code to this library's: pure functions on names, one per source.
 
-A function returns the name here, or ``None`` for an entry that is not a weight of the network (an optimiser's state, an
+A function returns the name here, or ``None`` for an entry that is not a weight of the network (an optimizer's state, an
 auxiliary classifier). It raises ``KeyError`` for a name that it does not know.
 """
 
@@ -98,7 +98,7 @@ def torchvision_video_resnet(name: str) -> str | None:
     if match := _match(block + r"\.downsample\.([01])\.(\w+)", name):
         kind = ("conv", "norm")[int(match[3])]
         return f"stages.conv{int(match[1]) + 1}_x.{match[2]}.shortcut.{kind}.{match[4]}"
-    # A (2+1)D convolution is a sequence inside the sequence; its second normalisation lies outside.
+    # A (2+1)D convolution is a sequence inside the sequence; its second normalization lies outside.
     if match := _match(block + r"\.conv([12])\.0\.([013])\.(\w+)", name):
         return f"stages.conv{int(match[1]) + 1}_x.{match[2]}.conv{match[3]}.{places[int(match[4])]}.{match[5]}"
     if match := _match(block + r"\.conv([12])\.0\.weight", name):

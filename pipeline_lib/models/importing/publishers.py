@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import INCEPTION, resolve
+from pipeline_lib.models.catalog import INCEPTION, resolve
 from pipeline_lib.models.importing.conversion import fit, rename, resolve_last
 from pipeline_lib.models.importing.sources import Source
 from pipeline_lib.models.inflation import average_stem
@@ -98,7 +98,7 @@ def convert(
     except TypeError as error:
         raise UserError(f"options of {name}: {error}") from error
     state = fit(resolve_last(renamed, network), network, unknown, needs_head=head is not None)
-    mean, std = (torch.tensor(values) for values in source.normalisation)
+    mean, std = (torch.tensor(values) for values in source.normalization)
     # Clips here lie in [-1, 1]: ((x + 1) / 2 − mean) / std = x · 1/(2 std) + (1/2 − mean) / std.
     state["input_scale"], state["input_shift"] = 0.5 / std, (0.5 - mean) / std
     if in_channels != 3:

@@ -1,4 +1,4 @@
-"""The public weights that can be imported: what they are, where they lie, how their input was normalised.
+"""The public weights that can be imported: what they are, where they lie, how their input was normalized.
 
 Plain data; neither torch nor torchvision is imported, since the plan of a run asks for addresses.
 """
@@ -15,9 +15,9 @@ from pipeline_lib.models.importing import names
 TORCHVISION_VIDEO = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
 PYSLOWFAST = ((0.45, 0.45, 0.45), (0.225, 0.225, 0.225))
 IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
-# [-1, 1] on [0, 1]; torchvision's googlenet maps its ImageNet-normalised input back to this (transform_input).
+# [-1, 1] on [0, 1]; torchvision's googlenet maps its ImageNet-normalized input back to this (transform_input).
 SYMMETRIC = ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
-Normalisation = tuple[tuple[float, float, float], tuple[float, float, float]]
+Normalization = tuple[tuple[float, float, float], tuple[float, float, float]]
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,7 @@ class Source:
     Attributes:
         model: the network that it fills by default; of an image network its 2D form here.
         name_map: from its tensor names to those of the network's family.
-        normalisation: mean and standard deviation of its input on [0, 1].
+        normalization: mean and standard deviation of its input on [0, 1].
         about: where the file comes from, as text.
         url: where the file lies, or None if only a web page leads to it.
         hub: name of the model on Hugging Face's hub, in place of ``url``.
@@ -43,7 +43,7 @@ class Source:
 
     model: str
     name_map: names.NameMap
-    normalisation: Normalisation
+    normalization: Normalization
     about: str
     url: str | None = None
     hub: str | None = None
@@ -64,11 +64,11 @@ _SWIN_CLIP = {"num_frames": 32, "frames_per_second": 15.0, "short_side": (256, 2
 _D3D_CLIP = {"num_frames": 64, "short_side": (224, 224), "crop": 224}
 
 
-def _torchvision(model: str, name_map: names.NameMap, normalisation: Normalisation, file: str, **more: Any) -> Source:
+def _torchvision(model: str, name_map: names.NameMap, normalization: Normalization, file: str, **more: Any) -> Source:
     """Weights of torchvision; ``file`` is the file of its default weights, NAME-DIGITS.pth."""
     about = f"{more.pop('about', 'Kinetics-400')}, torchvision"
     url = f"https://download.pytorch.org/models/{file}"
-    return Source(model, name_map, normalisation, about, url, torchvision=file.partition("-")[0], **more)
+    return Source(model, name_map, normalization, about, url, torchvision=file.partition("-")[0], **more)
 
 
 SOURCES: dict[str, Source] = {

@@ -11,7 +11,7 @@ from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.reporting.collect import Report
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.reporting.tables import seen_by
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, load_presentation
 
 Lines: TypeAlias = Mapping[str, Mapping[int, Result]]
@@ -88,7 +88,7 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Drawn]
                     else None,
                     linestyle=dash,
                     marker=MARKERS[number % len(MARKERS)],
-                    color=COLOURS[number % len(COLOURS)],
+                    color=COLORS[number % len(COLORS)],
                     linewidth=1.6,
                     label=f"{name}, {column.label}",
                 )
@@ -101,7 +101,7 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Drawn]
         units = dict.fromkeys(
             load_presentation(next(iter(own.values())).task).columns[0].unit for own in lines.values()
         )
-        axes.set_ylabel("recognised, %" if list(units) == ["%"] else f"figure, {' or '.join(units)}")
+        axes.set_ylabel("recognized, %" if list(units) == ["%"] else f"figure, {' or '.join(units)}")
         figure.legend(loc="outside lower center", ncols=min(3, len(lines) * len(labels)))
     return [Drawn(figure, title)]
 

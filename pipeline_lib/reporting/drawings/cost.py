@@ -13,7 +13,7 @@ from pipeline_lib.reporting.collect import Report
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.reporting.paper_tables import of_network
 from pipeline_lib.reporting.tables import seen_by
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, load_presentation
 
 COLUMNS = 2
@@ -32,7 +32,7 @@ class Point(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Networks in one panel see clips of one length of one data set, and are judged alike."""
+    """Networks in one panel see clips of one length of one dataset, and are judged alike."""
 
     dataset: str
     protocol: str
@@ -41,7 +41,7 @@ class Place(NamedTuple):
 
 
 def family(name: str) -> str:
-    """The family of a network in the catalogue: its name with ``*`` for what varies in it."""
+    """The family of a network in the catalog: its name with ``*`` for what varies in it."""
     return NUMBER.sub("*", name)
 
 
@@ -86,7 +86,7 @@ def _panel(axes: Axes, points: Mapping[str, Sequence[Point]], names: Sequence[st
             [point.spread for point in own] if any(point.spread for point in own) else None,
             marker=MARKERS[place % len(MARKERS)],
             linestyle="-" if any(point.number for point in own) else "none",
-            color=COLOURS[place % len(COLOURS)],
+            color=COLORS[place % len(COLORS)],
             linewidth=1.4,
             markersize=6.5,
             label=name,
@@ -106,7 +106,7 @@ def _panel(axes: Axes, points: Mapping[str, Sequence[Point]], names: Sequence[st
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A panel for each data set, protocol and length of clips."""
+    """A panel for each dataset, protocol and length of clips."""
     places = _places(material.report)
     if not places:
         return []

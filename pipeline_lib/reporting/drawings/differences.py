@@ -7,7 +7,7 @@ from matplotlib.figure import Figure
 
 from pipeline_lib.reporting.compare import Comparison, pair_labels
 from pipeline_lib.reporting.drawings.material import Material
-from pipeline_lib.tasks.drawing import COLOURS, INK, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, INK, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Column
 
 
@@ -29,9 +29,9 @@ def _of_column(column: Column, shown: Sequence[Comparison]) -> Drawn:
             found = entry.difference
             assert found is not None
             mean, low, high = (column.factor * value for value in (found.mean, found.low, found.high))
-            colour = {"better": COLOURS[2], "worse": COLOURS[5]}.get(entry.verdict, COLOURS[7])
-            axes.plot([low, high], [row, row], color=colour, linewidth=2.2, solid_capstyle="butt")
-            axes.plot([mean], [row], "o", color=colour, markersize=7)
+            color = {"better": COLORS[2], "worse": COLORS[5]}.get(entry.verdict, COLORS[7])
+            axes.plot([low, high], [row, row], color=color, linewidth=2.2, solid_capstyle="butt")
+            axes.plot([mean], [row], "o", color=color, markersize=7)
         axes.set_yticks(range(len(shown)), pair_labels(shown))
         axes.set_ylim(len(shown) - 0.5, -0.5)
         axes.spines["left"].set_visible(False)

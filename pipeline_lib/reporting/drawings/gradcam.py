@@ -1,7 +1,7 @@
 """Grad-CAM to look at: maps over the frames of one or two networks (MoDist, Figure 3).
 
-The colours are viridis: perceptually uniform, readable without red and green, and from dark to light in grey print.
-They lie over grey frames, because a frame's own colours would be taken for the map's. A network's maps are scaled
+The colors are viridis: perceptually uniform, readable without red and green, and from dark to light in gray print.
+They lie over gray frames, because a frame's own colors would be taken for the map's. A network's maps are scaled
 together, by their largest value: the unit of one network's maps has no meaning for another's.
 """
 
@@ -20,9 +20,9 @@ from pipeline_lib.evaluation.gradcam_maps import GradCam, read_explained
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.drawing import STYLE, Drawing, Drawn
 
-COLOUR_MAP = "viridis"
+COLOR_MAP = "viridis"
 OPACITY = 0.6
-"""Of the colours over the grey frame; PySlowFast has 0.5, over the frame's own colours."""
+"""Of the colors over the gray frame; PySlowFast has 0.5, over the frame's own colors."""
 MOMENTS = 6
 PANEL_INCHES = 1.6
 
@@ -55,7 +55,7 @@ class Row:
 
 
 def overlay(frame: np.ndarray, share: np.ndarray) -> np.ndarray:
-    """Colours of a map over a grey frame.
+    """Colors of a map over a gray frame.
 
     Args:
         frame: uint8 (H, W, 3), RGB.
@@ -64,9 +64,9 @@ def overlay(frame: np.ndarray, share: np.ndarray) -> np.ndarray:
     Returns:
         uint8 (H, W, 3), RGB.
     """
-    grey = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)[..., None].astype(np.float32)
-    colours = mpl.colormaps[COLOUR_MAP](share)[..., :3].astype(np.float32) * 255
-    blended: np.ndarray = np.rint(OPACITY * colours + (1 - OPACITY) * grey).astype(np.uint8)
+    gray = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)[..., None].astype(np.float32)
+    colors = mpl.colormaps[COLOR_MAP](share)[..., :3].astype(np.float32) * 255
+    blended: np.ndarray = np.rint(OPACITY * colors + (1 - OPACITY) * gray).astype(np.uint8)
     return blended
 
 
@@ -79,11 +79,11 @@ def rows_of(cams: Sequence[GradCam]) -> list[Row]:
     return [Row("frames", cams[0], False), *named]
 
 
-def colour_bar(figure: Figure, axes: Sequence[Axes]) -> None:
-    """The colours as they are over mid-grey, which is what the pictures show."""
-    colours = mpl.colormaps[COLOUR_MAP](np.linspace(0, 1, 64))
-    colours[:, :3] = OPACITY * colours[:, :3] + (1 - OPACITY) * 0.5
-    shown = ScalarMappable(mpl.colors.Normalize(0, 1), mpl.colors.ListedColormap(colours))
+def color_bar(figure: Figure, axes: Sequence[Axes]) -> None:
+    """The colors as they are over mid-gray, which is what the pictures show."""
+    colors = mpl.colormaps[COLOR_MAP](np.linspace(0, 1, 64))
+    colors[:, :3] = OPACITY * colors[:, :3] + (1 - OPACITY) * 0.5
+    shown = ScalarMappable(mpl.colors.Normalize(0, 1), mpl.colors.ListedColormap(colors))
     bar = figure.colorbar(shown, ax=list(axes), fraction=0.03, pad=0.015, aspect=24, ticks=[0, 0.5, 1])
     bar.set_label("speaks for the class\n(largest value = 1)")
     bar.outline.set_linewidth(0.5)
@@ -120,7 +120,7 @@ def figure_of(cams: Sequence[GradCam], count: int = MOMENTS) -> Figure:
                         f"{cams[0].seconds[clip, frame]:.2f} s", fontsize=10, fontweight="normal", loc="center"
                     )
             line[0].set_ylabel(row.name, rotation=0, ha="right", va="center", labelpad=8)
-        colour_bar(figure, [axes for line in grid[1:] for axes in line])
+        color_bar(figure, [axes for line in grid[1:] for axes in line])
     return figure
 
 

@@ -9,20 +9,20 @@ from matplotlib.figure import Figure
 from pipeline_lib.reporting.collect import Curve
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.differences import Difference
-from pipeline_lib.tasks.drawing import COLOURS, INK, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, INK, STYLE, Drawing, Drawn
 
-RECOGNISED = "validation_top1"
+RECOGNIZED = "validation_top1"
 COLUMNS = 3
 
 
 def leads(first: Sequence[Curve], second: Sequence[Curve]) -> dict[int, Difference]:
-    """Step → the share of validation videos that the first recognises minus the second's, in [−1, 1].
+    """Step → the share of validation videos that the first recognizes minus the second's, in [−1, 1].
 
     Runs are paired by split and seed. A log has no single videos, so the interval is over the training runs alone.
     Empty unless every common split has two pairs, and all were judged at the same steps: schedules of different
     lengths have different rates at one step.
     """
-    ours, theirs = ({(run.split, run.seed): run.logged(RECOGNISED) for run in runs} for runs in (first, second))
+    ours, theirs = ({(run.split, run.seed): run.logged(RECOGNIZED) for run in runs} for runs in (first, second))
     pairs = sorted(ours.keys() & theirs.keys())
     splits = [[pair for pair in pairs if pair[0] == split] for split in sorted({split for split, _ in pairs})]
     schedules = {tuple(runs[pair]) for runs in (ours, theirs) for pair in pairs}
@@ -54,8 +54,8 @@ def draw(material: Material) -> list[Drawn]:
         for axes, (title, found) in zip(grid.flat, shown.items(), strict=False):
             # Student's interval of two runs may be wider than any difference of shares can be.
             low, mean, high = 100 * np.clip([[one.low, one.mean, one.high] for one in found.values()], -1, 1).T
-            axes.fill_between(list(found), low, high, color=COLOURS[0], alpha=0.2, linewidth=0)
-            axes.plot(list(found), mean, ".-", color=COLOURS[0], linewidth=1.6)
+            axes.fill_between(list(found), low, high, color=COLORS[0], alpha=0.2, linewidth=0)
+            axes.plot(list(found), mean, ".-", color=COLORS[0], linewidth=1.6)
             axes.axhline(0, color=INK, linewidth=0.8)
             axes.grid(axis="y")
             axes.set(title=title, xlabel="step")
@@ -64,7 +64,7 @@ def draw(material: Material) -> list[Drawn]:
         for axes in grid.flat[len(shown) :]:
             axes.set_visible(False)
     caption = (
-        "How many more of the validation videos the first recognises on the way. A lead that shrinks to nothing means "
+        "How many more of the validation videos the first recognizes on the way. A lead that shrinks to nothing means "
         "that it learns sooner and ends no higher. The band is each step's 95 % interval over the training runs alone, "
         "paired by split and seed."
     )

@@ -1,6 +1,6 @@
 """Predicted flow to look at (D3D, Figures 5 and 6): frames, the reference, and what each network's decoder reads.
 
-Every picture of flow has the same scale and the colours of one wheel (``flow.colour``), and shows the decoder's grid as
+Every picture of flow has the same scale and the colors of one wheel (``flow.color``), and shows the decoder's grid as
 it is, as the paper does. The report shows the first videos, at the layer from which their flow is read best.
 """
 
@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.flow.colour import flow_to_rgb
+from pipeline_lib.flow.color import flow_to_rgb
 from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.drawing import STYLE, Drawing, Drawn
 from pipeline_lib.tasks.flow.drawings import short_name
@@ -41,7 +41,7 @@ def rows_of(flows: Sequence[PredictedFlow], longest: float) -> list[tuple[str, l
 
 
 def longest_of(flow: PredictedFlow) -> float:
-    """The length that gets full colour, pixels: the reference's largest, and at least half a pixel."""
+    """The length that gets full color, pixels: the reference's largest, and at least half a pixel."""
     return max(float(np.linalg.norm(flow.reference, axis=1).max()), 0.5)
 
 
@@ -55,14 +55,14 @@ def framed(axes: Axes) -> None:
 
 
 def draw_wheel(axes: Axes, longest: float) -> None:
-    """The colour at each place is that of the motion from the centre to it."""
+    """The color at each place is that of the motion from the center to it."""
     side = np.linspace(-1.0, 1.0, 160, dtype=np.float32)
     u, v = np.meshgrid(side, side)
-    colours = flow_to_rgb(np.stack([u, v]), maximum=1.0)
+    colors = flow_to_rgb(np.stack([u, v]), maximum=1.0)
     alpha = np.where(np.hypot(u, v) <= 1, 255, 0).astype(np.uint8)
-    axes.imshow(np.dstack([colours, alpha]))
+    axes.imshow(np.dstack([colors, alpha]))
     # Outside of the layout: a title would push the line of pictures down.
-    text = f"direction;\nfull colour:\n{longest:.1f} px a frame"
+    text = f"direction;\nfull color:\n{longest:.1f} px a frame"
     axes.text(0.5, -0.06, text, transform=axes.transAxes, ha="center", va="top", fontsize=9).set_in_layout(False)
     axes.axis("off")
 
@@ -100,7 +100,7 @@ def best_layer(results: list[Result]) -> tuple[str, list[Result]]:
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A picture for each of the first videos of a data set: its frames, its flow, and what each network predicts."""
+    """A picture for each of the first videos of a dataset: its frames, its flow, and what each network predicts."""
     drawn = []
     # A network that sees flow need not find it.
     judged = [one for one in material.report.results if one.task == "flow" and one.experiment.modality == "rgb"]

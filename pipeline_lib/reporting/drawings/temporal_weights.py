@@ -16,12 +16,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from safetensors.numpy import load
 
-from pipeline_lib.artefacts.records import WEIGHTS_MAKER, read_weights_file
-from pipeline_lib.artefacts.sealing import DamageError, damage_named
+from pipeline_lib.artifacts.records import WEIGHTS_MAKER, read_weights_file
+from pipeline_lib.artifacts.sealing import DamageError, damage_named
 from pipeline_lib.configuration.messages import nearest
 from pipeline_lib.errors import UserError
 from pipeline_lib.reporting.drawings.material import Material
-from pipeline_lib.tasks.drawing import COLOURS, INK, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, INK, STYLE, Drawing, Drawn
 
 QUANTILES = (0.025, 0.25, 0.5, 0.75, 0.975)
 """Lower whisker, box, median, box and upper whisker. The paper does not say where its whiskers end."""
@@ -126,12 +126,12 @@ def _panel(axes: Axes, entry: LayerWeights) -> None:
         widths=0.6,
         showfliers=False,
         patch_artist=True,
-        boxprops={"facecolor": COLOURS[6], "edgecolor": INK, "linewidth": 0.8},
+        boxprops={"facecolor": COLORS[6], "edgecolor": INK, "linewidth": 0.8},
         medianprops=lines | {"linewidth": 1.6},
         whiskerprops=lines,
         capprops=lines,
     )
-    axes.axhline(0, color=COLOURS[7], linewidth=0.6, zorder=0)
+    axes.axhline(0, color=COLORS[7], linewidth=0.6, zorder=0)
     # Long names in two lines, at the point nearest to the middle.
     words = entry.layer.split(".")
     half = (len(words) + 1) // 2

@@ -10,19 +10,19 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.reporting.collect import Curve
 from pipeline_lib.reporting.drawings.material import Material
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 
 SHARES = ("top1", "validation_top1", "knn_top1", "positive")
 """What a log holds beside losses: shares, which have drawings of their own, and a cosine."""
 VALIDATION = "validation_loss"
 DASHES = ("-", "--", ":", "-.")
-"""Of the lines after the last colour, which begin again with the first one."""
+"""Of the lines after the last color, which begin again with the first one."""
 LEAST_RANGE = 3
 """Runs of one experiment from which on a mean and a range are drawn, because so many lines hide each other."""
 
 
 def smoothed(values: np.ndarray, window: int) -> np.ndarray:
-    """Centred moving mean that ignores NaN and shrinks at the ends."""
+    """Centered moving mean that ignores NaN and shrinks at the ends."""
     if window <= 1 or len(values) <= 2:
         return values
     half = window // 2
@@ -39,32 +39,32 @@ def _window(num_points: int) -> int:
     return max(1, num_points // 25)
 
 
-def _draw_curve(axes: Axes, curve: Curve, name: str, colour: str, label: str, dash: str = "-") -> None:
+def _draw_curve(axes: Axes, curve: Curve, name: str, color: str, label: str, dash: str = "-") -> None:
     there = np.isfinite(curve.values[name])
     steps, values = curve.steps[there], curve.values[name][there]
     if name.startswith("validation_"):
         # Few checks, each of many videos: dots, and no mean.
-        axes.plot(steps, values, dash, marker=".", color=colour, linewidth=1.2, markersize=6, label=label)
+        axes.plot(steps, values, dash, marker=".", color=color, linewidth=1.2, markersize=6, label=label)
         return
     window = _window(len(values))
     if window > 1:
-        axes.plot(steps, values, color=colour, alpha=0.25, linewidth=0.8)
-    axes.plot(steps, smoothed(values, window), dash, color=colour, linewidth=1.6, label=label)
+        axes.plot(steps, values, color=color, alpha=0.25, linewidth=0.8)
+    axes.plot(steps, smoothed(values, window), dash, color=color, linewidth=1.6, label=label)
 
 
-def _draw_runs(axes: Axes, runs: Sequence[Curve], name: str, colour: str, dash: str) -> None:
+def _draw_runs(axes: Axes, runs: Sequence[Curve], name: str, color: str, dash: str) -> None:
     """A line per run; from ``LEAST_RANGE`` runs on, their mean and a band from the lowest to the highest of them."""
     if len(runs) < LEAST_RANGE:
         for run in runs:
-            _draw_curve(axes, run, name, colour, "_", dash)
+            _draw_curve(axes, run, name, color, "_", dash)
         return
     logged = [run.logged(name) for run in runs]
     steps = [step for step in logged[0] if all(step in run for run in logged)]
     values = np.array([[run[step] for step in steps] for run in logged])
     window = 1 if name.startswith("validation_") else _window(len(steps))
     smooth = np.array([smoothed(run, window) for run in values])
-    axes.fill_between(steps, smooth.min(axis=0), smooth.max(axis=0), color=colour, alpha=0.13, linewidth=0)
-    _draw_curve(axes, Curve(np.array(steps), {name: values.mean(axis=0)}), name, colour, "_", dash)
+    axes.fill_between(steps, smooth.min(axis=0), smooth.max(axis=0), color=color, alpha=0.13, linewidth=0)
+    _draw_curve(axes, Curve(np.array(steps), {name: values.mean(axis=0)}), name, color, "_", dash)
 
 
 def _num_points(curve: Curve, part: str) -> int:
@@ -115,8 +115,8 @@ def losses(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
                 for repeat, curve in enumerate(curves[name]):
                     if part in curve.values:
                         label = labels.get(part, part) if repeat == 0 else "_"
-                        colour = COLOURS[5] if part == VALIDATION else COLOURS[number % len(COLOURS)]
-                        _draw_curve(axes, curve, part, colour, label)
+                        color = COLORS[5] if part == VALIDATION else COLORS[number % len(COLORS)]
+                        _draw_curve(axes, curve, part, color, label)
             axes.set_xlabel("step")
             axes.set_ylim(bottom=0)
             # Space above the lines for the legend, which a single line does not need.
@@ -156,19 +156,19 @@ def _over_steps(
             axes.grid(axis="y")
             axes.set_xlabel("step")
             for number, name in enumerate(shown):
-                colour, dash = COLOURS[number % len(COLOURS)], DASHES[number // len(COLOURS) % len(DASHES)]
+                color, dash = COLORS[number % len(COLORS)], DASHES[number // len(COLORS) % len(DASHES)]
                 runs = []
                 for run in curves[name]:
                     if _num_points(run, quantity):
                         share = run.values[quantity]
                         values = {quantity: 100 * (1 - share if are_errors else share)}
                         runs.append(Curve(run.steps, values))
-                _draw_runs(axes, runs, quantity, colour, dash)
+                _draw_runs(axes, runs, quantity, color, dash)
                 # An empty line names the experiment once, also where it is drawn in the other panel alone.
                 if axes is grid[0]:
-                    axes.plot([], [], dash, color=colour, linewidth=1.6, label=name)
+                    axes.plot([], [], dash, color=color, linewidth=1.6, label=name)
         grid[0].set_ylim(0, 101)
-        grid[0].set_ylabel("error, %" if are_errors else "recognised, %")
+        grid[0].set_ylabel("error, %" if are_errors else "recognized, %")
         figure.legend(loc="outside lower center", ncols=min(4, len(shown)))
     return figure
 
@@ -189,7 +189,7 @@ def errors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
     return [Drawn(figure, "Training and validation error over the steps", caption)]
 
 
-def neighbours(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
+def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
     """The k-NN monitor of a pre-training without labels."""
     figure = _over_steps(curves, {"knn_top1": "training clips, k-NN"})
     if figure is None:
@@ -210,6 +210,6 @@ DRAWINGS: tuple[Drawing[Material], ...] = (
         lambda given: errors(given.report.curves),
     ),
     Drawing(
-        "neighbours", "training", "a pre-training with a k-NN monitor", lambda given: neighbours(given.report.curves)
+        "neighbors", "training", "a pre-training with a k-NN monitor", lambda given: neighbors(given.report.curves)
     ),
 )

@@ -1,4 +1,4 @@
-"""Videos where t-SNE puts them by a network's features, coloured by classes or groups of classes (S3D-G, Figure 7)."""
+"""Videos where t-SNE puts them by a network's features, colored by classes or groups of classes (S3D-G, Figure 7)."""
 
 import re
 from collections import Counter
@@ -10,13 +10,13 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from pipeline_lib.artefacts.tables import column_names, read_table
+from pipeline_lib.artifacts.tables import column_names, read_table
 from pipeline_lib.evaluation.results import MAP
 from pipeline_lib.reporting.drawings.material import Material
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 
 MOST_GROUPS = 10
-"""Colours and shapes that a reader can tell apart; the paper has ten groups."""
+"""Colors and shapes that a reader can tell apart; the paper has ten groups."""
 OTHERS = "other classes"
 MARKERS = "osD^vPX*<>"
 COLUMNS = 4
@@ -43,7 +43,7 @@ def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str 
 
 
 def maps(material: Material) -> dict[str, list[Map]]:
-    """Data set → the maps of its experiments, from the pixels up."""
+    """Dataset → the maps of its experiments, from the pixels up."""
     found: dict[str, list[Map]] = {}
     specification, layout = material.report.specification, material.report.layout
     for one in specification.experiments:
@@ -75,7 +75,7 @@ def _panel(axes: Axes, one: Map, groups: Sequence[str]) -> None:
         axes.plot(
             *one.places[rows].T,
             MARKERS[number % len(MARKERS)],
-            color=COLOURS[number % len(COLOURS)],
+            color=COLORS[number % len(COLORS)],
             markersize=5 if len(one.places) < 500 else 2.5,
             markeredgewidth=0,
             label=group,
@@ -89,7 +89,7 @@ def _panel(axes: Axes, one: Map, groups: Sequence[str]) -> None:
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A picture for each data set, a panel for each endpoint of each experiment."""
+    """A picture for each dataset, a panel for each endpoint of each experiment."""
     drawn = []
     for dataset, found in maps(material).items():
         groups = sorted({group for one in found for group in one.groups if group not in (None, OTHERS)})

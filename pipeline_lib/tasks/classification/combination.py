@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.artefacts.records import Record
+from pipeline_lib.artifacts.records import Record
 from pipeline_lib.configuration.experiments import Averaged
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.metrics import log_softmax, mean_probabilities

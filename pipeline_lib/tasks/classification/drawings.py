@@ -13,7 +13,7 @@ from matplotlib.figure import Figure
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.comparison import ClassDifference, per_class_differences
 from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, TaskResults, runs_by_split
 
 NUM_SHOWN = 25
@@ -22,7 +22,7 @@ NAME_WIDTH = 44
 """Characters of a line of a class's name; some names of Something-something take two."""
 EQUAL = 0.001
 """A difference up to 0.1 points counts as none (caption of the supplement's Figure 3)."""
-GAINED, LOST, SAME = COLOURS[2], COLOURS[5], COLOURS[7]
+GAINED, LOST, SAME = COLORS[2], COLORS[5], COLORS[7]
 
 
 def accuracies(result: Result) -> dict[str, tuple[float, int]]:
@@ -71,7 +71,7 @@ def _name_classes(axes: Axes, names: Sequence[str]) -> None:
     axes.set_ylim(max(len(names), 1) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)
     axes.set_xlim(-3, 103)
-    axes.set_xlabel("videos of the class recognised, %")
+    axes.set_xlabel("videos of the class recognized, %")
 
 
 def _ends(num_rows: int, what: tuple[str, str]) -> str:
@@ -82,7 +82,7 @@ def _ends(num_rows: int, what: tuple[str, str]) -> str:
 
 
 def class_accuracy(shown: TaskResults) -> list[Drawn]:
-    """The classes of the first result of each data set that the report compares, from the best to the worst."""
+    """The classes of the first result of each dataset that the report compares, from the best to the worst."""
     chosen: dict[str, Result] = {}
     for result in [*(first for first, _ in shown.pairs), *shown.results]:
         chosen.setdefault(result.experiment.dataset, result)
@@ -96,7 +96,7 @@ def class_accuracy(shown: TaskResults) -> list[Drawn]:
             figure, panels = _panels(names)
             for axes, piece in panels:
                 shares = [100 * share for _, (share, _) in rows[piece]]
-                axes.barh(range(len(shares)), shares, height=0.66, color=COLOURS[0])
+                axes.barh(range(len(shares)), shares, height=0.66, color=COLORS[0])
                 _name_classes(axes, names[piece])
         many = len(rows) > 2 * NUM_SHOWN
         which = f", the {NUM_SHOWN} best and the {NUM_SHOWN} worst of {len(rows)}" if many else ""
@@ -146,7 +146,7 @@ def class_differences(shown: TaskResults) -> list[Drawn]:
             continue
         rows = _differences(first, second)
         if not any(row.difference for row in rows):
-            # Two networks that recognise the same videos make a plot of dots without a line.
+            # Two networks that recognize the same videos make a plot of dots without a line.
             continue
         names = [f"{row.name} ({row.num_videos})" for row in rows]
         with mpl.rc_context(STYLE):
@@ -169,12 +169,12 @@ def class_differences(shown: TaskResults) -> list[Drawn]:
 
 def _draw_differences(axes: Axes, rows: Sequence[ClassDifference], first: str, second: str) -> None:
     for place, row in enumerate(rows):
-        colour = GAINED if row.difference > EQUAL else LOST if row.difference < -EQUAL else SAME
-        axes.plot([100 * row.second, 100 * row.first], [place, place], color=colour, linewidth=2)
+        color = GAINED if row.difference > EQUAL else LOST if row.difference < -EQUAL else SAME
+        axes.plot([100 * row.second, 100 * row.first], [place, place], color=color, linewidth=2)
     places = np.arange(len(rows))
-    # Told apart by shape too, not by colour alone.
+    # Told apart by shape too, not by color alone.
     axes.plot([100 * row.second for row in rows], places, "s", color=SAME, label=second, markersize=5.5)
-    axes.plot([100 * row.first for row in rows], places, "o", color=COLOURS[0], label=first, markersize=6)
+    axes.plot([100 * row.first for row in rows], places, "o", color=COLORS[0], label=first, markersize=6)
 
 
 DRAWINGS = (
@@ -182,7 +182,7 @@ DRAWINGS = (
     Drawing(
         "class-differences",
         "classes",
-        "two experiments that were evaluated on the same videos and do not recognise the same ones",
+        "two experiments that were evaluated on the same videos and do not recognize the same ones",
         class_differences,
     ),
 )

@@ -96,7 +96,7 @@ def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_
 
 @dataclass(frozen=True)
 class ClassAccuracy:
-    """One class: how many videos have it as a label, and how many of them are recognised."""
+    """One class: how many videos have it as a label, and how many of them are recognized."""
 
     name: str
     num_videos: int
@@ -104,7 +104,7 @@ class ClassAccuracy:
 
     @property
     def accuracy(self) -> float | None:
-        """Share of recognised videos; None when there is no video of the class."""
+        """Share of recognized videos; None when there is no video of the class."""
         return self.num_correct / self.num_videos if self.num_videos else None
 
 
@@ -133,15 +133,15 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
 def figures(predictions: Path) -> dict[str, Any]:
     """The content of ``metrics.json`` for a score file: accuracies of clips, videos and classes, calibration, counts.
 
-    Scores of an unlabelled list have counts alone.
+    Scores of an unlabeled list have counts alone.
 
     Raises:
         UserError: the file cannot be read, or holds no video.
     """
     scores = ScoreFile(predictions)
     # A list whose labels are not public is predicted for somebody else to judge.
-    is_labelled = any(video.labels for video in scores.videos) or not scores.videos
-    evaluation = Evaluation(scores) if is_labelled else None
+    is_labeled = any(video.labels for video in scores.videos) or not scores.videos
+    evaluation = Evaluation(scores) if is_labeled else None
     return {
         "manifest": judged_manifest(scores.record),
         "num_videos": len(scores.videos),
@@ -174,9 +174,9 @@ class Evaluation:
         self.scores, self.labels = scores, label_indices(scores)
         if not scores.videos:
             raise UserError("a score file without videos has no figures: no video of the subset was usable.")
-        unlabelled = [video.id for video, labels in zip(scores.videos, self.labels, strict=True) if not labels]
-        if unlabelled:
-            raise UserError(f"{len(unlabelled)} evaluated videos have no label, the first of them {unlabelled[0]}.")
+        unlabeled = [video.id for video, labels in zip(scores.videos, self.labels, strict=True) if not labels]
+        if unlabeled:
+            raise UserError(f"{len(unlabeled)} evaluated videos have no label, the first of them {unlabeled[0]}.")
         num_videos = len(scores.videos)
         self.predictions = np.zeros(num_videos, dtype=np.int64)
         self.correct, self.among_five = np.zeros((2, num_videos), dtype=bool)
@@ -202,7 +202,7 @@ class Evaluation:
 
     @property
     def video_top1(self) -> float:
-        """Video@1: share of videos recognised from the mean of their clips."""
+        """Video@1: share of videos recognized from the mean of their clips."""
         return float(self.correct.mean())
 
     @property

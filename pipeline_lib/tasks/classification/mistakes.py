@@ -14,7 +14,7 @@ def confident_mistakes(scores: Scores, count: int) -> Mistakes:
     A mistake is a video whose most probable class, after the softmax is averaged over its clips, is none of its labels.
 
     Args:
-        scores: of labelled videos. They are read some thousand clips at a time.
+        scores: of labeled videos. They are read some thousand clips at a time.
         count: how many mistakes are kept.
     """
     labels = label_indices(scores)
@@ -38,8 +38,8 @@ def confident_mistakes(scores: Scores, count: int) -> Mistakes:
     return Mistakes(kept, num_wrong, len(scores.videos))
 
 
-def recognised(scores: Scores, ids: Iterable[str]) -> set[str]:
-    """Which of these videos a network recognises; videos that it did not judge are left out."""
+def recognized(scores: Scores, ids: Iterable[str]) -> set[str]:
+    """Which of these videos a network recognizes; videos that it did not judge are left out."""
     known = {video.id for video in scores.videos}
     found = set()
     for id in ids:

@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 
 from pipeline_lib.tasks.classification.metrics import mean_probabilities
-from pipeline_lib.tasks.classification.scores import LabelledVideo, ScoreFile, Scores
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, Scores
 from pipeline_lib.tasks.files import Wanted
 
 
-def predicted(scores: Scores, top: int) -> Iterator[tuple[LabelledVideo, list[tuple[str, float]]]]:
+def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tuple[str, float]]]]:
     """The most probable classes of each video with their probabilities, the first of equals first.
 
     Args:

@@ -17,7 +17,7 @@ from pipeline_lib.tasks.classification.comparison import (
 )
 from pipeline_lib.tasks.classification.drawings import DRAWINGS, accuracies
 from pipeline_lib.tasks.classification.metrics import Evaluation
-from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognised
+from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognized
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.results import Column, Mistakes, PredictionComparison, Result, Section, signed
@@ -116,9 +116,9 @@ class ClassificationPresentation:
         """See ``confident_mistakes``."""
         return confident_mistakes(ScoreFile(predictions), count)
 
-    def recognised(self, predictions: Path, ids: Sequence[str]) -> set[str]:
-        """See ``mistakes.recognised``."""
-        return recognised(ScoreFile(predictions), ids)
+    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
+        """See ``mistakes.recognized``."""
+        return recognized(ScoreFile(predictions), ids)
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Accuracy per class, and confusion."""
@@ -148,7 +148,7 @@ def _class_lines(rows: Sequence[ClassDifference]) -> list[str]:
 
 
 def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Accuracy per class and experiment, one table a data set and protocol.
+    """Accuracy per class and experiment, one table a dataset and protocol.
 
     Of many classes those that differ most between the experiments, or of a single experiment the worst.
     """

@@ -17,12 +17,12 @@ from typing import Any, NamedTuple, Protocol
 import h5py
 import numpy as np
 
-from pipeline_lib.artefacts.atomic import atomic_path
-from pipeline_lib.artefacts.digest import canonical_json, digest
-from pipeline_lib.artefacts.hdf5 import new_hdf5, read_json_set, write_json_sets
-from pipeline_lib.artefacts.journal import Part
-from pipeline_lib.artefacts.records import ContentDigest, Record
-from pipeline_lib.artefacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.digest import canonical_json, digest
+from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import Part
+from pipeline_lib.artifacts.records import ContentDigest, Record
+from pipeline_lib.artifacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.files import judged_manifest
 
@@ -33,7 +33,7 @@ _COLUMNS = (("start", "<i8"), ("crop", "i1"), ("logits", "<f4"))
 
 
 @dataclass(frozen=True)
-class LabelledVideo:
+class LabeledVideo:
     """An evaluated video: its id, its subset, and the names of its classes."""
 
     id: str
@@ -61,10 +61,10 @@ class Scores(Protocol):
         videos: the evaluated videos, sorted by id.
         classes: class names in the order of the logits.
         counts: int64 (num_videos,), clips of each video.
-        record: what the scores were made from (``artefacts.records``).
+        record: what the scores were made from (``artifacts.records``).
     """
 
-    videos: tuple[LabelledVideo, ...]
+    videos: tuple[LabeledVideo, ...]
     classes: tuple[str, ...]
     counts: np.ndarray
     record: Record
@@ -103,7 +103,7 @@ def label_indices(scores: Scores) -> list[list[int]]:
     except KeyError as error:
         raise UserError(
             f"the label {error.args[0]!r} of an evaluated video is none of the network's {len(scores.classes)} "
-            "classes: it was trained on another data set or another version of its annotations."
+            "classes: it was trained on another dataset or another version of its annotations."
         ) from error
 
 
@@ -132,7 +132,7 @@ class MemoryScores:
         ValueError: shapes disagree, a video has no clip, or the videos are not sorted by id.
     """
 
-    def __init__(self, videos: Iterable[LabelledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
+    def __init__(self, videos: Iterable[LabeledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
         self.videos, self.classes, self.record = tuple(videos), tuple(classes), record
         num_clips, num_classes = clips.logits.shape
         if num_classes != len(self.classes) or not len(clips.video) == len(clips.starts) == num_clips:
@@ -168,7 +168,7 @@ class ScoreFile:
             self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
             offsets, indices = table["label_offsets"][:].tolist(), table["label_indices"][:].tolist()
             self.videos = tuple(
-                LabelledVideo(id, subset, tuple(self.classes[label] for label in indices[first:last]))
+                LabeledVideo(id, subset, tuple(self.classes[label] for label in indices[first:last]))
                 for id, subset, first, last in zip(
                     table["id"].asstr()[:], table["subset"].asstr()[:], offsets[:-1], offsets[1:], strict=True
                 )
@@ -218,7 +218,7 @@ def _clips_checksum(starts: np.ndarray, crops: np.ndarray, logits: np.ndarray) -
 
 
 def _tables_digest(
-    videos: Sequence[LabelledVideo], classes: Sequence[str], counts: Sequence[int], checksums: Sequence[int]
+    videos: Sequence[LabeledVideo], classes: Sequence[str], counts: Sequence[int], checksums: Sequence[int]
 ) -> str:
     """Digest of all that a score file holds beside its clips, and of their checksums."""
     rows = [[video.id, video.subset, list(video.labels)] for video in videos]
@@ -276,7 +276,7 @@ def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Sco
             raise UserError(
                 f"{names[0]} and {name} were evaluated on different manifests "
                 f"({first[:12] or 'unknown'} and {manifest[:12] or 'unknown'}). "
-                "If both are of one data set, evaluate them again: snakemake does so when both are targets."
+                "If both are of one dataset, evaluate them again: snakemake does so when both are targets."
             )
     common = set.intersection(*({video.id for video in one.videos} for one in scores))
     if not common:
@@ -317,7 +317,7 @@ def _joined(clips: Sequence[Clips]) -> Clips:
 
 def write_scores(
     path: Path,
-    videos: Sequence[LabelledVideo],
+    videos: Sequence[LabeledVideo],
     classes: Sequence[str],
     counts: np.ndarray,
     clips: Iterable[Clips],
@@ -418,12 +418,12 @@ class ScoresPart(Part):
                 order = np.lexsort((crops, starts))
                 yield Clips(np.zeros(count, np.int32), starts[order], crops[order], logits[order])
 
-    def write(self, videos: Iterable[LabelledVideo], record: Record) -> None:
+    def write(self, videos: Iterable[LabeledVideo], record: Record) -> None:
         """Write the final file atomically and remove the part.
 
         Args:
             videos: the videos of the file; each has been added.
-            record: see ``artefacts.records``.
+            record: see ``artifacts.records``.
         """
         ordered = sorted(videos, key=lambda video: video.id)
         clips = {entry.item["id"]: entry.item["clips"] for entry in self.journal.entries}

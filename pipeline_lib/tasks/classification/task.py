@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artefacts.records import Record
+from pipeline_lib.artifacts.records import Record
 from pipeline_lib.clips.batches import seen_clip
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.protocol_clips import ProtocolClips
@@ -17,7 +17,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import (
     Clips,
-    LabelledVideo,
+    LabeledVideo,
     MemoryScores,
     ScoresPart,
 )
@@ -32,8 +32,8 @@ def _columns(found: VideoOutputs) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     return starts, crops.astype(np.int8), torch.stack(list(found.outputs)).numpy()
 
 
-def _labelled(index: ClipIndex, row: int, subset: str) -> LabelledVideo:
-    return LabelledVideo(index.ids[row], subset, tuple(index.classes[label] for label in index.labels[row]))
+def _labeled(index: ClipIndex, row: int, subset: str) -> LabeledVideo:
+    return LabeledVideo(index.ids[row], subset, tuple(index.classes[label] for label in index.labels[row]))
 
 
 class ClassificationPart(ScoresPart):
@@ -45,7 +45,7 @@ class ClassificationPart(ScoresPart):
 
     def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
         """Write the score file."""
-        self.write([_labelled(index, row, subset) for row in range(len(index))], record)
+        self.write([_labeled(index, row, subset) for row in range(len(index))], record)
 
 
 class Classification:
@@ -71,7 +71,7 @@ class Classification:
         unknown = sorted(set(index.classes) - set(known))
         if unknown:
             raise UserError(
-                f"{origin}: it was trained on {len(known)} classes; the data set has {unknown[0]!r} ({len(unknown)} "
+                f"{origin}: it was trained on {len(known)} classes; the dataset has {unknown[0]!r} ({len(unknown)} "
                 "such), which it does not know. The manifest has changed since then: train it again."
             )
 
@@ -94,7 +94,7 @@ class Classification:
         if not np.isfinite(logits).all():
             return {"loss": math.nan, "top1": math.nan}
         video = np.repeat(np.arange(len(rows), dtype=np.int32), [len(own[0]) for own in columns])
-        videos = [_labelled(index, row, "validation") for row in rows]
+        videos = [_labeled(index, row, "validation") for row in rows]
         evaluation = Evaluation(MemoryScores(videos, index.classes, Clips(video, starts, crops, logits), {}))
         return {"loss": float(evaluation.losses.sum()), "top1": float(evaluation.correct.sum())}
 

@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.detection.comparison import ClassDifference, class_differences
-from pipeline_lib.tasks.drawing import COLOURS, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, TaskResults, runs_by_split
 
 MAXIMUM_BARS = 30
@@ -49,7 +49,7 @@ def action_differences(shown: TaskResults) -> Sequence[Drawn]:
             axes = figure.subplots()
             axes.grid(axis="x")
             axes.set_axisbelow(True)
-            axes.barh(range(len(rows)), values, color=[COLOURS[2] if value > 0 else COLOURS[5] for value in values])
+            axes.barh(range(len(rows)), values, color=[COLORS[2] if value > 0 else COLORS[5] for value in values])
             axes.set_yticks(range(len(rows)), [f"{row.name} ({row.num_boxes})" for row in rows])
             axes.set_ylim(len(rows) - 0.5, -0.5)
             axes.tick_params(axis="y", length=0)

@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 import simplejpeg
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.manifest_summary import frames_shards
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.detection.boxes import overlap
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.shards import Shard

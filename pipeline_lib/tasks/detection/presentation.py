@@ -113,7 +113,7 @@ class DetectionPresentation:
         """None: the keyframes with the lowest scores are in a section of their own, with their boxes."""
         return Mistakes([], 0, 0)
 
-    def recognised(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
+    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
         """None, as ``mistakes``."""
         return set()
 
@@ -140,7 +140,7 @@ def _looks_everywhere(result: Result) -> bool:
 
 
 def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Average precision per class and experiment, one table a data set and protocol.
+    """Average precision per class and experiment, one table a dataset and protocol.
 
     Of many classes those that differ most between the experiments, or of a single experiment the worst.
     """
@@ -180,7 +180,7 @@ def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
 
 
 def _galleries(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """The best and the worst keyframes of the best experiment of each data set."""
+    """The best and the worst keyframes of the best experiment of each dataset."""
     galleries = []
     for dataset in dict.fromkeys(result.experiment.dataset for result in results):
         own = [result for result in results if result.experiment.dataset == dataset]

@@ -6,7 +6,7 @@ Layout of ``scores.h5``: ``videos/id``, ``videos/subset``, ``videos/keyframes`` 
 ``boxes/proposal`` (the person detector's own score; where the network has found the boxes, the highest of a class) and
 ``boxes/scores`` float32 (N, classes); ``classes`` and
 ``provenance`` as JSON. The record has the digest of all but the boxes, which are read video by video, so that nobody
-holds those of a whole data set in memory.
+holds those of a whole dataset in memory.
 """
 
 import json
@@ -18,11 +18,11 @@ from typing import NamedTuple
 import h5py
 import numpy as np
 
-from pipeline_lib.artefacts.atomic import atomic_path
-from pipeline_lib.artefacts.digest import canonical_json, digest
-from pipeline_lib.artefacts.hdf5 import new_hdf5, read_json_set, write_json_sets
-from pipeline_lib.artefacts.records import ContentDigest, Record
-from pipeline_lib.artefacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.digest import canonical_json, digest
+from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.records import ContentDigest, Record
+from pipeline_lib.artifacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
 from pipeline_lib.configuration.keyframes import KEYFRAME_STATUSES
 from pipeline_lib.detection.boxes import Boxes
 

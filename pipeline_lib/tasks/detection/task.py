@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artefacts.journal import Part
-from pipeline_lib.artefacts.records import Record
+from pipeline_lib.artifacts.journal import Part
+from pipeline_lib.artifacts.records import Record
 from pipeline_lib.clips.batches import seen_clip
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.keyframe_clips import KeyframeClips, judged_keyframes, keyframes_of
@@ -19,7 +19,7 @@ from pipeline_lib.detection.boxes import Boxes, overlap
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.models.region_proposals import detect
-from pipeline_lib.models.roi_head import recognised
+from pipeline_lib.models.roi_head import recognized
 from pipeline_lib.tasks.detection.scores import JudgedVideo, Scored, write_detections
 from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 
@@ -143,7 +143,7 @@ class Detection:
         """Refuse classes that the network does not know."""
         if tuple(known) != tuple(index.classes):
             raise UserError(
-                f"{origin}: it was trained on {len(known)} classes, and the data set has {len(index.classes)} or other "
+                f"{origin}: it was trained on {len(known)} classes, and the dataset has {len(index.classes)} or other "
                 "ones: the manifest has changed since then. Train it again."
             )
 
@@ -168,7 +168,7 @@ class Detection:
             # A probability of float32 may be 0 or 1 to its last bit.
             sure = np.clip(scores, 1e-7, 1 - 1e-7)
             loss -= float((targets * np.log(sure) + (1 - targets) * np.log(1 - sure)).mean())
-            correct += float(recognised(torch.from_numpy(scores), torch.from_numpy(targets)).mean())
+            correct += float(recognized(torch.from_numpy(scores), torch.from_numpy(targets)).mean())
         return {"loss": loss, "top1": correct, "videos": float(num_judged)}
 
 

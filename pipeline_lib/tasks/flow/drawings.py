@@ -8,7 +8,7 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.tasks.drawing import COLOURS, INK, STYLE, Drawing, Drawn
+from pipeline_lib.tasks.drawing import COLORS, INK, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.flow.metrics import mean_error
 from pipeline_lib.tasks.results import Result, TaskResults
 
@@ -66,7 +66,7 @@ def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequen
 
     Args:
         endpoints: in order.
-        lines: a network has one colour and one marker; a dashed line where it was trained along.
+        lines: a network has one color and one marker; a dashed line where it was trained along.
         no_motion: error of predicting none at each endpoint, pixels; it is less on a coarser grid, which averages more.
     """
     names = list(dict.fromkeys(line.name for line in lines))
@@ -87,7 +87,7 @@ def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequen
                 [place + shift for place in places],
                 means,
                 yerr=ends,
-                color=COLOURS[own % len(COLOURS)],
+                color=COLORS[own % len(COLORS)],
                 marker=MARKERS[own % len(MARKERS)],
                 markersize=5,
                 markerfacecolor="none" if line.tuned else None,
@@ -106,7 +106,7 @@ def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequen
 
 
 def draw(shown: TaskResults) -> list[Drawn]:
-    """A picture for each data set and protocol."""
+    """A picture for each dataset and protocol."""
     drawn = []
     for dataset, protocol in dict.fromkeys((one.experiment.dataset, one.protocol) for one in shown.results):
         own = [one for one in shown.results if (one.experiment.dataset, one.protocol) == (dataset, protocol)]

@@ -93,7 +93,7 @@ class FlowPresentation:
         """None: every field of flow is a little wrong."""
         return Mistakes([], 0, 0)
 
-    def recognised(self, _predictions: Path, _ids: Sequence[str]) -> set[str]:
+    def recognized(self, _predictions: Path, _ids: Sequence[str]) -> set[str]:
         """None: there are no classes."""
         return set()
 

@@ -14,12 +14,12 @@ from typing import NamedTuple
 import h5py
 import numpy as np
 
-from pipeline_lib.artefacts.atomic import atomic_path
-from pipeline_lib.artefacts.digest import canonical_json
-from pipeline_lib.artefacts.hdf5 import new_hdf5, read_json_set, write_json_sets
-from pipeline_lib.artefacts.journal import Part
-from pipeline_lib.artefacts.records import ContentDigest, Record
-from pipeline_lib.artefacts.sealing import DamageError, damage_named, sealed, unsealed
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import Part
+from pipeline_lib.artifacts.records import ContentDigest, Record
+from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed, unsealed
 from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.files import judged_manifest
 from pipeline_lib.tasks.flow.picture import Picture

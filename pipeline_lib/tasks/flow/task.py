@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artefacts.records import Record
+from pipeline_lib.artifacts.records import Record
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.protocol_clips import ProtocolClips
 from pipeline_lib.clips.sampling import DEFAULT_RATE

@@ -28,14 +28,14 @@ class EndpointForward(nn.Module):
         return outputs
 
     def begin_step(self) -> None:
-        """Called before the first forward pass of every optimiser step."""
+        """Called before the first forward pass of every optimizer step."""
 
     def finished(self) -> nn.Module:
         """The network to keep."""
         return self.network
 
     def end_step(self, ranks: Ranks) -> None:
-        """Called after a step of the optimiser, but not after a skipped step."""
+        """Called after a step of the optimizer, but not after a skipped step."""
 
 
 class TrainingObjective(Protocol):
@@ -51,7 +51,7 @@ class TrainingObjective(Protocol):
         ...
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """Named losses, scalars; ``total`` is minimised, the others are logged.
+        """Named losses, scalars; ``total`` is minimized, the others are logged.
 
         Args:
             student: the trained module.

@@ -18,18 +18,18 @@ from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outp
 class FrozenForward(EndpointForward):
     """A frozen trunk in eval mode and a trained classifier: the linear protocol."""
 
-    def __init__(self, network: nn.Module, standardised: bool) -> None:
+    def __init__(self, network: nn.Module, standardized: bool) -> None:
         super().__init__(network)
         network.requires_grad_(False)
         network.head.requires_grad_(True)  # type: ignore[operator, union-attr]
-        if standardised:
+        if standardized:
             head = network.head
             if not isinstance(head, PooledHead) or head.hidden:
                 raise UserError(
-                    "objective.standardised: this network's classifier is not one linear layer on pooled features"
+                    "objective.standardized: this network's classifier is not one linear layer on pooled features"
                 )
             width = head.fc.in_features
-            # A 3D normalisation on 1×1×1 maps, because that kind is synchronised over processes.
+            # A 3D normalization on 1×1×1 maps, because that kind is synchronized over processes.
             norm = nn.BatchNorm3d(width, affine=False)
             head.fc = nn.Sequential(nn.Unflatten(1, (width, 1, 1, 1)), norm, nn.Flatten(), head.fc)  # type: ignore[assignment]
 
@@ -41,7 +41,7 @@ class FrozenForward(EndpointForward):
         return self
 
     def finished(self) -> nn.Module:
-        """The network, with the standardisation inside the classifier's weights: W′ = W / σ, b′ = b − W′μ."""
+        """The network, with the standardization inside the classifier's weights: W′ = W / σ, b′ = b − W′μ."""
         fc = getattr(self.network.head, "fc", None)
         if isinstance(fc, nn.Sequential):
             _, norm, _, linear = fc
@@ -67,7 +67,7 @@ class ClassificationObjective:
         """The network; if ``frozen``, all but its classifier is frozen."""
         if not self.settings.frozen:
             return EndpointForward(network)
-        return FrozenForward(network, self.settings.standardised)
+        return FrozenForward(network, self.settings.standardized)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """``total`` (the cross-entropy) and ``top1`` of the batch."""

@@ -1,4 +1,4 @@
-"""What the people in some boxes do, learnt from annotated boxes."""
+"""What the people in some boxes do, learned from annotated boxes."""
 
 from collections.abc import Callable
 from typing import cast
@@ -12,7 +12,7 @@ from pipeline_lib.configuration.detectors import Detection
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.models.network import LOGITS, VideoNetwork
-from pipeline_lib.models.roi_head import box_scores, complete, head_of, recognised
+from pipeline_lib.models.roi_head import box_scores, complete, head_of, recognized
 from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
 from pipeline_lib.training.objectives.distillation import check_endpoint
 
@@ -92,7 +92,7 @@ class DetectionObjective:
         return BoxForward(with_head(network, self.specification, complete))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total``, and ``top1``: the share of boxes that are recognised."""
+        """``total``, and ``top1``: the share of boxes that are recognized."""
         assert teacher is None
         targets = batch["targets"]
         clip = seen_clip(batch, self.modality)
@@ -101,7 +101,7 @@ class DetectionObjective:
         scores = box_scores(logits.detach(), self.settings, targets.shape[1])
         return {
             "total": box_losses(logits, targets, self.settings.activation).sum() / per_box,
-            "top1": recognised(scores, targets).sum() / per_box,
+            "top1": recognized(scores, targets).sum() / per_box,
         }
 
 

@@ -1,4 +1,4 @@
-"""Who is where and does what, learnt from annotated boxes by a detector that proposes its own."""
+"""Who is where and does what, learned from annotated boxes by a detector that proposes its own."""
 
 from typing import cast
 
@@ -21,7 +21,7 @@ from pipeline_lib.models.region_proposals import (
     sampled,
     with_clip,
 )
-from pipeline_lib.models.roi_head import box_scores, boxes_per_clip, recognised
+from pipeline_lib.models.roi_head import box_scores, boxes_per_clip, recognized
 from pipeline_lib.training.batch_norm import fix_statistics
 from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
 from pipeline_lib.training.objectives.detection import box_losses, train_until, with_head
@@ -117,7 +117,7 @@ class JointForward(EndpointForward):
         return {
             "actions": (surprise * shares).sum(),
             "boxes": (box_distance(codes[on_people, 0], coded) * shares[on_people]).sum(),
-            "top1": (recognised(scores, actions) * shares).sum(),
+            "top1": (recognized(scores, actions) * shares).sum(),
         }
 
 
@@ -140,7 +140,7 @@ class JointDetectionObjective:
         """``total`` and its terms.
 
         They are ``objectness`` and ``proposals`` (boxes) of the anchors, ``actions`` and ``boxes`` of the proposals.
-        ``top1`` is the share of the drawn proposals that are recognised, background as nobody.
+        ``top1`` is the share of the drawn proposals that are recognized, background as nobody.
         """
         assert teacher is None
         wanted = {name: batch[name] for name in (*self.modalities, "boxes", "targets", "samples")}

@@ -44,13 +44,13 @@ def test_rand_augment_is_torchvisions_with_the_same_random_numbers():
         assert np.array_equal(found, expected.numpy()), sample
 
 
-def test_colour_operations_leave_every_pixel_where_it_is():
+def test_color_operations_leave_every_pixel_where_it_is():
     # One bright pixel on black: where it is, a frame differs most from its other pixels.
     clip = np.zeros((2, 24, 32, 3), dtype=np.uint8)
     clip[:, 5, 20] = 200
     moved = 0
     for sample in range(60):
-        found = rand_augment(clip, RandAugment(num_ops=1, magnitude=20, operations="colours"), 0, sample)
+        found = rand_augment(clip, RandAugment(num_ops=1, magnitude=20, operations="colors"), 0, sample)
         for frame in found.astype(int).sum(axis=3):
             distance = np.abs(frame - np.median(frame))
             assert distance.max() == distance[5, 20], sample
@@ -168,7 +168,7 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"modality": "flow", "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}}, "flow has no colours"),
+        ({"modality": "flow", "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}}, "flow has no colors"),
         (
             {"objective": {"name": "flow_regression"}, "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}},
             "operations: `all` moves the pixels",

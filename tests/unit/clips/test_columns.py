@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from packed_set import PackedSet, make_packed_set, measure_strengths
 
-from pipeline_lib.artefacts.digest import digest
-from pipeline_lib.artefacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.clips import index as index_module
 from pipeline_lib.clips.columns import Labels, SharedArrays, Texts
 from pipeline_lib.clips.index import ClipIndex, build_index

@@ -9,7 +9,7 @@ import torch
 from packed_set import motion_jpeg
 from torch.nn import functional
 
-from pipeline_lib.clips.batches import normalise_flow
+from pipeline_lib.clips.batches import normalize_flow
 from pipeline_lib.clips.decoding import cut, decode_frames, decode_motion
 from pipeline_lib.clips.protocol_clips import first_equals, video_requests
 from pipeline_lib.clips.sampling import NUM_UNIFORM, ClipRequest, StoredVideo, crop_corner, random_request
@@ -75,10 +75,10 @@ def test_displacements_are_scaled_each_by_its_axis_own_factor(shape, sampling):
     out = np.empty((1, sampling.crop, sampling.crop, 2), np.uint8)
     decode_motion([[encoded]], height, width, [request], [out], "flow")
     factors = request.cut(height, width).factors
-    flow = bound * normalise_flow(torch.from_numpy(out)[None], torch.tensor([factors], dtype=torch.float32))
+    flow = bound * normalize_flow(torch.from_numpy(out)[None], torch.tensor([factors], dtype=torch.float32))
     assert sampling.resize is not None
     new_height, new_width = sampling.resize
-    # The quantisation's step is 20 / 127 px.
+    # The quantization's step is 20 / 127 px.
     assert flow[0, 0].mean().item() == pytest.approx(u * new_width / width, abs=0.1 * new_width / width)
     assert flow[0, 1].mean().item() == pytest.approx(v * new_height / height, abs=0.1 * new_height / height)
 

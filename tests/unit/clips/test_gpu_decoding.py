@@ -18,7 +18,7 @@ from pipeline_lib.clips.protocol_clips import ProtocolClips
 from pipeline_lib.clips.sampling import ClipRequest
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.root import Hardware
-from pipeline_lib.configuration.training import Colours, Erasing, Mixing, Sampling
+from pipeline_lib.configuration.training import Colors, Erasing, Mixing, Sampling
 from pipeline_lib.errors import UserError
 
 DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here"))]
@@ -62,8 +62,8 @@ def test_pixels_are_those_of_the_processes(packed: PackedSet, kind: str, device:
 
 
 def test_training_clips_pass_through_processes_with_their_augmentation(packed: PackedSet) -> None:
-    colours = Colours(brightness=0.4, jitter=1.0)
-    sampling = Sampling(num_frames=4, crop=32, short_side=(36, 40), colours=colours, erasing=Erasing(probability=1.0))
+    colors = Colors(brightness=0.4, jitter=1.0)
+    sampling = Sampling(num_frames=4, crop=32, short_side=(36, 40), colors=colors, erasing=Erasing(probability=1.0))
     places = [(0, 3), (3, 3)]
     batches = []
     for reader, num_workers in zip(readers(packed), (0, 2), strict=True):

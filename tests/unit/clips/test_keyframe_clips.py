@@ -7,10 +7,10 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 import torch
-from packed_boxes import COLOURS, make_packed_boxes
+from packed_boxes import COLORS, make_packed_boxes
 from packed_set import PackedSet
 
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.clips.dataset import ClipReader
 from pipeline_lib.clips.gpu_decoding import decoded
 from pipeline_lib.clips.index import ClipIndex, build_index
@@ -33,20 +33,20 @@ def index(packed: PackedSet) -> ClipIndex:
     return build_index(packed.layout, packed.name, "short36", None, 2, 1, "train", with_keyframes=True)
 
 
-def named_colour(pixels: np.ndarray) -> str:
-    """The class whose colour a patch has; empty for grey."""
-    colours = {**COLOURS, "": (128, 128, 128)}
+def named_color(pixels: np.ndarray) -> str:
+    """The class whose color a patch has; empty for gray."""
+    colors = {**COLORS, "": (128, 128, 128)}
     mean = pixels.reshape(-1, 3).mean(axis=0)
-    return min(colours, key=lambda name: float(np.abs(mean - colours[name]).sum()))
+    return min(colors, key=lambda name: float(np.abs(mean - colors[name]).sum()))
 
 
 def check_boxes(index: ClipIndex, clip: np.ndarray, boxes: np.ndarray, targets: np.ndarray) -> None:
-    """Each box shows the colour of its class at the keyframe."""
+    """Each box shows the color of its class at the keyframe."""
     for (x1, y1, x2, y2), target in zip(boxes[:, 1:], targets, strict=True):
         inside = clip[round(y1) + 1 : round(y2) - 1, round(x1) + 1 : round(x2) - 1]
         if inside.size:
             wanted = [index.classes[label] for label in np.flatnonzero(target)] or [""]
-            assert named_colour(inside) == wanted[0]
+            assert named_color(inside) == wanted[0]
 
 
 def test_a_sample_is_a_keyframe_whose_boxes_follow_crop_and_flip(index: ClipIndex) -> None:

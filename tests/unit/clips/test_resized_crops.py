@@ -169,18 +169,18 @@ def test_rgb_and_flow_of_a_clip_share_the_rectangle(index):
     for row, request in enumerate(clips.request(sample) for sample in range(12)):
         _, _, height, width = request.rectangle
         assert batch["flow_scale"][row].tolist() == pytest.approx([32 / width, 32 / height])
-        # The square is what moves: where there is flow, the colours are not the background's.
+        # The square is what moves: where there is flow, the colors are not the background's.
         moving = (batch["flow"][row].int() - 128).abs().amax(-1) > 30
-        colours = batch["rgb"][row].int()
-        background = colours[~moving].float().median(0).values
-        distance = (colours - background).abs().amax(-1)
+        colors = batch["rgb"][row].int()
+        background = colors[~moving].float().median(0).values
+        distance = (colors - background).abs().amax(-1)
         if 20 < moving.sum() < moving.numel() - 20:
             places += 1
             overlaps.append((distance[moving].float().median() / distance[~moving].float().mean().clamp_min(1)).item())
     assert places > 6 and np.median(overlaps) > 3
 
 
-def test_views_are_cut_at_random_and_motion_clips_take_the_centre(index):
+def test_views_are_cut_at_random_and_motion_clips_take_the_center(index):
     clips = PairedClips(
         ClipReader(index, ("rgb", "flow")), sampling(area=AREA), 0, True, MotionViews(3, 2, threshold=0.0, jitter=True)
     )
@@ -199,7 +199,7 @@ def test_views_are_cut_at_random_and_motion_clips_take_the_centre(index):
         ({"area": (0.9, 0.3)}, "area.*shares"),
         ({"area": AREA, "aspect": (2.0, 0.5)}, "aspect"),
         ({"area": AREA, "aspect": (0.0, 2.0)}, "aspect"),
-        ({"area": AREA, "augmentation": "none"}, "none.*centre"),
+        ({"area": AREA, "augmentation": "none"}, "none.*center"),
     ],
 )
 def test_what_cannot_be_cut_out_is_refused(changes, message):

@@ -8,7 +8,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from packed_set import MODIST_COLOURS, PackedSet, make_packed_set, measure_strengths
+from packed_set import MODIST_COLORS, PackedSet, make_packed_set, measure_strengths
 
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.dataset import ClipReader
@@ -19,7 +19,7 @@ from pipeline_lib.clips.views import MotionViews, PairedClips, StartCounts
 from pipeline_lib.configuration.training import PastEnd, Sampling
 from pipeline_lib.errors import UserError
 
-SAMPLING = Sampling(num_frames=4, stride=2, crop=32, short_side=(36, 40), colours=MODIST_COLOURS)
+SAMPLING = Sampling(num_frames=4, stride=2, crop=32, short_side=(36, 40), colors=MODIST_COLORS)
 
 
 @pytest.fixture(scope="module")
@@ -173,7 +173,7 @@ def test_views_are_drawn_apart_and_without_jitter_equation_2_s_pairs_are_aligned
     assert all(motion[0].start != motion[1].start for _, motion in apart)
     for visual, motion in (paired(index, jitter=False).requests(sample) for sample in range(64)):
         assert (visual[0].start, visual[1].start) == (motion[1].start, motion[0].start)
-        # Motion clips get no augmentation (section 4.1): the centre, never mirrored.
+        # Motion clips get no augmentation (section 4.1): the center, never mirrored.
         assert all((r.vertical, r.horizontal, r.flip) == (0.5, 0.5, False) for r in motion)
 
 

@@ -12,7 +12,7 @@ import h5py
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.media.shards import ShardPart
 
 

@@ -21,7 +21,7 @@ from image_in_root import instructions
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from pipeline_lib.artefacts.fingerprint import PACKAGE_FOLDER, closure, module_file
+from pipeline_lib.artifacts.fingerprint import PACKAGE_FOLDER, closure, module_file
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.formats import FORMATS
 from pipeline_lib.configuration.motions import METHODS
@@ -29,14 +29,14 @@ from pipeline_lib.configuration.proposals import HubDetector, TorchvisionDetecto
 from pipeline_lib.detection.code import proposal_modules
 from pipeline_lib.evaluation.code import ensemble_modules, evaluation_modules, features_modules, gradcam_modules
 from pipeline_lib.flow.code import motion_modules
-from pipeline_lib.models.catalogue import INCEPTION, RESNET, SLOW
+from pipeline_lib.models.catalog import INCEPTION, RESNET, SLOW
 from pipeline_lib.planning import code
 from pipeline_lib.planning.plan import load_plan
 from pipeline_lib.training.code import training_modules
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 # In every stage: what reads the specification, and notes and draws progress.
-COMMON = ("artefacts", "configuration")
+COMMON = ("artifacts", "configuration")
 # Optional: only on machines that have them.
 OPTIONAL = {"triton"}
 # What a library needs for its part that is used: pandas for parquet, torch.utils.tensorboard, transformers for DETR.

@@ -129,7 +129,7 @@ def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted:
     assert "Traceback" not in outcome.stderr and "Exception" not in outcome.stderr
 
 
-def test_a_misspelt_target_is_told_with_the_right_one(repository: Path) -> None:
+def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> None:
     command = [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
     outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
     said = [line for line in outcome.stderr.splitlines() if "Did you mean" in line]

@@ -12,7 +12,7 @@ import yaml
 
 from pipeline_lib.configuration.loading import load
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.planning.plan import load_plan
 
 
@@ -156,9 +156,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("frame_difference", "`flow_regression`"),
     ),
     (
-        one("baseline_demo", retrieval="memorised") | {"protocols": {"memorised": {"subset": "train"}}},
+        one("baseline_demo", retrieval="memorized") | {"protocols": {"memorized": {"subset": "train"}}},
         "experiments.baseline_demo.retrieval",
-        ("`memorised`", "without `subset`"),
+        ("`memorized`", "without `subset`"),
     ),
     (
         {
@@ -281,8 +281,8 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("`modist_motion_r5`", "`modist_motion_r50`"),
     ),
     (
-        one("modist_demo", recipe_changes={"synchronise_batch_norm": False}),
-        "experiments.modist_demo.recipe_changes.synchronise_batch_norm",
+        one("modist_demo", recipe_changes={"synchronize_batch_norm": False}),
+        "experiments.modist_demo.recipe_changes.synchronize_batch_norm",
         ("`modist` needs true",),
     ),
     (
@@ -300,23 +300,23 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("frozen", "set 0"),
     ),
     (
-        one("baseline_demo", objective={"name": "classification", "standardised": True}),
+        one("baseline_demo", objective={"name": "classification", "standardized": True}),
         "experiments.baseline_demo.objective",
-        ("standardised", "frozen"),
+        ("standardized", "frozen"),
     ),
     (
         one(
             "baseline_demo",
-            objective={"name": "classification", "frozen": True, "standardised": True},
+            objective={"name": "classification", "frozen": True, "standardized": True},
             recipe="demo_linear",
         ),
-        "experiments.baseline_demo.objective.standardised",
+        "experiments.baseline_demo.objective.standardized",
         ("s3dg_slim", "not one linear layer"),
     ),
     (
         one("modist_demo_linear", recipe_changes={"global_batch": 5, "batch_norm_batch": 2}),
         "experiments.modist_demo_linear.recipe_changes.global_batch",
-        ("5 in groups of 2", "`standardised`"),
+        ("5 in groups of 2", "`standardized`"),
     ),
     (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ("uses no teacher",)),
     (

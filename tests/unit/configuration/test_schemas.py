@@ -70,7 +70,7 @@ def test_an_overlay_may_give_a_single_key_of_an_experiment(repository: Path) -> 
 
 def test_keys_carry_their_explanation() -> None:
     recipe = json.loads(schemas()["recipe.json"])
-    assert recipe["properties"]["global_batch"]["description"] == "Clips per optimiser step over all devices."
+    assert recipe["properties"]["global_batch"]["description"] == "Clips per optimizer step over all devices."
 
 
 def test_the_command_checks_and_writes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

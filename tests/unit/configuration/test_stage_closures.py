@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from golden_recipes import trained_names
 
-from pipeline_lib.artefacts.fingerprint import closure
+from pipeline_lib.artifacts.fingerprint import closure
 from pipeline_lib.configuration.data import Dataset, Motion
 from pipeline_lib.configuration.motions import METHODS
 from pipeline_lib.configuration.proposals import AnnotatedBoxes, HubDetector, TorchvisionDetector
@@ -22,7 +22,7 @@ from pipeline_lib.evaluation.code import (
     retrieval_modules,
 )
 from pipeline_lib.flow.code import motion_modules
-from pipeline_lib.models.catalogue import INCEPTION, RESNET, SLOW, resolve
+from pipeline_lib.models.catalog import INCEPTION, RESNET, SLOW, resolve
 from pipeline_lib.planning import code
 from pipeline_lib.planning.plan import Plan, load_plan
 from pipeline_lib.training.code import training_modules
@@ -96,7 +96,7 @@ def test_the_closures_are_the_pinned_ones(closures: dict[str, list[str]]) -> Non
 
 
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
-    assert rooms(closures["frames"]) <= {"artefacts", "containers", "manifests", "media"}
+    assert rooms(closures["frames"]) <= {"artifacts", "containers", "manifests", "media"}
     # Of the manifests, only the list of videos, their bytes, which images are a video, and what a gap of a clock is.
     known = [name for name in closures["frames"] if name.startswith("manifests")]
     assert known == [f"manifests.{name}" for name in ("content", "damage", "frame_folders", "shard_lists")]
@@ -106,7 +106,7 @@ def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -
 
 def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str, list[str]]) -> None:
     for name, modules in of_kind(closures, "manifest").items():
-        assert rooms(modules) <= {"artefacts", "containers", "manifests"}
+        assert rooms(modules) <= {"artifacts", "containers", "manifests"}
         importers = {"kinetics": "kinetics", "table": "tables", "ava": "ava"}
         own = f"manifests.{importers[name.split()[1]]}"
         assert {f"manifests.{module}" for module in importers.values()} & set(modules) == {own}
@@ -116,7 +116,7 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
 def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
     modules = closures[f"motion {method}"]
     # Only flow that is read from files needs to know where they lie.
-    assert rooms(modules) <= {"artefacts", "media", "flow", *(["manifests"] if METHODS[method].reads_files else [])}
+    assert rooms(modules) <= {"artifacts", "media", "flow", *(["manifests"] if METHODS[method].reads_files else [])}
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
     assert "media.frames_stage" not in modules
     others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS if other != method}
@@ -175,11 +175,11 @@ def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]
 
 def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict[str, list[str]]) -> None:
     for stage, modules in of_kind(closures, "evaluate").items():
-        assert not {"training.trainer", "training.run", "training.optimisers"} & set(modules), stage
+        assert not {"training.trainer", "training.run", "training.optimizers"} & set(modules), stage
 
 
 def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
-    assert rooms(closures["ensemble"]) <= {"artefacts", "evaluation", "tasks"}
+    assert rooms(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
     assert "tasks.outputs" not in closures["ensemble"]
 
 

@@ -42,13 +42,13 @@ class Case(NamedTuple):
     detections: list[Row]
     ava: float
     pyslowfast: float
-    status: tuple[str, ...] = ("labelled",)
+    status: tuple[str, ...] = ("labeled",)
 
 
 HERE = [(0, B, 0, 1.0)]
 TWO = [(0, (0.0, 0.0, 0.4, 0.4), 0, 1.0), (0, (0.0, 0.1, 0.4, 0.5), 0, 1.0)]
 DECOYS = [(0, F, 0, 0.9 - 0.001 * rank) for rank in range(50)]
-LABELLED = "labelled"
+LABELED = "labeled"
 CASES = {
     "a duplicate costs nothing behind the right box": Case(
         HERE, [(0, B, 0, 0.9), (0, (0.1, 0.1, 0.5, 0.48), 0, 0.8)], 1.0, 1.0
@@ -58,22 +58,22 @@ CASES = {
         TWO, [(0, (0.0, 0.0, 0.4, 0.4), 0, 0.9), (0, (0.0, 0.04, 0.4, 0.44), 0, 0.8)], 0.5, 0.5
     ),
     "a detection where the annotations name no keyframe": Case(
-        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 0.5, (LABELLED, "unnamed")
+        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 0.5, (LABELED, "unnamed")
     ),
-    "the same on an excluded keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 1.0, (LABELLED, "excluded")),
+    "the same on an excluded keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 1.0, (LABELED, "excluded")),
     "the same on a keyframe that is named as empty": Case(
-        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.5, 0.5, (LABELLED, "empty")
+        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.5, 0.5, (LABELED, "empty")
     ),
     "the same where only another class is": Case(
-        [*HERE, (1, B, 1, 1.0)], [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.25, 0.25, (LABELLED, LABELLED)
+        [*HERE, (1, B, 1, 1.0)], [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.25, 0.25, (LABELED, LABELED)
     ),
     "a class without detections counts as 0": Case([*HERE, (0, B, 1, 1.0)], [(0, B, 0, 0.5)], 0.5, 0.5),
     "a class without truth does not count": Case(HERE, [(0, B, 0, 0.5), (0, B, 1, 0.5)], 1.0, 1.0),
     "of equal scores the later comes first, here a wrong one": Case(
-        [*HERE, (1, B, 0, 1.0)], [(0, B, 0, 0.5), (1, F, 0, 0.5)], 0.25, 0.25, (LABELLED, LABELLED)
+        [*HERE, (1, B, 0, 1.0)], [(0, B, 0, 0.5), (1, F, 0, 0.5)], 0.25, 0.25, (LABELED, LABELED)
     ),
     "of equal scores the later comes first, here the right one": Case(
-        [*HERE, (1, B, 0, 1.0)], [(0, F, 0, 0.5), (1, B, 0, 0.5)], 0.5, 0.5, (LABELLED, LABELLED)
+        [*HERE, (1, B, 0, 1.0)], [(0, F, 0, 0.5), (1, B, 0, 0.5)], 0.5, 0.5, (LABELED, LABELED)
     ),
     "an overlap of exactly one half is enough": Case(
         [(0, (0.0, 0.0, 1.0, 1.0), 0, 1.0)], [(0, (0.0, 0.0, 1.0, 0.5), 0, 0.5)], 1.0, 1.0
@@ -85,7 +85,7 @@ CASES = {
         [(0, F, 0, 0.9), (1, B, 0, 0.8), (2, B, 0, 0.7)],
         4 / 9,
         4 / 9,
-        (LABELLED,) * 3,
+        (LABELED,) * 3,
     ),
     "a box without width is none": Case(HERE, [(0, (0.3, 0.3, 0.3, 0.5), 0, 0.9), (0, B, 0, 0.5)], 1.0, 1.0),
 }
@@ -107,7 +107,7 @@ def test_act_gives_a_second_choice_and_joins_its_points_by_straight_lines() -> N
     case = CASES["whose best box is taken gets no other"]
     assert mean(boxes(*case.truth), boxes(*case.detections), case.status, "act") == 1.0
     # Precision is 1, 0 and 1/2 at recalls of 0, 0 and 1: a triangle and a half.
-    assert mean(boxes(*HERE), boxes((0, F, 0, 0.9), (0, B, 0, 0.8)), (LABELLED,), "act") == pytest.approx(0.25)
+    assert mean(boxes(*HERE), boxes((0, F, 0, 0.9), (0, B, 0, 0.8)), (LABELED,), "act") == pytest.approx(0.25)
 
 
 def random_boxes(generator: np.random.Generator, count: int, scored: bool) -> Boxes:
@@ -131,8 +131,8 @@ def benchmark(repository: Path) -> Iterator[ModuleType]:
 def test_every_variant_equals_an_evaluator_that_goes_box_by_box(benchmark: ModuleType, seed: int, variant: str) -> None:
     generator = np.random.default_rng(seed)
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 300, True)
-    status = generator.choice([LABELLED, "empty", "unnamed", "excluded"], 5)
-    status[truth.keyframe] = LABELLED
+    status = generator.choice([LABELED, "empty", "unnamed", "excluded"], 5)
+    status[truth.keyframe] = LABELED
     found = judge(truth, detections, 3, status, variant).average_precisions()
     np.testing.assert_allclose(
         found, benchmark.plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12
@@ -144,22 +144,22 @@ def test_the_order_of_the_rows_says_nothing_where_scores_differ() -> None:
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 200, True)
     shuffled = detections.take(generator.permutation(200))
     for variant in ("ava", "pascal", "act"):
-        assert mean(truth, detections, (LABELLED,) * 5, variant) == mean(truth, shuffled, (LABELLED,) * 5, variant)
+        assert mean(truth, detections, (LABELED,) * 5, variant) == mean(truth, shuffled, (LABELED,) * 5, variant)
 
 
 def test_keyframes_beyond_sixteen_bits_are_told_apart() -> None:
     truth = boxes((0, B, 0, 1.0), (65536, F, 0, 1.0), (65537, B, 0, 1.0))
     detections = boxes((65537, B, 0, 0.7), (0, B, 0, 0.9), (65536, F, 0, 0.8))
-    assert mean(truth, detections, (LABELLED,) * 65538, "ava") == 1.0
+    assert mean(truth, detections, (LABELED,) * 65538, "ava") == 1.0
 
 
 def test_the_interval_lies_around_the_mean_and_closes_where_all_videos_are_alike() -> None:
     truth = boxes(*((keyframe, B, 0, 1.0) for keyframe in range(20)))
     rows = [(keyframe, F if keyframe % 4 == 0 else B, 0, 0.5 + keyframe / 100) for keyframe in range(20)]
-    judged = judge(truth, boxes(*rows), 1, np.full(20, LABELLED))
+    judged = judge(truth, boxes(*rows), 1, np.full(20, LABELED))
     low, high = judged.interval(np.arange(20))
     assert 0.3 < low < mean_average_precision(judged.average_precisions()) < high < 1.0
-    right = judge(truth, truth, 1, np.full(20, LABELLED))
+    right = judge(truth, truth, 1, np.full(20, LABELED))
     assert right.interval(np.arange(20)) == (1.0, 1.0)
 
 
@@ -168,7 +168,7 @@ def test_nothing_is_known_without_truth() -> None:
 
 
 def test_what_is_found_where_nobody_is() -> None:
-    status = np.array([LABELLED, "empty", "unnamed", "excluded"])
+    status = np.array([LABELED, "empty", "unnamed", "excluded"])
     rows = [(keyframe, B, 0, score) for keyframe in range(4) for score in (0.4, 0.9)]
     assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
 
@@ -186,7 +186,7 @@ def test_the_interval_holds_what_the_detector_reaches_on_very_many_films() -> No
         truth = Boxes(keyframe, corners[:rows], label, np.ones(rows))
         classes = np.tile(np.arange(num_classes, dtype=np.int32), rows)
         found = Boxes(np.repeat(keyframe, num_classes), corners, classes, special.expit(score).reshape(-1))
-        status = np.full(rows, LABELLED)
+        status = np.full(rows, LABELED)
         return judge(truth, found, num_classes, status), np.repeat(np.arange(count), keyframes)
 
     reached = mean_average_precision(films(15_000, 1)[0].average_precisions())

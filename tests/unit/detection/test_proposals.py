@@ -11,10 +11,10 @@ import pytest
 import torch
 import torchvision
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_record
-from pipeline_lib.artefacts.stage import read_sidecar
-from pipeline_lib.artefacts.tables import read_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.configuration.data import Dataset, FrameFormat, Generated
 from pipeline_lib.configuration.proposals import (
     AnnotatedBoxes,
@@ -84,7 +84,7 @@ def test_annotated_boxes_are_proposals_that_miss_nobody(layout: Layout) -> None:
 
 
 def test_a_proposal_may_cover_two_people_as_a_judged_box_does() -> None:
-    keyframes = pd.DataFrame({"id": ["a"], "time": [1.0], "status": ["labelled"]})
+    keyframes = pd.DataFrame({"id": ["a"], "time": [1.0], "status": ["labeled"]})
     people = pd.DataFrame([["a", 1.0, 0.1, 0.1, 0.5, 0.5], ["a", 1.0, 0.12, 0.1, 0.52, 0.5]])
     people.columns = pd.Index(["id", "time", *CORNERS])
     assert _figures(keyframes, people, people[:1].assign(score=1.0))["recall"] == 1.0
@@ -148,7 +148,7 @@ def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_pa
 def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
     shard = Shard(layout.frames("films", "small", "000"))
     keyframes, _ = read_annotated(layout.manifest_folder("films"), [video.id for video in shard.videos])
-    with pytest.raises(UserError, match=r"Set the data set's `probe` to `headers` or `decode`\."):
+    with pytest.raises(UserError, match=r"Set the dataset's `probe` to `headers` or `decode`\."):
         _detected(Mock(), shard, keyframes.assign(seconds=np.nan))
 
 

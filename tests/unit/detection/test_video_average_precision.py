@@ -76,7 +76,7 @@ def test_tubes_are_those_of_a_plain_linker() -> None:
     assert total > 30
 
 
-def test_a_missed_frame_gets_a_box_between_its_neighbours() -> None:
+def test_a_missed_frame_gets_a_box_between_its_neighbors() -> None:
     frames = [frame for frame in range(16) if frame != 7]
     corners = np.array([[frame / 100, 0.0, 0.5 + frame / 100, 0.5] for frame in frames])
     boxes = Boxes(np.array(frames, np.int32), corners, np.zeros(15, np.int32), np.ones(15))

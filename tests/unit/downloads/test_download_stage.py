@@ -14,7 +14,7 @@ import pytest
 from download_runs import CONTENT, causes, fetch, parts_left, settings, url_list
 from loopback_server import Resource, loopback_server
 
-from pipeline_lib.artefacts.sealing import read_sealed_json
+from pipeline_lib.artifacts.sealing import read_sealed_json
 from pipeline_lib.configuration.download import Download
 from pipeline_lib.configuration.specification import DownloadSpecification
 from pipeline_lib.errors import UserError

@@ -72,7 +72,7 @@ def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
     assert from_frames.probabilities.sum() == pytest.approx(1)
 
 
-def test_features_are_the_networks_activations_of_the_centre(tmp_path: Path) -> None:
+def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline")
     found = experiment.features(FRAMES, "logits", num_clips=3)
     assert found.shape == (3, len(CLASSES)) and found.dtype == torch.float32
@@ -126,7 +126,7 @@ def test_a_stream_is_judged_window_by_window_as_its_frames_are(tmp_path: Path, m
     for one in found:
         assert one.last_frame is not None
         alone = experiment.predict(FRAMES[one.last_frame - 7 : one.last_frame + 1], num_clips=1)
-        # The colours are converted by another version of the same library.
+        # The colors are converted by another version of the same library.
         np.testing.assert_allclose(one.probabilities, alone.probabilities, atol=0.05)
     assert np.ptp([one.probabilities for one in found], axis=0).max() > 0.01
     # Half a window lies between two predictions unless something else is said; a short stream is judged at its end.

@@ -10,10 +10,10 @@ import torch
 from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
 from test_retrieval import video_features
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_record
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.tables import check_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.cli import explain as explain_command
 from pipeline_lib.cli import features as command
 from pipeline_lib.configuration.experiments import Protocol
@@ -86,10 +86,10 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
         store_features(unknown, layout.root, tmp_path / "x.parquet", 0)
 
 
-def test_videos_with_similar_features_are_neighbours_on_the_map() -> None:
+def test_videos_with_similar_features_are_neighbors_on_the_map() -> None:
     random = np.random.default_rng(0)
-    centres = 10 * random.standard_normal((3, 1, 64))
-    features = (centres + random.standard_normal((3, 20, 64))).reshape(60, 64).astype(np.float32)
+    centers = 10 * random.standard_normal((3, 1, 64))
+    features = (centers + random.standard_normal((3, 20, 64))).reshape(60, 64).astype(np.float32)
     places = tsne(features)
     assert places.shape == (60, 2)
     distance = np.linalg.norm(places[:, None] - places, axis=-1) + np.diag(np.full(60, np.inf))

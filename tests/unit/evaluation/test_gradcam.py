@@ -29,7 +29,7 @@ from pipeline_lib.reporting.gradcam_pictures import write_gradcam
 def frozen(name: str, **options: object) -> tuple[VideoNetwork, torch.Tensor]:
     """A network as ``load`` gives it, and clips for it."""
     network = small(name, **options).eval().requires_grad_(False)
-    # Fresh statistics of normalisations would shrink activations until no gradient is left.
+    # Fresh statistics of normalizations would shrink activations until no gradient is left.
     for module in network.modules():
         if isinstance(module, torch.nn.BatchNorm3d):
             module.running_var.fill_(1e-2)
@@ -183,11 +183,11 @@ def test_pictures_and_films_show_two_networks(
     assert len(frames) == 8 and frames[0].shape[1] > 2 * frames[0].shape[0]
 
 
-def test_colours_lie_over_grey_frames_from_dark_to_light() -> None:
+def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
     frame = np.full((4, 6, 3), (250, 10, 60), dtype=np.uint8)
     share = np.linspace(0, 1, 24, dtype=np.float32).reshape(4, 6)
     shown = overlay(frame, share).reshape(-1, 3).astype(float)
-    # In grey print the order stays: luminance by ITU-R BT.601.
+    # In gray print the order stays: luminance by ITU-R BT.601.
     assert (np.diff(shown @ (0.299, 0.587, 0.114)) > 0).all()
 
 

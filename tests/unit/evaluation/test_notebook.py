@@ -9,7 +9,7 @@ from pathlib import Path
 import nbformat
 from small_tree import make_run, training_specification
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.data import FrameFormat, Generated
 from pipeline_lib.configuration.specification import FramesSpecification
 from pipeline_lib.generation.stage import generate

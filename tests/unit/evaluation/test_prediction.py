@@ -1,4 +1,4 @@
-"""Prediction of an unseen file equals the evaluation of the same file when it is part of a data set."""
+"""Prediction of an unseen file equals the evaluation of the same file when it is part of a dataset."""
 
 import csv
 import io
@@ -19,7 +19,7 @@ import torch
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.protocol_clips import ProtocolClips, crop_places
 from pipeline_lib.clips.sampling import StoredVideo
@@ -84,7 +84,7 @@ def test_rgb_prediction_equals_an_independent_reading(clip: Path, tmp_path: Path
     assert found.probabilities.sum() == pytest.approx(1)
     scores = []
     for images, _ in expected:
-        # Short side 48 → 40 (the recipe's), then the centre crop of 32.
+        # Short side 48 → 40 (the recipe's), then the center crop of 32.
         scale = 40 / min(height, width)
         size = (max(40, round(width * scale)), max(40, round(height * scale)))
         resized = np.stack([cv2.resize(image, size, interpolation=cv2.INTER_AREA) for image in images])

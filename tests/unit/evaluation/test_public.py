@@ -11,7 +11,7 @@ from small_tree import HEIGHT, WIDTH, frames_of
 
 from pipeline_lib import load
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.models.importing import availability

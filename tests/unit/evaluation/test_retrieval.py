@@ -1,4 +1,4 @@
-"""Nearest-neighbour figures against a plain count, and the stage on real small artefacts."""
+"""Nearest-neighbor figures against a plain count, and the stage on real small artifacts."""
 
 import json
 from pathlib import Path
@@ -12,15 +12,15 @@ from hypothesis import strategies as st
 from small_networks import noise, small
 from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
 
-from pipeline_lib.artefacts.journal import Journal
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.stage import read_sidecar
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.cli import retrieve as command
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import EvaluationSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.pooled import pooled_features
-from pipeline_lib.evaluation.retrieval import neighbour_figures, retrieve
+from pipeline_lib.evaluation.retrieval import neighbor_figures, retrieve
 from pipeline_lib.media.shards import Shard
 
 
@@ -37,7 +37,7 @@ def test_figures_are_a_plain_count(num_queries: int, num_gallery: int, seed: int
         [tuple(random.choice(5, size=random.integers(1, 3), replace=False).tolist()) for _ in range(count)]
         for count in (num_queries, num_gallery)
     ]
-    found = neighbour_figures(queries, labels[0], gallery, labels[1], 5)
+    found = neighbor_figures(queries, labels[0], gallery, labels[1], 5)
     expected = dict.fromkeys(("recall_at_1", "recall_at_5", "recall_at_10", "knn_top1"), 0)
     for query, own in zip(queries, labels[0], strict=True):
         near = sorted(range(num_gallery), key=lambda row: -float(query @ gallery[row]))

@@ -1,4 +1,4 @@
-"""The evaluation stage against clips that are cut and normalised here by other means."""
+"""The evaluation stage against clips that are cut and normalized here by other means."""
 
 import shutil
 from pathlib import Path
@@ -13,7 +13,7 @@ from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, t
 from torchvision.transforms.v2 import functional as reference
 from whole_scores import whole
 
-from pipeline_lib.artefacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.cli import evaluate as evaluate_command
 from pipeline_lib.clips import protocol_clips
 from pipeline_lib.configuration.experiments import Protocol
@@ -66,7 +66,7 @@ def of_video(scores: SimpleNamespace, id: str) -> np.ndarray:
     return np.flatnonzero(scores.video == scores.ids.index(id))
 
 
-def test_rgb_clips_are_uniform_centre_crops_and_no_flow_is_read(tree: Layout) -> None:
+def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) -> None:
     network = make_run(tree, training_specification("baseline"))
     assert not (tree.root / "motion").exists()
     scores = run_protocol(tree, num_clips=3)

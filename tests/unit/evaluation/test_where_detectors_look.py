@@ -9,7 +9,7 @@ from typing import Any
 import av
 import numpy as np
 import pytest
-from packed_boxes import COLOURS, make_packed_boxes, tiny_detector
+from packed_boxes import COLORS, make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 
 from pipeline_lib.__main__ import main
@@ -104,7 +104,7 @@ def film(tmp_path: Path) -> Path:
     """A red and a blue square, and a list of their boxes at two frames."""
     frames = np.full((12, 36, 64, 3), 30, np.uint8)
     for name, left in LEFT.items():
-        frames[:, 10 : 10 + SIDE, left : left + SIDE] = COLOURS[name]
+        frames[:, 10 : 10 + SIDE, left : left + SIDE] = COLORS[name]
     _write_frames(frames, 25.0, tmp_path / "film.mkv")
     lines = ["frame,x1,y1,x2,y2"]
     for frame in (3, 8):
@@ -128,11 +128,11 @@ def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film:
     with av.open(str(out)) as container:
         pictures = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
     assert len(pictures) == 12 and pictures[0].shape == (480, 852, 3)
-    # The blue square is where it was, and its frame has another colour.
+    # The blue square is where it was, and its frame has another color.
     scale = 480 / 36
     middle = pictures[5][round(18 * scale), round(48 * scale)].astype(int)
     edge = pictures[5][round(18 * scale), round(40 * scale) + 1].astype(int)
-    assert np.abs(middle - COLOURS["blue"]).max() < 30 < np.abs(edge - COLOURS["blue"]).max()
+    assert np.abs(middle - COLORS["blue"]).max() < 30 < np.abs(edge - COLORS["blue"]).max()
 
 
 def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(

@@ -10,8 +10,8 @@ from flow_material import read_clip
 
 
 @pytest.fixture(scope="session")
-def grey_clip(media: Path) -> Callable[[str, int, int, int], np.ndarray]:
-    """Grey uint8 frames (count, H, W) of ``clips/{name}``."""
+def gray_clip(media: Path) -> Callable[[str, int, int, int], np.ndarray]:
+    """Gray uint8 frames (count, H, W) of ``clips/{name}``."""
 
     def read(name: str, short_side: int, start: int, count: int) -> np.ndarray:
         clip = read_clip(media / "clips" / name, short_side, start, count)

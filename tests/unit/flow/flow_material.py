@@ -21,7 +21,7 @@ def read_flo(path: Path) -> np.ndarray:
 
 
 def defined_tvl1(first: torch.Tensor, second: torch.Tensor, parameters: TVL1Parameters) -> torch.Tensor:
-    """TV-L1 by its definition: grey frames (B, 1, H, W) to flow (B, 2, H, W)."""
+    """TV-L1 by its definition: gray frames (B, 1, H, W) to flow (B, 2, H, W)."""
     return tvl1_from_pyramids(pyramid(first, parameters), pyramid(second, parameters), parameters)
 
 
@@ -60,7 +60,7 @@ def moving_frames(num_frames: int, height: int, width: int, step: tuple[int, int
 
 
 def write_frames_shard(path: Path, videos: dict[str, Sequence[np.ndarray]], digest: str = "frames-digest") -> Path:
-    """A frames shard of grey or RGB frames, as the frames stage writes it."""
+    """A frames shard of gray or RGB frames, as the frames stage writes it."""
     with ShardPart(path, digest) as part:
         for id, frames in videos.items():
             jpegs = []

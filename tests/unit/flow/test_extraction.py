@@ -9,21 +9,21 @@ import torch
 from flow_material import moving_frames, specification, textured, write_frames_shard
 from real_processes import run_command, start
 
-from pipeline_lib.artefacts.journal import part_folder
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.journal import part_folder
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.configuration.specification import MotionSpecification
 from pipeline_lib.device import choose_device
 from pipeline_lib.errors import UserError
 from pipeline_lib.flow.motion_stage import extract_motion, motion_images
-from pipeline_lib.flow.quantisation import Quantisation, decode_image
+from pipeline_lib.flow.quantization import Quantization, decode_image
 from pipeline_lib.media.shards import Shard
 
 
 def decoded(shard: Shard, position: int) -> np.ndarray:
     video = shard.videos[position]
-    quantisation = Quantisation.from_record(shard.record)
+    quantization = Quantization.from_record(shard.record)
     rows = shard.read(position, 0, video.num_frames)
-    return np.stack([quantisation.dequantise(decode_image(row, video.height)) for row in rows])
+    return np.stack([quantization.dequantize(decode_image(row, video.height)) for row in rows])
 
 
 @pytest.mark.parametrize("method", ["tvl1", "farneback"])
@@ -43,11 +43,11 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, gap: int) -> N
     assert [video.num_frames for video in shard.videos] == [video.num_frames for video in source.videos]
     assert [(video.height, video.width) for video in shard.videos] == [(60, 84)] * 3
     right, down, still = (decoded(shard, position) for position in range(3))
-    centre = np.s_[:, :, 16:-16, 16:-16]
-    np.testing.assert_allclose(np.median(right[centre], axis=(0, 2, 3)), [2 * gap, 0], atol=0.2)
-    np.testing.assert_allclose(np.median(down[centre], axis=(0, 2, 3)), [0, gap], atol=0.2)
+    center = np.s_[:, :, 16:-16, 16:-16]
+    np.testing.assert_allclose(np.median(right[center], axis=(0, 2, 3)), [2 * gap, 0], atol=0.2)
+    np.testing.assert_allclose(np.median(down[center], axis=(0, 2, 3)), [0, gap], atol=0.2)
     # OpenCV's Farneback moves some border pixels of a still picture.
-    assert np.abs(still if method == "tvl1" else still[centre]).max() == 0
+    assert np.abs(still if method == "tvl1" else still[center]).max() == 0
     rows = [bytes(row) for row in shard.read(0, 0, 6)]
     parameters = shard.record["parameters"]
     if gap == 1:
@@ -56,7 +56,7 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, gap: int) -> N
     else:
         assert rows[0] == rows[1] == rows[2] != rows[3]
         assert parameters["boundary"]["side"] == "start" and parameters["boundary"]["rows"] == 2
-    assert parameters["quantisation"]["bound"] == 20.0
+    assert parameters["quantization"]["bound"] == 20.0
     assert shard.record["inputs"] == {source.path.name: source.record["content"]}
 
 
@@ -137,8 +137,8 @@ def test_long_videos_are_computed_in_overlapping_pieces(tmp_path: Path, monkeypa
 class _SmallDevice:
     """Stands for a device whose memory holds two pairs: the real error, raised where a real one raises it."""
 
-    quantisation = Quantisation(("u", "v"), 20.0)
-    colour = False
+    quantization = Quantization(("u", "v"), 20.0)
+    color = False
 
     def __init__(self) -> None:
         self.calls: list[int] = []

@@ -25,7 +25,7 @@ SMALL = ["--short-side", "64", "--frames", "5"]
 
 @pytest.mark.media
 @pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
-def test_film_shows_frames_beside_colours(media: Path, tmp_path: Path, method: str) -> None:
+def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
     out = tmp_path / "flow.mp4"
     assert main(["flow", str(media / CLIP), "--method", method, "--out", str(out), *SMALL]) == 0
     with av.open(str(out)) as container:
@@ -74,11 +74,11 @@ def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsy
     assert main([*words, "--parameters", '{"flow_edges": {"source": "farneback"}}']) == 0
     told = capsys.readouterr().out
     assert "frame_difference: mean" in told and "flow_edges: mean" in told and "against" not in told
-    # The frame and three pictures in a row; the difference is grey, flow has colours.
+    # The frame and three pictures in a row; the difference is gray, flow has colors.
     panels = np.split(cv2.imread(str(out)).astype(int), 4, axis=1)
     assert panels[0].shape[0] == 64
-    colourful = [np.ptp(panel, axis=2).max() > 30 for panel in panels]
-    assert colourful == [True, False, True, False]
+    colorful = [np.ptp(panel, axis=2).max() > 30 for panel in panels]
+    assert colorful == [True, False, True, False]
     assert abs(np.median(panels[1]) - 128) < 10 and np.median(panels[3]) < 64
 
 
@@ -117,7 +117,7 @@ def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path)
     assert len(frames) > 6 and frames.shape[1:] == (48, 64, 3)
 
 
-def test_no_motion_keeps_its_grey_in_a_film_of_differences() -> None:
+def test_no_motion_keeps_its_gray_in_a_film_of_differences() -> None:
     fields = np.zeros((3, 1, 16, 16), np.float32)
     fields[1, 0, 0, 0], fields[2, 0, 0, 0] = -9.0, 9.0
     pictures = side_by_side(np.zeros((4, 16, 16, 3), np.uint8), fields, 1)

@@ -23,7 +23,7 @@ from pipeline_lib.flow.flow_edges import create as create_edges
 from pipeline_lib.flow.flow_edges import sobel_magnitude
 from pipeline_lib.flow.methods import create_method
 from pipeline_lib.flow.motion_stage import extract_motion
-from pipeline_lib.flow.quantisation import Quantisation, decode_image
+from pipeline_lib.flow.quantization import Quantization, decode_image
 from pipeline_lib.flow.raft.lookup import CorrelationPyramid
 from pipeline_lib.flow.raft.method import RAFT, create, pad_frames
 from pipeline_lib.flow.raft.weights import from_original, load_weights
@@ -176,10 +176,10 @@ def test_fast_motion_is_raft_s_and_not_tvl1_s(small: RAFT, label: str) -> None:
     frames, (truth, valid) = render(scene), true_flow(scene)
     moving = valid[0] & (np.hypot(*truth[0].transpose(2, 0, 1)) > 5)
     assert moving.sum() > 500
-    grey = np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
+    gray = np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
     fields = {
         "raft": small.pairs(torch.from_numpy(frames).permute(0, 3, 1, 2), [(0, 1)], 1)[0].numpy(),
-        "tvl1": create_method(Motion(method="tvl1"), CPU, 1).motion(grey, 1)[0].numpy(),
+        "tvl1": create_method(Motion(method="tvl1"), CPU, 1).motion(gray, 1)[0].numpy(),
     }
     errors = {name: endpoint_error(field, truth[0].transpose(2, 0, 1))[moving].mean() for name, field in fields.items()}
     assert errors["raft"] < 0.5 * errors["tvl1"], errors
@@ -303,12 +303,12 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     frames.parent.mkdir(parents=True)
     write_frames_shard(frames, {"v": moving_frames(2, 32, 32, (1, 0))})
     extract_motion(plan.motion("generated", "short64_native", "mine"), frames, motion, 1)
-    assert motion not in {one.artefact for one in reconcile(plan)}
+    assert motion not in {one.artifact for one in reconcile(plan)}
     torch.save(dict(reversed(state.items())), file)
-    assert {one.artefact: one.reason for one in reconcile(plan)}[motion] == "weights has changed"
+    assert {one.artifact: one.reason for one in reconcile(plan)}[motion] == "weights has changed"
     # The motion that is there does not need them.
     file.unlink()
-    assert motion not in {one.artefact for one in reconcile(plan)}
+    assert motion not in {one.artifact for one in reconcile(plan)}
 
 
 @pytest.mark.media
@@ -317,7 +317,7 @@ def test_stage_stores_backward_flow_of_five_frames(tmp_path: Path, weights: Path
     parameters = {"model": "small", "weights": str(weights / "raft-small.pth"), "iterations": 6}
     extract_motion(specification(method="raft", gap=-5, parameters=parameters), frames, tmp_path / "motion.h5", 2)
     shard = Shard(tmp_path / "motion.h5")
-    row = Quantisation.from_record(shard.record).dequantise(decode_image(shard.read(0, 6, 7)[0], 96))
+    row = Quantization.from_record(shard.record).dequantize(decode_image(shard.read(0, 6, 7)[0], 96))
     assert np.median(row[0, 20:-20, 20:-20]) == pytest.approx(-5, abs=0.4)
     assert shard.record["parameters"]["method_parameters"]["weights_sha256"].startswith("c7d41b9c")
 
@@ -341,13 +341,13 @@ def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
     kind = Motion(method="flow_edges", gap=-1, bound=10.0, parameters={"source": "tvl1"})
     method = create_edges(kind, CPU, 1)
     edges = method.motion(frames, -1)
-    assert edges.shape == (2, 1, 96, 96) and method.quantisation.zero == 0
+    assert edges.shape == (2, 1, 96, 96) and method.quantization.zero == 0
     outline, inside, outside = edges[0, 0, 46:50, 20:30].max(), edges[0, 0, 44:52, 40:48].mean(), edges[0, 0, 80:, 80:]
     assert outline > 3 and inside < 0.7 and outside.max() < 0.4
     write_frames_shard(tmp_path / "frames.h5", {"v": frames})
     wanted = specification(method="flow_edges", gap=-1, bound=10.0, parameters={"source": "tvl1"})
     extract_motion(wanted, tmp_path / "frames.h5", tmp_path / "edges.h5", 1)
-    stored = Shard(tmp_path / "edges.h5").record["parameters"]["quantisation"]
+    stored = Shard(tmp_path / "edges.h5").record["parameters"]["quantization"]
     assert (stored["channels"], stored["zero"], stored["scale"], stored["bound"]) == (["edges"], 0, 255, 10.0)
 
 
@@ -365,9 +365,9 @@ def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tm
         write_frames_shard(folder / "frames.h5", {"v": video})
         extract_motion(wanted, folder / "frames.h5", folder / "edges.h5", 2)
         shard = Shard(folder / "edges.h5")
-        quantisation = Quantisation.from_record(shard.record)
+        quantization = Quantization.from_record(shard.record)
         stored = decode_image(shard.read(0, 0, 1)[0], video.shape[1])
-        edges = quantisation.dequantise(stored)[0]
+        edges = quantization.dequantize(stored)[0]
         magnitude = torch.from_numpy(np.linalg.norm(truth, axis=0))[None, None].float()
         true_edges = sobel_magnitude(magnitude)[0, 0].clamp(0, 10).numpy()
         # Blurred a little: an edge that lies a pixel beside the true one is found all the same.

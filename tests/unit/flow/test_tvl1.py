@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.configuration.motions import TVL1Parameters
-from pipeline_lib.flow.endpoint_error import endpoint_error, summarise
+from pipeline_lib.flow.endpoint_error import endpoint_error, summarize
 from pipeline_lib.flow.tvl1.cpu import TVL1
 from pipeline_lib.flow.tvl1.median_network import median_5x5 as median_network
 from pipeline_lib.flow.tvl1.method import opencv_object
@@ -25,7 +25,7 @@ from pipeline_lib.flow.tvl1.torch_solver import median_5x5, pyramid, resize_line
 from pipeline_lib.generation.videos import draw_scene, render, true_flow
 
 OPENCV, FIXED = TVL1Parameters(mode="opencv"), TVL1Parameters()
-GreyClip = Callable[[str, int, int, int], np.ndarray]
+GrayClip = Callable[[str, int, int, int], np.ndarray]
 
 # Clip, first frame, frames apart: slow motion, and fast motion by skipping frames.
 SLOW = [("abseiling.mp4", 10, 1), ("airdrum.mp4", 60, 1), ("flipping_a_pancake.mkv", 90, 1)]
@@ -52,12 +52,12 @@ def defined(first: np.ndarray, second: np.ndarray, parameters: TVL1Parameters) -
 @pytest.mark.parametrize("short_side", [128, 256])
 @pytest.mark.parametrize(("name", "start", "gap"), SLOW)
 def test_agrees_with_opencv_on_slow_motion(
-    grey_clip: GreyClip, name: str, start: int, gap: int, short_side: int
+    gray_clip: GrayClip, name: str, start: int, gap: int, short_side: int
 ) -> None:
-    frames = grey_clip(name, short_side, start, gap + 1)
+    frames = gray_clip(name, short_side, start, gap + 1)
     wanted = reference(frames[0], frames[gap])
-    exact = summarise(fast(frames[0], frames[gap], OPENCV), wanted)
-    fixed = summarise(fast(frames[0], frames[gap], FIXED), wanted)
+    exact = summarize(fast(frames[0], frames[gap], OPENCV), wanted)
+    fixed = summarize(fast(frames[0], frames[gap], FIXED), wanted)
     assert exact["reference_magnitude"] <= 3
     assert exact["mean"] <= 0.02
     assert fixed["mean"] <= 0.05
@@ -66,11 +66,11 @@ def test_agrees_with_opencv_on_slow_motion(
 
 @pytest.mark.media
 @pytest.mark.parametrize(("name", "start", "gap"), FAST)
-def test_agrees_with_opencv_on_fast_motion(grey_clip: GreyClip, name: str, start: int, gap: int) -> None:
-    frames = grey_clip(name, 128, start, gap + 1)
+def test_agrees_with_opencv_on_fast_motion(gray_clip: GrayClip, name: str, start: int, gap: int) -> None:
+    frames = gray_clip(name, 128, start, gap + 1)
     wanted = reference(frames[0], frames[gap])
-    exact = summarise(fast(frames[0], frames[gap], OPENCV), wanted)
-    fixed = summarise(fast(frames[0], frames[gap], FIXED), wanted)
+    exact = summarize(fast(frames[0], frames[gap], OPENCV), wanted)
+    fixed = summarize(fast(frames[0], frames[gap], FIXED), wanted)
     assert exact["reference_magnitude"] > 1.5
     assert exact["share_within_0.1"] > 0.75
     assert fixed["share_within_0.1"] > 0.4
@@ -124,20 +124,20 @@ def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
 
 
 @pytest.mark.media
-def test_only_slow_motion_gets_few_iterations(grey_clip: GreyClip) -> None:
+def test_only_slow_motion_gets_few_iterations(gray_clip: GrayClip) -> None:
     """It changes by less than storing it in 8 bits does, and fast motion does not change at all."""
     for (name, start, gap), is_far in [*((case, False) for case in SLOW), *((case, True) for case in FAST)]:
-        frames = grey_clip(name, 128, start, gap + 1)[[0, gap]]
+        frames = gray_clip(name, 128, start, gap + 1)[[0, gap]]
         chosen = fast(*frames, TVL1Parameters(iterations="auto"))
         change = endpoint_error(chosen, fast(*frames, TVL1Parameters(iterations=MANY_ITERATIONS)))
         assert change.mean() == 0 if is_far else 0 < change.mean() < 0.04
 
 
 @pytest.mark.media
-def test_definition_agrees_with_opencv_and_with_the_loops(grey_clip: GreyClip) -> None:
-    frames = grey_clip("abseiling.mp4", 128, 10, 2)
-    assert summarise(defined(frames[0], frames[1], OPENCV), reference(frames[0], frames[1]))["mean"] <= 0.02
-    assert summarise(defined(frames[0], frames[1], FIXED), fast(frames[0], frames[1], FIXED))["mean"] <= 0.005
+def test_definition_agrees_with_opencv_and_with_the_loops(gray_clip: GrayClip) -> None:
+    frames = gray_clip("abseiling.mp4", 128, 10, 2)
+    assert summarize(defined(frames[0], frames[1], OPENCV), reference(frames[0], frames[1]))["mean"] <= 0.02
+    assert summarize(defined(frames[0], frames[1], FIXED), fast(frames[0], frames[1], FIXED))["mean"] <= 0.005
 
 
 @pytest.mark.parametrize("mode", ["opencv", "fixed"])

@@ -98,5 +98,5 @@ def test_an_excluded_keyframe_is_excluded_whatever_else_is_said_and_a_row_counts
     lines += ["a.mp4,2,.1,.1,.5,.5,run,", "a.mp4,2,,,,,,excluded", "a.mp4,2,,,,,,"]
     (tmp_path / "boxes.csv").write_text("\n".join(lines) + "\n")
     listing = read_listing(Dataset(format="boxes", annotations={"train": str(tmp_path / "boxes.csv")}))
-    assert all_keyframes(listing) == [Keyframe("a", 1.0, "labelled"), Keyframe("a", 2.0, "excluded")]
+    assert all_keyframes(listing) == [Keyframe("a", 1.0, "labeled"), Keyframe("a", 2.0, "excluded")]
     assert [(box.time, box.label) for box in listing.boxes] == [(1.0, "run")]

@@ -9,9 +9,9 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.records import read_metadata, read_record
-from pipeline_lib.artefacts.sealing import sealed
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.records import read_metadata, read_record
+from pipeline_lib.artifacts.sealing import sealed
 from pipeline_lib.configuration.data import Dataset, Filter
 from pipeline_lib.configuration.download import Download
 from pipeline_lib.configuration.merging import read_yaml

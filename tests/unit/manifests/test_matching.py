@@ -1,4 +1,4 @@
-"""Listed videos against what lies on disk, and reduced data sets."""
+"""Listed videos against what lies on disk, and reduced datasets."""
 
 from pathlib import Path
 

@@ -62,15 +62,15 @@ def test_something_v1_goes_from_folders_of_frames_to_a_shard(tmp_path: Path) -> 
 def test_the_test_lists_of_something_have_no_labels(tmp_path: Path) -> None:
     (tmp_path / "train.csv").write_text("1;Holding something\n")
     (tmp_path / "validation.csv").write_text("2;Holding something\n")
-    (tmp_path / "unlabelled.csv").write_text("7\n8\n")
-    entries = {"train": [{"id": "1", "template": "Holding [something]"}], "validation": [], "unlabelled": [{"id": "7"}]}
+    (tmp_path / "unlabeled.csv").write_text("7\n8\n")
+    entries = {"train": [{"id": "1", "template": "Holding [something]"}], "validation": [], "unlabeled": [{"id": "7"}]}
     for name, found in entries.items():
         (tmp_path / f"{name}.json").write_text(json.dumps(found))
     for format, ending, expected in (("something_v1", "csv", ["7", "8"]), ("something_v2", "json", ["7"])):
         annotations: dict[str, str | None] = {name: str(tmp_path / f"{name}.{ending}") for name in entries}
         listing = read_listing(Dataset(format=format, annotations=annotations))
         videos = reject_unusable(listing.videos, 1, ["Holding something"])
-        asked = [video for video in videos if video.subsets == ("unlabelled",)]
+        asked = [video for video in videos if video.subsets == ("unlabeled",)]
         assert [(video.id, video.labels, video.reason) for video in asked] == [(id, (), "") for id in expected]
 
 
@@ -153,14 +153,14 @@ def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
     assert listing.classes == ["action 80", "sit", "stand"]
     trusted = dataset.model_copy(update={"probe": "none", "videos": [], "num_shards": 1})
     summary = build_manifest(ManifestSpecification(name="ava", dataset=trusted), tmp_path / "m", 1)
-    # 897 seconds a film; of the first one 902 is labelled, 903 excluded, 905 empty, and 904.5 comes on top.
-    assert summary["keyframes"] == {"labelled": 3, "empty": 1, "excluded": 1, "unnamed": 894 + 896, "past_end": 0}
+    # 897 seconds a film; of the first one 902 is labeled, 903 excluded, 905 empty, and 904.5 comes on top.
+    assert summary["keyframes"] == {"labeled": 3, "empty": 1, "excluded": 1, "unnamed": 894 + 896, "past_end": 0}
     keyframes = pq.read_table(tmp_path / "m/keyframes.parquet").to_pylist()
     assert [tuple(row.values()) for row in keyframes[:5]] == [
-        ("-film000001", 902.0, "labelled", 2.0),
+        ("-film000001", 902.0, "labeled", 2.0),
         ("-film000001", 903.0, "excluded", 3.0),
         ("-film000001", 904.0, "unnamed", 4.0),
-        ("-film000001", 904.5, "labelled", 4.5),
+        ("-film000001", 904.5, "labeled", 4.5),
         ("-film000001", 905.0, "empty", 5.0),
     ]
     videos = json.loads((tmp_path / "m/shards/000.json").read_text())["videos"]

@@ -1,4 +1,4 @@
-"""Lists as people keep them: spellings, encodings, parts beyond a file, files that are no video of the data set."""
+"""Lists as people keep them: spellings, encodings, parts beyond a file, files that are no video of the dataset."""
 
 import csv
 import io
@@ -50,7 +50,7 @@ def _csv(rows: list[list[str]], delimiter: str = ",") -> str:
 
 
 def _lists(folder: Path, encoding: str) -> dict[str, Dataset]:
-    """A data set of every format whose lists are text, all lists written in one encoding."""
+    """A dataset of every format whose lists are text, all lists written in one encoding."""
     youtube = ["aaaaaaaaaaa", "bbbbbbbbbbb", "ccccccccccc"]
 
     def write(name: str, text: str) -> str:

@@ -1,4 +1,4 @@
-"""Official lists against trees as copies of the data sets have them; the files are empty, since none is opened."""
+"""Official lists against trees as copies of the datasets have them; the files are empty, since none is opened."""
 
 import csv
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Parts of data sets: the manifest that a data set of its own with the same filter has, and the shards of the whole."""
+"""Parts of datasets: the manifest that a dataset of its own with the same filter has, and the shards of the whole."""
 
 from pathlib import Path
 from typing import Any
@@ -9,9 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 from packed_set import make_packed_set
 
-from pipeline_lib.artefacts.manifest_summary import read_summary
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.tables import read_table, write_table
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.clips.index import build_index
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.specification import ManifestSpecification
@@ -69,10 +69,10 @@ def test_the_clips_of_a_part_lie_in_the_shards_of_the_whole(tmp_path: Path) -> N
 
 
 PROBLEMS: list[tuple[dict[str, Any], str]] = [
-    ({"subset_of": "kinetics40"}, r"there is no whole data set `kinetics40`. Did you mean `kinetics400`\?"),
-    ({"subset_of": "mini_kinetics200"}, "there is no whole data set `mini_kinetics200`"),
+    ({"subset_of": "kinetics40"}, r"there is no whole dataset `kinetics40`. Did you mean `kinetics400`\?"),
+    ({"subset_of": "mini_kinetics200"}, "there is no whole dataset `mini_kinetics200`"),
     ({"subset_of": "kinetics400", "videos": ["a"]}, "mine.videos: mine is a part of kinetics400, where this is set"),
-    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: only a part of another data set"),
+    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: only a part of another dataset"),
     ({"videos": ["a"]}, "mine.format: this key is required, and missing"),
 ]
 

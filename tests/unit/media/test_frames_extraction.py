@@ -17,7 +17,7 @@ import simplejpeg
 from real_processes import run_command, start
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.specification import FramesSpecification
 from pipeline_lib.errors import UserError
@@ -64,7 +64,7 @@ def _decode(jpegs: Any) -> np.ndarray:
     ],
 )
 def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, int]) -> None:
-    """Every frame is there, in order, turned, scaled (never up) and of the colours that PyAV finds."""
+    """Every frame is there, in order, turned, scaled (never up) and of the colors that PyAV finds."""
     video = extract_video({"id": "v", "path": str(media / file)}, _specification(jpeg_quality=95))
     assert (len(video.frames), video.height, video.width) == shape
     with av.open(str(media / file)) as container:
@@ -81,8 +81,8 @@ def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, 
     assert error.mean() < 2.5 and error.mean(axis=(1, 2, 3)).max() < 4
 
 
-def test_colours_are_those_of_the_source(tmp_path: Path) -> None:
-    """Limited-range BT.709 becomes the full-range BT.601 of a JPEG: pure colours stay pure."""
+def test_colors_are_those_of_the_source(tmp_path: Path) -> None:
+    """Limited-range BT.709 becomes the full-range BT.601 of a JPEG: pure colors stay pure."""
     for name, rgb in {"red": (255, 0, 0), "lime": (0, 255, 0), "blue": (0, 0, 255), "white": (255, 255, 255)}.items():
         for matrix in ("bt709", "smpte170m"):
             path = tmp_path / f"{name}_{matrix}.mp4"
@@ -99,7 +99,7 @@ def test_colours_are_those_of_the_source(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("color_range", ["tv", "pc"])
 def test_either_range_becomes_full(tmp_path: Path, color_range: str) -> None:
-    """Every level of a lossless grey ramp, those below black and above white too, against the formula of BT.601."""
+    """Every level of a lossless gray ramp, those below black and above white too, against the formula of BT.601."""
     levels = np.arange(256, dtype=np.uint8)
     raw = tmp_path / "ramp.yuv"
     luma = np.tile(levels, (16, 1))
@@ -305,7 +305,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
         # It overlooks the matrix that the video names.
         version % "6.1"
         + f'for word; do shift; set -- "$@" "$(echo "$word" | sed s/=bt709:/=bt470bg:/)"; done; exec "{real}" "$@"': (
-            "version 6.1 gives wrong colours: Y, U, V (63, 102, 240) instead of (82, 90, 240)"
+            "version 6.1 gives wrong colors: Y, U, V (63, 102, 240) instead of (82, 90, 240)"
         ),
         "exit 3": "does not run",
     }
@@ -317,7 +317,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
 
 @pytest.mark.parametrize("side", [16, 32, 63])
 def test_small_sizes_keep_the_luma_of_bt709(tmp_path: Path, side: int) -> None:
-    """Flat colours of a large picture, against the two matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
+    """Flat colors of a large picture, against the two matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
     red, blue = {"bt709": (0.2126, 0.0722), "bt601": (0.299, 0.114)}.values()
 
     def matrix(kr: float, kb: float) -> np.ndarray:
@@ -326,16 +326,16 @@ def test_small_sizes_keep_the_luma_of_bt709(tmp_path: Path, side: int) -> None:
         return np.array([[kr, kg, kb], [-kr / u, -kg / u, 0.5], [0.5, -kg / v, -kb / v]])
 
     change = matrix(*blue) @ np.linalg.inv(matrix(*red))
-    for colour in ((63, 102, 240), (173, 42, 26), (100, 128, 128), (235, 128, 128)):
+    for color in ((63, 102, 240), (173, 42, 26), (100, 128, 128), (235, 128, 128)):
         raw = tmp_path / "a.yuv"
         raw.write_bytes(
-            b"".join(bytes([level]) * count for level, count in zip(colour, (76800, 19200, 19200), strict=True))
+            b"".join(bytes([level]) * count for level, count in zip(color, (76800, 19200, 19200), strict=True))
         )
         path = tmp_path / "a.mkv"
         source = ["-f", "rawvideo", "-pix_fmt", "yuv420p", "-s", "320x240", "-i", str(raw)]
         coding = ["-vf", "setparams=colorspace=bt709:range=limited", "-c:v", "ffv1", str(path)]
         subprocess.run([ffmpeg_executable(), "-v", "error", "-y", *source, *coding], check=True)
-        wanted = change @ [(colour[0] - 16) / 219, (colour[1] - 128) / 224, (colour[2] - 128) / 224]
+        wanted = change @ [(color[0] - 16) / 219, (color[1] - 128) / 224, (color[2] - 128) / 224]
         with decode_video(path, DecodingOptions(side)) as frames:
             ((y, u, v),) = [tuple(plane.astype(int) for plane in planes) for planes in frames]
         assert np.abs(y - wanted[0] * 255).max() <= 1

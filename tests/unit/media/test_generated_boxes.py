@@ -62,7 +62,7 @@ def test_every_family_makes_company(family: str) -> None:
     assert {label for scene in scenes for one in scene.objects for label in one.labels} == set(CLASSES[family])
 
 
-def test_the_flow_of_several_objects_leads_to_the_same_colours() -> None:
+def test_the_flow_of_several_objects_leads_to_the_same_colors() -> None:
     errors = []
     for index in range(6):
         scene = draw_scene(COMPANY, "train", index)

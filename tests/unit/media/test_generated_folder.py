@@ -1,4 +1,4 @@
-"""The folder of a generated data set: videos, lists, marker."""
+"""The folder of a generated dataset: videos, lists, marker."""
 
 import csv
 import json
@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.data import Dataset, Generated
 from pipeline_lib.configuration.specification import ManifestSpecification
 from pipeline_lib.errors import UserError
@@ -65,7 +65,7 @@ def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
             num_rotated += 1
         expected = render(scene)
         assert pictures.shape == expected.shape == (6, scene.height, scene.width, 3)
-        assert np.abs(pictures.astype(int) - expected).mean() < 8  # 4:2:0 chroma of saturated colours
+        assert np.abs(pictures.astype(int) - expected).mean() < 8  # 4:2:0 chroma of saturated colors
         sizes.add((scene.height, scene.width))
         rates.add(scene.frames_per_second)
     assert num_rotated > 0 and len(rates) >= 4

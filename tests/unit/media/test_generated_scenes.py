@@ -91,9 +91,9 @@ def test_object_stands_out_and_leaves_its_place_to_the_background() -> None:
 
 @pytest.mark.parametrize("kind", [kind for kinds in PATTERNS.values() for kind in kinds])
 def test_patterns_have_contrast_and_stay_in_range(kind: str) -> None:
-    grey = pattern(kind, 60, 70, 11.0, np.random.default_rng(1))
-    assert grey.shape == (60, 70) and grey.dtype == np.float32
-    assert grey.min() >= 0 and grey.max() <= 1 and grey.std() > 0.1
+    gray = pattern(kind, 60, 70, 11.0, np.random.default_rng(1))
+    assert gray.shape == (60, 70) and gray.dtype == np.float32
+    assert gray.min() >= 0 and gray.max() <= 1 and gray.std() > 0.1
 
 
 @pytest.mark.parametrize("kind", [kind for kinds in SHAPES.values() for kind in kinds])

@@ -11,10 +11,10 @@ from pipeline_lib.generation.motion_classes import CLASSES
 from pipeline_lib.generation.videos import draw_scene, label_index, render_frame
 
 SIDE = 40
-Labelled = tuple[torch.Tensor, torch.Tensor]
+Labeled = tuple[torch.Tensor, torch.Tensor]
 
 
-def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labelled]:
+def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labeled]:
     pictures: dict[int, list[np.ndarray]] = {frame: [] for frame in frames}
     for index in range(num_videos):
         scene = draw_scene(generated, subset, index)
@@ -28,7 +28,7 @@ def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[in
     }
 
 
-def _train(num_classes: int, samples: list[Labelled], num_epochs: int) -> torch.nn.Module:
+def _train(num_classes: int, samples: list[Labeled], num_epochs: int) -> torch.nn.Module:
     torch.manual_seed(0)
     layers: list[torch.nn.Module] = []
     for before, after in ((3, 16), (16, 32), (32, 64)):
@@ -36,16 +36,16 @@ def _train(num_classes: int, samples: list[Labelled], num_epochs: int) -> torch.
         layers += [convolution, torch.nn.BatchNorm2d(after), torch.nn.ReLU()]
     network = torch.nn.Sequential(*layers, torch.nn.Flatten(), torch.nn.Linear(64 * (SIDE // 8) ** 2, num_classes))
     pictures, labels = (torch.cat(parts) for parts in zip(*samples, strict=True))
-    optimiser = torch.optim.Adam(network.parameters(), 1e-3)
+    optimizer = torch.optim.Adam(network.parameters(), 1e-3)
     for _ in range(num_epochs):
         for chosen in torch.randperm(len(labels)).split(64):
-            optimiser.zero_grad()
+            optimizer.zero_grad()
             torch.nn.functional.cross_entropy(network(pictures[chosen]), labels[chosen]).backward()
-            optimiser.step()
+            optimizer.step()
     return network.eval()
 
 
-def _num_correct(network: torch.nn.Module, sample: Labelled) -> int:
+def _num_correct(network: torch.nn.Module, sample: Labeled) -> int:
     with torch.no_grad():
         return int((network(sample[0]).argmax(1) == sample[1]).sum())
 

@@ -18,7 +18,7 @@ import pytest
 import simplejpeg
 from video_corpus import Video, corpus, level
 
-from pipeline_lib.artefacts.digest import file_digest
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.data import Dataset, FrameFormat
 from pipeline_lib.configuration.specification import FramesSpecification, ManifestSpecification
 from pipeline_lib.errors import UserError
@@ -399,7 +399,7 @@ def test_of_two_pictures_the_one_that_players_take(tmp_path: Path, container: st
         assert size(path) == (30, 64, 96)
 
 
-def test_colours_do_not_depend_on_which_picture_is_the_film(tmp_path: Path) -> None:
+def test_colors_do_not_depend_on_which_picture_is_the_film(tmp_path: Path) -> None:
     path = tmp_path / "two.mkv"
     red = ["-f", "lavfi", "-i", "color=red:size=32x32:rate=25:duration=0.4"]
     blue = ["-f", "lavfi", "-i", "color=blue:size=64x64:rate=25:duration=0.4"]
@@ -432,19 +432,19 @@ def _fault_of(video: Video, folder: Path) -> str:
         picture = simplejpeg.decode_jpeg(jpeg).astype(int)
         middle = picture[height // 2 - 3 : height // 2 + 3, width // 2 - 3 : width // 2 + 3].mean()
         if abs(middle - level(video.first + number)) > max(3.4, (video.tolerance or 0) / 4):
-            return f"frame {number} has the grey {middle:.1f}, not {level(video.first + number)}"
+            return f"frame {number} has the gray {middle:.1f}, not {level(video.first + number)}"
         if video.tolerance is None:
             continue
         # The middles of the quarters' outer halves, away from every edge.
         rows, columns = (height // 8, height - 1 - height // 8), (width // 8, width - 1 - width // 8)
         for corner, (y, x) in enumerate((y, x) for y in rows for x in columns):
-            off = np.abs(picture[y, x] - video.expected_colour(corner)).max()
+            off = np.abs(picture[y, x] - video.expected_color(corner)).max()
             if off > video.tolerance:
-                return f"frame {number}, corner {corner}: {picture[y, x]}, not {video.expected_colour(corner)}"
+                return f"frame {number}, corner {corner}: {picture[y, x]}, not {video.expected_color(corner)}"
     return ""
 
 
-def test_every_kind_of_video_gives_its_frames_size_rate_and_colours(tmp_path: Path) -> None:
+def test_every_kind_of_video_gives_its_frames_size_rate_and_colors(tmp_path: Path) -> None:
     """The right values are those of the film that was encoded, in closed form, and not another reader's."""
     videos = corpus()
     assert len(videos) >= 150 and len({video.name for video in videos}) == len(videos)

@@ -12,13 +12,13 @@ import torch
 from packed_set import PackedSet, tiny_teacher, tiny_training
 from rawframes import denseflow_bytes, write_raw_frames
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.data import Dataset, FrameFormat, Motion
 from pipeline_lib.configuration.specification import FramesSpecification, ManifestSpecification, MotionSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.flow.methods import create_method
 from pipeline_lib.flow.precomputed import pack_motion, read_flow, resized_flow
-from pipeline_lib.flow.quantisation import Quantisation, decode_image
+from pipeline_lib.flow.quantization import Quantization, decode_image
 from pipeline_lib.manifests.build import build_manifest
 from pipeline_lib.manifests.content import frames_digest
 from pipeline_lib.manifests.frame_folders import read_frame_folder
@@ -92,7 +92,7 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
         stored = [bytes(jpeg) for jpeg in motion.read(motion.index[video.id], 0, 12)]
         assert stored[11] == stored[10]
         for number, jpeg in enumerate(stored[:11], 1):
-            found = Quantisation(("u", "v"), 20.0).dequantise(decode_image(jpeg, 64))
+            found = Quantization(("u", "v"), 20.0).dequantize(decode_image(jpeg, 64))
             written = np.stack([cv2.imread(str(tree / video.id / f"flow_{c}_{number:05d}.jpg"), 0) for c in "xy"])
             # Half a level, and what one more JPEG of quality 95 costs.
             assert np.abs(found - (written / 127.5 - 1) * 20.0).mean() < 0.2
@@ -113,7 +113,7 @@ def test_every_byte_has_one_value_and_no_motion_is_exactly_none(tmp_path):
     for name in "xy":
         cv2.imwrite(str(tmp_path / f"{name}.png"), image)
     flow = read_flow([tmp_path / "x.png", tmp_path / "y.png"], 20.0)
-    stored = Quantisation(("u", "v"), 20.0).quantise(torch.from_numpy(flow)).numpy()
+    stored = Quantization(("u", "v"), 20.0).quantize(torch.from_numpy(flow)).numpy()
     assert np.array_equal(stored[0], np.where(image >= 128, image, image + 1))
     # denseflow writes 0 as 128, tools that cut off as 127.
     assert denseflow_bytes(np.zeros(1))[0] == 128 and set(stored[0].flat[127:129]) == {128}
@@ -146,7 +146,7 @@ def test_larger_images_are_scaled_as_videos_are_and_their_flow_with_them(tree, t
     source = cv2.imread(str(tree / video.id / "img_00004.jpg"))[..., ::-1]
     error = found - cv2.resize(source, (48, 32), interpolation=cv2.INTER_AREA)
     assert np.abs(error).mean() < 4 and abs(error.mean()) < 0.5
-    stored = Quantisation(("u", "v"), 20.0).dequantise(decode_image(bytes(motion.read(0, 3, 4)[0]), 32))
+    stored = Quantization(("u", "v"), 20.0).dequantize(decode_image(bytes(motion.read(0, 3, 4)[0]), 32))
     written = cv2.imread(str(tree / video.id / "flow_x_00004.jpg"), 0) / 127.5 * 20 - 20
     assert np.abs(stored[0] - cv2.resize(written, (48, 32), interpolation=cv2.INTER_AREA) / 2).mean() < 0.2
 
@@ -242,7 +242,7 @@ def test_nothing_computes_precomputed_flow_from_a_video():
 
 
 def experiment(**changes: Any) -> dict[str, Any]:
-    """An overlay: a teacher on precomputed flow of an own data set."""
+    """An overlay: a teacher on precomputed flow of an own dataset."""
     own = {"format": "rawframes", "videos": ["tree"], "frames_per_second": 25.0} | changes.pop("dataset", {})
     parameters = changes.pop("parameters", {"written_bound": 20.0})
     teacher = {
@@ -270,7 +270,7 @@ def experiment(**changes: Any) -> dict[str, Any]:
         ({"parameters": {}}, "motions.own_flow.parameters.written_bound"),
         (
             {"dataset": {"format": "folder", "frames_per_second": None}},
-            "lies beside the frames of a data set of folders",
+            "lies beside the frames of a dataset of folders",
         ),
         ({"dataset": {"format": "folder"}}, "datasets.own.frames_per_second: videos of the format `folder` are files"),
         ({"frame_format": "own_12fps"}, "takes 12.5 frames a second of 25"),

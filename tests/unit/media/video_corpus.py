@@ -1,7 +1,7 @@
 """Some two hundred small videos of every kind, each with what is right of it in closed form.
 
-Every video shows the same film: four flat quarters and a square in the middle whose grey says the number of the frame.
-So the number of frames, their order, size, orientation and colours are known without any reader.
+Every video shows the same film: four flat quarters and a square in the middle whose gray says the number of the frame.
+So the number of frames, their order, size, orientation and colors are known without any reader.
 """
 
 import subprocess
@@ -26,7 +26,7 @@ _READ = ("-nostdin", "-v", "error", "-y")
 
 
 def level(frame: int) -> int:
-    """The grey of the square in a frame's middle."""
+    """The gray of the square in a frame's middle."""
     return 40 + 7 * frame
 
 
@@ -53,7 +53,7 @@ class Video:
         size: height and width as displayed, pixels.
         turns: clockwise quarter turns that a viewer sees.
         rate: frames per second; None if the container states none or a nominal one.
-        tolerance: levels by which a colour may differ. None: the colours are not looked at.
+        tolerance: levels by which a color may differ. None: the colors are not looked at.
         first: the number of the first frame that is shown.
         inputs: ffmpeg's further inputs and, in front, options of the film's own input.
         before: options of the film's input.
@@ -104,7 +104,7 @@ class Video:
             path.write_bytes(content[: int(len(content) * self.cut)])
         return path
 
-    def expected_colour(self, corner: int) -> tuple[int, int, int]:
+    def expected_color(self, corner: int) -> tuple[int, int, int]:
         """RGB of the quarter that a viewer sees at a corner (0 … 3, from left to right and down)."""
         # Corners around the picture, clockwise from the upper left.
         around = (0, 1, 3, 2)
@@ -193,7 +193,7 @@ def _codecs() -> Iterator[Video]:
 
 
 def _pictures() -> Iterator[Video]:
-    """Pixel formats, colour matrices and ranges, depths, sizes, rotation."""
+    """Pixel formats, color matrices and ranges, depths, sizes, rotation."""
     for pixels in (
         *("yuv420p", "yuv422p", "yuv444p", "yuv411p", "yuv440p", "yuv410p", "yuva420p", "yuva422p", "yuva444p"),
         *("yuv420p10le", "yuv422p10le", "yuv444p10le", "yuv420p12le", "yuv422p16le", "yuv444p16le", "bgr0", "bgra"),

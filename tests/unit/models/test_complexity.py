@@ -6,7 +6,7 @@ import pytest
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.configuration.networks import NetworkKind
-from pipeline_lib.models.catalogue import MVIT, NETWORKS
+from pipeline_lib.models.catalog import MVIT, NETWORKS
 from pipeline_lib.models.complexity import count, describe, rows
 from pipeline_lib.models.inception3d import MIXED
 from pipeline_lib.models.options import MViTOptions
@@ -42,7 +42,7 @@ def test_table_2_of_r2plus1d() -> None:
 
 
 @pytest.mark.parametrize("name", ["r2plus1d_18", "r2plus1d_34"])
-def test_factorised_pairs_have_about_as_many_weights_as_3d(name: str) -> None:
+def test_factorized_pairs_have_about_as_many_weights_as_3d(name: str) -> None:
     full = count(name.replace("2plus1d", "3d"), 8, 32, counting="weights").parameters
     assert count(name, 8, 32, counting="weights").parameters == pytest.approx(full, rel=1e-3)
 

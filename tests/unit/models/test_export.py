@@ -13,8 +13,8 @@ import torch
 from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.objectives import MotionDistillation
@@ -133,7 +133,7 @@ def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
 def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     plain = training_specification("pretrained")
-    recipe = plain.recipe.model_copy(update={"synchronise_batch_norm": True})
+    recipe = plain.recipe.model_copy(update={"synchronize_batch_norm": True})
     changes = {"objective": MotionDistillation(losses=["visual"]), "recipe": recipe}
     specification = plain.model_copy(update=changes)
     network = build_network(specification.model, 3, "rgb")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from pipeline_lib.configuration.objectives import FlowRegression
 from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.decoders import FlowDecoder, flow_to_polar, polar_to_flow
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.training.objectives.flow_regression import PREDICTION, FlowRegressionObjective, ReadForward
@@ -68,13 +68,13 @@ def test_a_decoder_learns_flow_that_its_features_hold() -> None:
     flow = torch.randn(4, 2, 2, 6, 6)
     target = flow_to_polar(flow)
     decoder = FlowDecoder("pwc", 2)
-    optimiser = torch.optim.Adam(decoder.parameters(), 3e-3)
+    optimizer = torch.optim.Adam(decoder.parameters(), 3e-3)
     losses = []
     for _ in range(60):
         loss = (decoder(flow) - target).square().mean()
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         loss.backward()  # type: ignore[no-untyped-call]
-        optimiser.step()
+        optimizer.step()
         losses.append(loss.item())
     assert losses[-1] < 0.3 * losses[0]
 

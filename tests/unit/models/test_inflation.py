@@ -17,17 +17,17 @@ from small_networks import built, weights_of
 from torch import Tensor, nn
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.publishers import convert
 from pipeline_lib.models.importing.sources import IMAGENET, SOURCES
 from pipeline_lib.models.network import VideoNetwork
-from pipeline_lib.training.networks import initialise
+from pipeline_lib.training.networks import initialize
 from pipeline_lib.training.weights import load_weights, save_weights
 
 
-def randomised(network: nn.Module) -> nn.Module:
+def randomized(network: nn.Module) -> nn.Module:
     for module in network.modules():
         if isinstance(module, nn.BatchNorm2d):
             module.running_mean.normal_(0, 0.2)  # type: ignore[union-attr]
@@ -46,7 +46,7 @@ def image_network(source: str) -> nn.Module:
             if isinstance(module, nn.Conv2d):
                 # He's initial weights, so that features neither vanish nor explode over 22 layers.
                 nn.init.kaiming_normal_(module.weight, mode="fan_in", nonlinearity="relu")
-    return randomised(network)
+    return randomized(network)
 
 
 Imported = Callable[[str], tuple[nn.Module, Path]]
@@ -70,7 +70,7 @@ def imported(tmp_path_factory: pytest.TempPathFactory) -> Imported:
 def started(name: str, path: Path, in_channels: int = 3, **options: Any) -> tuple[VideoNetwork, list[str]]:
     torch.manual_seed(1)
     network = built(name, in_channels=in_channels, **options)
-    return network.eval(), initialise(network, path)
+    return network.eval(), initialize(network, path)
 
 
 @pytest.fixture
@@ -152,7 +152,7 @@ def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Import
     with torch.no_grad():
         expected = theirs((image - mean) / std)
         found = ours.double()((image * 2 - 1).unsqueeze(2).expand(-1, -1, 3, -1, -1))
-    # The constants of the normalisation are stored in float32.
+    # The constants of the normalization are stored in float32.
     assert torch.allclose(found, expected, rtol=1e-5, atol=1e-5 * float(expected.abs().max()))
 
 
@@ -184,7 +184,7 @@ def test_one_file_starts_every_network_of_the_family_for_rgb_and_flow(
     kernel = next(p for p in theirs.parameters() if p.dim() == 4).detach()
     stem = next(t for t in state.values() if t.dim() == 5)
     if in_channels == 2:
-        # TSN's cross-modality start: the mean over the colours for u and for v.
+        # TSN's cross-modality start: the mean over the colors for u and for v.
         kernel = kernel.mean(1, keepdim=True).expand(-1, 2, -1, -1)
         assert torch.equal(state["input_scale"], torch.ones(2)) and torch.equal(state["input_shift"], torch.zeros(2))
     rows = min(len(stem), len(kernel))

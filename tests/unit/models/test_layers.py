@@ -1,4 +1,4 @@
-"""Single layers against closed forms: gates, normalisation, attention, padding, folded convolutions."""
+"""Single layers against closed forms: gates, normalization, attention, padding, folded convolutions."""
 
 from typing import Any
 
@@ -160,7 +160,7 @@ def test_both_families_of_figure_4_have_temporal_windows_of_one_length(side: str
     assert spans[0]["Conv2d_1a_7x7"] == (7 if side == "bottom" or k == 0 else 1)
 
 
-def test_normalisation_without_scale_has_no_weight_to_train() -> None:
+def test_normalization_without_scale_has_no_weight_to_train() -> None:
     network = small("s3dg_slim")
     norm = network.stages["Conv2d_1a_7x7"].spatial.norm  # type: ignore[union-attr]
     assert norm.eps == 1e-3

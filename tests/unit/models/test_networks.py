@@ -1,4 +1,4 @@
-"""Every network of the catalogue: it can be built, run on several sizes, and read at each endpoint."""
+"""Every network of the catalog: it can be built, run on several sizes, and read at each endpoint."""
 
 import importlib
 from typing import Any
@@ -10,7 +10,7 @@ from small_networks import built, noise, small
 
 from pipeline_lib.errors import UserError
 from pipeline_lib.models import mvit
-from pipeline_lib.models.catalogue import NETWORKS, resolve
+from pipeline_lib.models.catalog import NETWORKS, resolve
 
 NAMES = list(NETWORKS)
 FEW = [
@@ -28,7 +28,7 @@ FEW = [
 FEW += ["s3dg_predicted_flow", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
 
 
-def test_the_catalogue_has_every_network_of_the_papers() -> None:
+def test_the_catalog_has_every_network_of_the_papers() -> None:
     families = ["r2d", "f_r2d", *(f"{m}{x}" for m in ("mc", "rmc") for x in range(2, 6)), "r3d", "r2plus1d"]
     expected = {f"{family}_{depth}" for family in families for depth in (18, 34)}
     expected |= {
@@ -222,7 +222,7 @@ def test_a_network_of_fixed_size_says_which() -> None:
 
 @pytest.mark.parametrize("name", NETWORKS)
 def test_the_options_know_the_endpoints_of_their_network(name: str) -> None:
-    """A plan names a misspelt endpoint without building the network."""
+    """A plan names a misspelled endpoint without building the network."""
     module, options = resolve(name)
     with torch.device("meta"):
         network = importlib.import_module(module).build(3, 3, **options)

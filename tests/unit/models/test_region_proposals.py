@@ -81,8 +81,8 @@ def test_anchors_keep_their_distance_in_frames_of_any_size() -> None:
         assert not losses and (boxes >= 0).all() and (boxes <= size.repeat(2)).all()
         # Without corrections the proposals are the anchors, cut at the frame's edges.
         inside = boxes[(boxes[:, :2] > 0).all(dim=1) & (boxes[:, 2:] < size).all(dim=1)]
-        centres = (inside[:, :2] + inside[:, 2:]) / 2
-        assert len(inside) >= 9 and (centres % 16 == 0).all()
+        centers = (inside[:, :2] + inside[:, 2:]) / 2
+        assert len(inside) >= 9 and (centers % 16 == 0).all()
 
 
 def test_a_class_keeps_the_better_of_two_boxes_that_show_the_same() -> None:

@@ -102,7 +102,7 @@ def test_the_motion_pathway_is_an_eighth_of_resnet_50() -> None:
 
 @pytest.mark.parametrize("name", ["modist_r50", "modist_r18", "slow_r50", "modist_motion_r50"])
 def test_residual_blocks_start_as_their_shortcuts(name: str) -> None:
-    """ZERO_INIT_FINAL_BN: the last normalisation of each block gives 0, so what remains is the shortcut."""
+    """ZERO_INIT_FINAL_BN: the last normalization of each block gives 0, so what remains is the shortcut."""
     network = small(name).train()
     for stage in ("res2", "res3", "res4", "res5"):
         for block in network.stages[stage]:

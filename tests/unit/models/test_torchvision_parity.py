@@ -8,7 +8,7 @@ import torch
 import torchvision
 from torch import Tensor, nn
 
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.importing.publishers import convert
 from pipeline_lib.models.importing.sources import SOURCES, TORCHVISION_VIDEO
 from pipeline_lib.models.network import VideoNetwork
@@ -94,12 +94,12 @@ def test_a_torchvision_style_network_learns_as_torchvisions_does() -> None:
     labels = torch.tensor([1, 5])
     losses = []
     for network in (theirs.train(), ours.train()):
-        optimiser = torch.optim.SGD(network.parameters(), 0.05, momentum=0.9)
+        optimizer = torch.optim.SGD(network.parameters(), 0.05, momentum=0.9)
         for _ in range(3):
-            optimiser.zero_grad()
+            optimizer.zero_grad()
             loss = nn.functional.cross_entropy(network(clip), labels)
             loss.backward()  # type: ignore[no-untyped-call]
-            optimiser.step()
+            optimizer.step()
             losses.append(loss.item())
     assert losses[:3] == pytest.approx(losses[3:], abs=1e-9)
     assert losses[2] < losses[0]

@@ -24,12 +24,12 @@ from pipeline_lib.configuration.specification import EvaluationSpecification, Tr
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation import runner
 from pipeline_lib.models import mvit
-from pipeline_lib.models.catalogue import resolve
+from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.importing.publishers import convert
 from pipeline_lib.models.importing.sources import IMAGENET, PYSLOWFAST, SOURCES
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.training.networks import build_network, initialise, load_network
+from pipeline_lib.training.networks import build_network, initialize, load_network
 from pipeline_lib.training.objectives.base import EndpointForward
 from pipeline_lib.training.run import build_objective, train
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
@@ -76,19 +76,19 @@ def test_equal_weights_give_torchvisions_logits(name: str, size: tuple[int, int,
     network = built(name, **SMALL[name]).eval()
     network.load_state_dict(state)
     clip = torch.rand(2, 3, *size)
-    mean, std = (torch.tensor(values).view(3, 1, 1, 1) for values in source.normalisation)
+    mean, std = (torch.tensor(values).view(3, 1, 1, 1) for values in source.normalization)
     with torch.no_grad():
         # Ours takes [-1, 1] and brings it to the mean and deviation that the weights were trained with.
         assert torch.allclose(network(clip * 2 - 1), reference((clip - mean) / std), atol=1e-5)
 
 
-@pytest.mark.parametrize(("name", "normalisation"), [(MVIT, PYSLOWFAST), (SWIN, IMAGENET)])
-def test_the_named_networks_take_the_public_weights(name: str, normalisation: Any) -> None:
-    """Names, shapes and normalisation; the weights themselves cannot be fetched in a test."""
+@pytest.mark.parametrize(("name", "normalization"), [(MVIT, PYSLOWFAST), (SWIN, IMAGENET)])
+def test_the_named_networks_take_the_public_weights(name: str, normalization: Any) -> None:
+    """Names, shapes and normalization; the weights themselves cannot be fetched in a test."""
     short = name.removeprefix("torchvision/")
     public = torchvision.models.get_model_weights(short)["KINETICS400_V1"]
     preset = public.transforms()
-    assert (tuple(preset.mean), tuple(preset.std)) == normalisation == SOURCES[name].normalisation
+    assert (tuple(preset.mean), tuple(preset.std)) == normalization == SOURCES[name].normalization
     with torch.device("meta"):
         reference = torchvision.models.get_model(short, weights=None)
         state, about = convert(SOURCES[name], reference.state_dict())
@@ -106,11 +106,11 @@ def test_public_weights_start_a_network_for_other_classes_and_for_flow(name: str
     flow, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name], in_channels=2)
     save_weights(tmp_path / "start.safetensors", flow, {})
     network = built(name, 7, 2, **SMALL[name])
-    assert initialise(network, tmp_path / "start.safetensors") == ["head.fc.bias", "head.fc.weight"]
+    assert initialize(network, tmp_path / "start.safetensors") == ["head.fc.bias", "head.fc.weight"]
     stem = {MVIT: "conv_proj", SWIN: "patch_embed.proj"}[name]
-    colours = reference.get_submodule(stem).weight  # type: ignore[union-attr]
+    colors = reference.get_submodule(stem).weight  # type: ignore[union-attr]
     own: Tensor = network.body.get_submodule(stem).weight  # type: ignore[union-attr, assignment, operator]
-    assert torch.allclose(own, colours.mean(1, keepdim=True).expand_as(own))  # type: ignore[operator, union-attr]
+    assert torch.allclose(own, colors.mean(1, keepdim=True).expand_as(own))  # type: ignore[operator, union-attr]
 
 
 # As students
@@ -134,7 +134,7 @@ def student(
     recipe = {
         "steps": 6,
         "checkpoint_steps": 2,
-        "optimiser": {"name": "adamw", "weight_decay": 0.05, "weight_decay_norm": 0.0},
+        "optimizer": {"name": "adamw", "weight_decay": 0.05, "weight_decay_norm": 0.0},
         "schedule": {"base_rate": 0.002, "milestones": [5]},
         "batch_norm_momentum": None,
         "ema_decay": 0.9,
@@ -182,8 +182,8 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
         patched.setattr(Trainer, "_one_step", stops_after_three)
         assert train(specification, packed.root, stopped, 0) == EXIT_INTERRUPTED
     assert train(specification, packed.root, stopped, 0) == 0
-    for artefact in ("weights.safetensors", "metrics.jsonl"):
-        assert (stopped / artefact).read_bytes() == (whole / artefact).read_bytes()
+    for artifact in ("weights.safetensors", "metrics.jsonl"):
+        assert (stopped / artifact).read_bytes() == (whole / artifact).read_bytes()
     # The adapter is thrown away: these are the tensors of the network alone.
     tensors, _ = load_weights(whole / "weights.safetensors")
     assert set(tensors) == set(build_network(specification.model, 4, "rgb").state_dict())

@@ -11,17 +11,17 @@ from loopback_server import Resource, loopback_server
 from small_networks import built
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.experiments import PUBLISHERS
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.conversion import fit
 from pipeline_lib.models.importing.publishers import classes
 from pipeline_lib.models.importing.sources import SOURCES
-from pipeline_lib.training.networks import initialise
+from pipeline_lib.training.networks import initialize
 from pipeline_lib.training.weights import load_weights, save_weights
 
 
-def test_addresses_and_normalisations_are_torchvisions() -> None:
+def test_addresses_and_normalizations_are_torchvisions() -> None:
     for name, source in SOURCES.items():
         if source.torchvision is not None:
             weights = next(iter(torchvision.models.get_model_weights(source.torchvision)))
@@ -47,12 +47,12 @@ def test_a_mismatch_lists_every_key() -> None:
     tensors["head.fc.weight"] = torch.zeros(5, 7)
     tensors["stages.conv9.weight"] = torch.zeros(1)
     with pytest.raises(UserError) as caught:
-        fit(tensors, network, ["optimiser.state"])
+        fit(tensors, network, ["optimizer.state"])
     text = str(caught.value)
     assert "1 missing" in text
     assert "stages.conv1.spatial.conv.weight" in text
     assert "2 unexpected" in text
-    assert "optimiser.state" in text
+    assert "optimizer.state" in text
     assert "stages.conv9.weight" in text
     assert "head.fc.weight: (5, 7) in the file, (5, 64) here" in text
 
@@ -93,7 +93,7 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
     assert metadata["classes"][0] == "abseiling"
     assert len(metadata["classes"]) == metadata["num_classes"] == 400
     network = built("mc3_18", 8)
-    assert initialise(network, out) == ["head.fc.bias", "head.fc.weight"]
+    assert initialize(network, out) == ["head.fc.bias", "head.fc.weight"]
     tensors, _ = load_weights(out)
     assert torch.equal(
         network.stages["conv3_x"][0].conv1.spatial.conv.weight, tensors["stages.conv3_x.0.conv1.spatial.conv.weight"]
@@ -108,9 +108,9 @@ def test_a_classifier_of_as_many_other_classes_stays_random(tmp_path: Path) -> N
     path = tmp_path / "weights.safetensors"
     save_weights(path, source.state_dict(), {"classes": ["clap", "jump up", "run"]})
     head = ["head.fc.bias", "head.fc.weight"]
-    assert initialise(built("modist_r18", 3, width=8), path, ("cook", "paint", "read")) == head
-    assert initialise(built("modist_r18", 3, width=8), path, ("jump up", "clap", "run")) == head
-    assert initialise(built("modist_r18", 3, width=8), path, ("clap", "jump_up", "run")) == []
+    assert initialize(built("modist_r18", 3, width=8), path, ("cook", "paint", "read")) == head
+    assert initialize(built("modist_r18", 3, width=8), path, ("jump up", "clap", "run")) == head
+    assert initialize(built("modist_r18", 3, width=8), path, ("clap", "jump_up", "run")) == []
 
 
 def test_offline_names_the_file_and_its_place(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

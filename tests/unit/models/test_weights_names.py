@@ -114,7 +114,7 @@ def test_slims_2d_inception_is_read_with_its_misnamed_layer() -> None:
     )
 
 
-def test_a_stem_for_flow_is_the_mean_over_the_colours() -> None:
+def test_a_stem_for_flow_is_the_mean_over_the_colors() -> None:
     theirs = torchvision.models.video.mc3_18(weights=None, num_classes=5)
     source = SOURCES["torchvision/mc3_18"]
     rgb, _ = convert(source, theirs.state_dict())

@@ -1,4 +1,4 @@
-"""Training and evaluation by an experiment's name: the rules' own specification, and changes that touch no artefact."""
+"""Training and evaluation by an experiment's name: the rules' own specification, and changes that touch no artifact."""
 
 import json
 from argparse import ArgumentParser, Namespace

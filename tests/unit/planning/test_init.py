@@ -17,7 +17,7 @@ from pipeline_lib.cli import init
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.importers import read_listing
 from pipeline_lib.manifests.schema import ListedVideo
-from pipeline_lib.manifests.source_groups import RULES, recognised
+from pipeline_lib.manifests.source_groups import RULES, recognized
 from pipeline_lib.manifests.tables import group_of
 from pipeline_lib.media.ffmpeg import ffmpeg_executable
 from pipeline_lib.planning import own_videos
@@ -108,7 +108,7 @@ def test_no_source_is_divided_and_both_lists_have_every_class(
 )
 def test_names_tell_their_sources_or_nothing_is_claimed(names: list[str], groups: int | None) -> None:
     videos = [ListedVideo(name, (name.split("/")[0],), ("",), (name,)) for name in names]
-    rule = recognised(videos)
+    rule = recognized(videos)
     assert (rule is None) == (groups is None)
     if rule is not None:
         assert rule in RULES and len({group_of(name, rule.pattern) for name in names}) == groups
@@ -174,7 +174,7 @@ def test_sizes_and_rates_follow_the_videos(
     ("batch", "num_frames", "crop", "has_small_maps", "expected"),
     [
         (24, 64, 224, True, 6),
-        # Not 6 and 2: a batch normalisation learns little from two clips.
+        # Not 6 and 2: a batch normalization learns little from two clips.
         (8, 64, 224, True, 4),
         (20, 64, 224, False, 5),
         # Small clips fit all at once, where passes of 6 would take four times as long.
@@ -209,7 +209,7 @@ def test_what_is_written_is_a_configuration_that_means_the_same(
     sampling = recipe.sampling
     sizes = ("num_frames", "spacing", "stride", "crop")
     assert [getattr(sampling, name) for name in sizes] == [getattr(proposal, name) for name in sizes]
-    assert recipe.optimiser.name == ("adamw" if start == "random" else "sgd")
+    assert recipe.optimizer.name == ("adamw" if start == "random" else "sgd")
     assert (recipe.steps, recipe.global_batch, dataset.num_shards) == (proposal.steps, proposal.batch, 2)
     assert student.trained.model.name == proposal.student.name
     assert plan.configuration.motions["gestures_flow"].bound == 4.0

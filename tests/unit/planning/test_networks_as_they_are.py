@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.errors import UserError
 
 PERSONS = "fasterrcnn_mobilenet_v3_large_320_fpn"

@@ -26,7 +26,7 @@ def overlay(planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> di
     return overlay
 
 
-def test_an_artefact_that_the_disk_does_not_give_keeps_its_time(planned: Any, overlay: dict[str, Any]) -> None:
+def test_an_artifact_that_the_disk_does_not_give_keeps_its_time(planned: Any, overlay: dict[str, Any]) -> None:
     plan = planned(overlay)
     carrier, videos = plan.layout.generated("generated"), plan.layout.media_list("generated", "train")
     before = videos.stat().st_mtime_ns
@@ -38,7 +38,7 @@ def test_an_artefact_that_the_disk_does_not_give_keeps_its_time(planned: Any, ov
     assert videos.stat().st_mtime_ns == before
 
 
-def test_another_users_artefact_is_kept_and_that_is_said(
+def test_another_users_artifact_is_kept_and_that_is_said(
     planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = planned({"output": str(tmp_path / "output")})
@@ -60,7 +60,7 @@ def test_another_users_artefact_is_kept_and_that_is_said(
     assert "frames/generated/short64_native: the code of its stage has changed" in said
 
 
-def test_an_artefact_that_snakemake_did_not_see_finish_is_whole(
+def test_an_artifact_that_snakemake_did_not_see_finish_is_whole(
     planned: Any, overlay: dict[str, Any], tmp_path: Path
 ) -> None:
     plan = planned(overlay)

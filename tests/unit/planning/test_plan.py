@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from golden_recipes import trained_names
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import build_index
 from pipeline_lib.configuration.experiments import Ensemble
 from pipeline_lib.configuration.specification import ReportSpecification
@@ -100,7 +100,7 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
     assert (specification.modality, specification.motion) == ("rgb", "tvl1_small")
     assert specification.motion_kind.bound == 8.0
     assert specification.model.name == "s3dg_slim"
-    # The catalogue's options of the name beside the experiment's own.
+    # The catalog's options of the name beside the experiment's own.
     assert specification.model.options["gates"] == "branches"
     assert specification.model.options["depth_multiplier"] == 0.25
     assert (specification.objective.endpoint, specification.objective.weight) == ("Mixed_4f", 100.0)
@@ -198,7 +198,7 @@ def test_runs_meet_the_run_that_they_start_from(planned: Any) -> None:
     )
     assert plan.run("d3d_demo", 1, 4).training.start == "baseline_demo/1-4"
     assert plan.run("d3d_demo", 1, 0).training.start == "baseline_demo/1-3"
-    # Another data set: its only split, whatever the follower's.
+    # Another dataset: its only split, whatever the follower's.
     assert plan.run("d3d_ucf101", 3, 0).training.start == "d3d_k400/1-0"
     with pytest.raises(UserError, match=r"no run d3d_ucf101/4-0"):
         plan.run("d3d_ucf101", 4, 0)
@@ -209,7 +209,7 @@ def test_a_source_that_has_seen_the_validation_clips_is_refused(planned: Any) ->
     assert plan.run("d3d_k600_ucf101", 1, 0).training.start == "d3d_ucf101/1-0"
     with pytest.raises(UserError, match="has no split 2"):
         plan.run("d3d_k600_ucf101", 2, 0)
-    # A part of a data set has the lists of the whole.
+    # A part of a dataset has the lists of the whole.
     part = {"datasets": {"ucf101_small": {"subset_of": "ucf101", "filter": {"per_class": {"train": 5}}}}}
     tuned = {"dataset": "ucf101_small", "splits": [1, 2], "start": "d3d_ucf101"}
     with pytest.raises(UserError, match="has no split 2"):
@@ -392,9 +392,9 @@ def test_only_what_a_touched_target_needs_counts_as_equivalent(
     videos["num_train"] = 2
     edited = planned(overlay)
     marks = [edited.layout.generated(name) for name in names]
-    assert [stale.artefact for stale in reconcile(edited)] == marks
+    assert [stale.artifact for stale in reconcile(edited)] == marks
     reconcile(edited, accepted={edited.layout.media_list("generated", "train")})
-    assert [stale.artefact for stale in reconcile(edited)] == marks[1:]
+    assert [stale.artifact for stale in reconcile(edited)] == marks[1:]
 
 
 def test_a_report_reads_the_pictures_of_the_run_that_has_them(planned: Any) -> None:

@@ -11,8 +11,8 @@ from graphics_cards import pretend_cards
 from snakemake.cli import get_argument_parser
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.stage import sidecar_path
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.models.complexity import count
 from pipeline_lib.planning.limits import Limits

@@ -1,10 +1,10 @@
-"""Small artefacts that a report is made from."""
+"""Small artifacts that a report is made from."""
 
 import pytest
 from report_tree import PROTOCOL
 from small_tree import make_run, make_tree, training_specification
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.specification import (
     EnsembleSpecification,
     EvaluationSpecification,

@@ -4,7 +4,7 @@ import html
 import re
 import shutil
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import (
     ReportedExperiment,

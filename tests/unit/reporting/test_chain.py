@@ -10,10 +10,10 @@ import torch
 from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.digest import file_digest
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.sealing import sealed, write_sealed_json
-from pipeline_lib.artefacts.stage import sidecar_path
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.sealing import sealed, write_sealed_json
+from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import EnsembleSpecification, EvaluationSpecification
 from pipeline_lib.errors import UserError
@@ -87,7 +87,7 @@ def test_changed_and_missing_inputs_are_told(tree: Layout, capsys: pytest.Captur
     assert any(problem.endswith("missing") for problem in chain_of(path).problems())
 
 
-def test_every_artefact_has_a_chain(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_artifact_has_a_chain(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     training = training_specification("baseline")
     specification = EvaluationSpecification(training=training, protocol_name="near", protocol=Protocol(num_clips=1))
     retrieve(specification, tree.root, tree.retrieval("baseline", "1", "0", "near"), 1)
@@ -165,7 +165,7 @@ def test_imported_weights_end_a_chain_with_their_source(tree: Layout) -> None:
 def test_other_paths_are_refused(tree: Layout, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no such file"):
         chain_of(tree.root / "evaluations" / "absent")
-    with pytest.raises(UserError, match="not one artefact"):
+    with pytest.raises(UserError, match="not one artifact"):
         chain_of(tmp_path)
-    with pytest.raises(UserError, match="not one artefact"):
+    with pytest.raises(UserError, match="not one artifact"):
         chain_of(tree.root / "evaluations" / "both")

@@ -13,11 +13,11 @@ from matplotlib.image import imread
 
 from pipeline_lib.planning.plan import load_plan
 from pipeline_lib.reporting.collect import Curve
-from pipeline_lib.reporting.drawings.leads import RECOGNISED, leads
+from pipeline_lib.reporting.drawings.leads import RECOGNIZED, leads
 from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.results import signed
 
-# Data set → the step of its table's first column.
+# Dataset → the step of its table's first column.
 TABLES = {"egogestar": 200, "jhmdb": 300}
 ROWS = {
     "d3d_mixed4f": "D3D at `Mixed_4f`, λ = 100",
@@ -40,9 +40,9 @@ def published(repository: Path, dataset: str) -> Records:
 
 
 def curves(runs: Records) -> list[Curve]:
-    logs = [(run, run["curves"].get(RECOGNISED, {})) for run in runs]
+    logs = [(run, run["curves"].get(RECOGNIZED, {})) for run in runs]
     return [
-        Curve(np.array([*map(int, log)]), {RECOGNISED: np.array([*log.values()])}, run["split"], run["seed"])
+        Curve(np.array([*map(int, log)]), {RECOGNIZED: np.array([*log.values()])}, run["split"], run["seed"])
         for run, log in logs
     ]
 
@@ -75,12 +75,12 @@ def row(label: str, own: Records, baseline: Records, step: int) -> str:
     if own is not baseline:
         lead, gain = leads(curves(own), curves(baseline)).get(step), difference(own, baseline)
     has_halfway = own is baseline or lead is not None
-    halfway = cells([curve.logged(RECOGNISED)[step] for curve in curves(own)], lead) if has_halfway else "|"
+    halfway = cells([curve.logged(RECOGNIZED)[step] for curve in curves(own)], lead) if has_halfway else "|"
     return f"| {label} | {halfway} | {cells([run['metrics']['video_top1'] for run in own], gain)} |"
 
 
 def by_experiment(records: Records) -> dict[str, Records]:
-    """The runs of each experiment, whose name is without that of its data set."""
+    """The runs of each experiment, whose name is without that of its dataset."""
     runs: dict[str, Records] = {}
     for run in records:
         runs.setdefault(run["experiment"].partition("_")[2], []).append(run)
@@ -177,7 +177,7 @@ def table_of_starts(records: Records, protocol: str, step: int | None) -> str:
         columns = [cells([run["metrics"]["video_top1"] for run in own], gain)]
         if step is not None:
             lead = None if own is modist else leads(curves(modist), curves(own))[step]
-            columns.insert(0, cells([curve.logged(RECOGNISED)[step] for curve in curves(own)], lead))
+            columns.insert(0, cells([curve.logged(RECOGNIZED)[step] for curve in curves(own)], lead))
         rows.append(f"| {label} | {' | '.join(columns)} |")
     return "\n".join(rows)
 

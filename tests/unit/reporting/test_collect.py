@@ -1,4 +1,4 @@
-"""What a report counts of a data set."""
+"""What a report counts of a dataset."""
 
 from pathlib import Path
 

@@ -16,8 +16,8 @@ from report_tree import reported
 from scipy.stats import ttest_rel
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import ReportedExperiment, ReportSpecification
 from pipeline_lib.evaluation.gradcam_maps import GradCam
@@ -45,7 +45,7 @@ PROTOCOLS = {f"clips_{n}": Protocol(num_clips=n) for n in (1, 5, 10)} | {"whole"
 
 
 def result(one: ReportedExperiment, protocol: str, *shares: float) -> Result:
-    """An experiment's result: a run per share of videos that are recognised."""
+    """An experiment's result: a run per share of videos that are recognized."""
     runs = [
         EvaluatedRun(
             1, seed, {"task": "classification", "metrics": {"video_top1": share, "clip_top1": share / 2}}, Path()

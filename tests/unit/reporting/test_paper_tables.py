@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from small_tree import make_run, make_tree, training_specification
 
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import EvaluationSpecification, ReportedExperiment, ReportSpecification
 from pipeline_lib.configuration.tables import PaperTable
@@ -86,7 +86,7 @@ def test_parameters_are_counted_from_the_experiments_own_network(report: Report)
     assert view.lines[1].cells[1].printed == "11.56"
     assert view.lines[1].cells[1].ours == f"{expected.parameters / 1e6:.2f}"
     assert view.heads == ["Top-1", "Params (M)", "Training (h)"]
-    # Artefacts hold no time, so that ours is not shown.
+    # Artifacts hold no time, so that ours is not shown.
     assert (view.lines[1].cells[2].printed, view.lines[1].cells[2].ours) == ("3.0", "")
 
 

@@ -1,4 +1,4 @@
-"""The report from real small artefacts: self-contained, deterministic, and saying what the artefacts say."""
+"""The report from real small artifacts: self-contained, deterministic, and saying what the artifacts say."""
 
 import dataclasses
 import json
@@ -15,10 +15,10 @@ from report_tree import SPECIFICATION, copy_folder, printed, reported, text_of
 from small_tree import CLASSES
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import beside_digests, content_digest, read_record
-from pipeline_lib.artefacts.sealing import write_sealed_json
-from pipeline_lib.artefacts.tables import read_table, write_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import beside_digests, content_digest, read_record
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.configuration.specification import (
     ReportedExperiment,
     ReportSpecification,
@@ -110,7 +110,7 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
     assert link.problems() == []
 
 
-def test_equal_artefacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
+def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
     # Another process, with another hash seed.
     command = [sys.executable, "-m", "pipeline_lib", "report", "--specification", SPECIFICATION.model_dump_json()]
@@ -349,13 +349,13 @@ def test_grids_are_no_wider_than_a_phone() -> None:
     assert [width for width in widths if "100%" not in width and int(width.removesuffix("px")) > 300] == []
 
 
-def test_numbers_on_colour_are_readable_in_both_themes() -> None:
+def test_numbers_on_color_are_readable_in_both_themes() -> None:
     style = Path("pipeline_lib/reporting/page.css").read_text(encoding="utf-8")
     themes = [dict(re.findall(r"--(\w+): (#\w{6})", part)) for part in style.split("@media (prefers-color")[:2]]
     written = re.search(r"\.heat td\.strong { color: ([^;]*); }", style)
     assert written is not None
 
-    def colour(text: str) -> np.ndarray:
+    def color(text: str) -> np.ndarray:
         return np.array([int(text[place : place + 2], 16) for place in (1, 3, 5)]) / 255
 
     def luminance(rgb: np.ndarray) -> float:
@@ -363,9 +363,9 @@ def test_numbers_on_colour_are_readable_in_both_themes() -> None:
         return float(np.where(rgb <= 0.04045, rgb / 12.92, ((rgb + 0.055) / 1.055) ** 2.4) @ [0.2126, 0.7152, 0.0722])
 
     for theme in themes:
-        text = luminance(colour(theme.get(written[1].removeprefix("var(--").removesuffix(")"), written[1])))
+        text = luminance(color(theme.get(written[1].removeprefix("var(--").removesuffix(")"), written[1])))
         for share in (0.8, 1.0):
-            mixed = 0.78 * share * colour(theme["accent"]) + (1 - 0.78 * share) * colour(theme["panel"])
+            mixed = 0.78 * share * color(theme["accent"]) + (1 - 0.78 * share) * color(theme["panel"])
             low, high = sorted((text, luminance(mixed)))
             assert (high + 0.05) / (low + 0.05) > 3.5
 
@@ -439,7 +439,7 @@ def test_terminal_tables_are_aligned(tree: Layout) -> None:
     assert len({len(line.split("  ")[0]) for line in shown.splitlines()[2:3]}) == 1
 
 
-def test_a_pretraining_shows_its_neighbours_and_its_monitor(tree: Layout, tmp_path: Path) -> None:
+def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     log = layout.experiment("baseline", "1", "0") / "metrics.jsonl"
     log.write_text("".join(json.dumps({"step": n, "total": 1.0 / n, "knn_top1": 0.01 * n}) + "\n" for n in range(1, 9)))

@@ -14,19 +14,19 @@ import simplejpeg
 from matplotlib.text import Text
 from report_tree import SPECIFICATION, copy_folder, text_of
 
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.records import read_record
-from pipeline_lib.artefacts.sealing import DamageError, write_sealed_json
-from pipeline_lib.artefacts.stage import sidecar_path
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.sealing import DamageError, write_sealed_json
+from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.media.shards import Shard
 from pipeline_lib.reporting.collect import Curve, collect, read_curve
 from pipeline_lib.reporting.compare import compare
 from pipeline_lib.reporting.costs import costs, costs_text
 from pipeline_lib.reporting.drawings.training import errors, losses, smoothed
-from pipeline_lib.reporting.flow_pictures import colour_wheel_picture, galleries, motion_picture
+from pipeline_lib.reporting.flow_pictures import color_wheel_picture, galleries, motion_picture
 from pipeline_lib.reporting.mistake_pictures import NUM_MISTAKES, mistake_galleries
 from pipeline_lib.reporting.report import page, write_report
-from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognised
+from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognized
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.drawing import Drawn
 
@@ -40,7 +40,7 @@ def test_flow_pictures_show_the_stored_flow(tree: Layout) -> None:
     assert strip.longest == pytest.approx(np.hypot(18, 20) * 20 / 127, rel=0.02)
     right = motion_picture(np.stack([np.full((4, 4), 5.0), np.zeros((4, 4))]), 5.0)
     assert right[0, 0].tolist() == pytest.approx([255, 0, 0], abs=12)
-    assert colour_wheel_picture().uri.startswith("data:image/png;base64,")
+    assert color_wheel_picture().uri.startswith("data:image/png;base64,")
 
 
 def test_without_shards_there_are_no_pictures_but_a_page(tree: Layout, tmp_path: Path) -> None:
@@ -82,9 +82,9 @@ def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_p
     for name in ("baseline", "teacher", "rgb_flow"):
         missed = {entry[1] for entry in wrong_videos(tree.scores(name, "1", "0", "two_clips"))}
         for one in gallery.shown:
-            assert (name in one.recognised_by) == (one.mistake.id not in missed), (name, one.mistake.id)
+            assert (name in one.recognized_by) == (one.mistake.id not in missed), (name, one.mistake.id)
     assert confident_mistakes(ScoreFile(scores), 1).most_confident == [gallery.shown[0].mistake]
-    assert recognised(ScoreFile(scores), ["unknown", wrong[0][1]]) == set()
+    assert recognized(ScoreFile(scores), ["unknown", wrong[0][1]]) == set()
 
     # The middle picture is the video's middle frame.
     one = gallery.shown[0]

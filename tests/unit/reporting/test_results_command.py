@@ -8,7 +8,7 @@ import pytest
 from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
+from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import (
     EnsembleSpecification,

@@ -1,4 +1,4 @@
-"""Bits that change and files that are cut: ``verify`` finds them in every artefact, and so does what reads it."""
+"""Bits that change and files that are cut: ``verify`` finds them in every artifact, and so does what reads it."""
 
 import os
 import shutil
@@ -13,10 +13,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.layout import Layout
-from pipeline_lib.artefacts.sealing import DamageError
-from pipeline_lib.artefacts.stage import sidecar_path
-from pipeline_lib.artefacts.tables import check_table
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.stage import sidecar_path
+from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.clips.index import build_index
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.explanation import explain
@@ -107,7 +107,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
 
 RUN = ("teacher_demo", "1", "0")
 PLACE = ("generated", "short64_native", "farneback", "000")
-# Every kind of artefact: where it lies, and what the stages behind it read of it.
+# Every kind of artifact: where it lies, and what the stages behind it read of it.
 KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], object] | None]] = {
     "frames": (lambda at: at.frames(*PLACE[:2], "000"), lambda _, path: Shard(path).verify()),
     "motion": (lambda at: at.motion(*PLACE), lambda _, path: Shard(path).verify()),
@@ -168,7 +168,7 @@ def test_a_whole_project_is_sound_and_every_kind_is_checked(
         for path in project.layout.root.rglob("*")
     )
     assert f"{num_files} files" in text and "0 damaged, 0 missing" in text and "no checksum" not in text
-    # Without sidecars the artefacts' own checksums are checked.
+    # Without sidecars the artifacts' own checksums are checked.
     monkeypatch.setattr(verification, "_expected", lambda paths: ({}, {}))
     found = verify(project.layout.root, 1)
     assert found.is_sound and {path.suffix for path in found.unknown} == {".mp4", ".csv"}
@@ -253,13 +253,13 @@ def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Pro
     shutil.copytree(project.layout.root, root)
     plan = load_plan(Path(__file__).parents[3], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
     frames, motion = plan.layout.frames(*PLACE[:2], "000"), plan.layout.motion(*PLACE)
-    assert frames not in {one.artefact for one in reconcile(plan)}
+    assert frames not in {one.artifact for one in reconcile(plan)}
     os.truncate(frames, frames.stat().st_size // 2)
-    found = {one.artefact: one.reason for one in reconcile(plan)}
+    found = {one.artifact: one.reason for one in reconcile(plan)}
     assert "damaged" in found[frames] and motion not in found
 
 
-def test_what_is_missing_beside_an_artefact_is_named(project: Project, tmp_path: Path) -> None:
+def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path: Path) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
     layout = Layout(root)
@@ -280,4 +280,4 @@ def test_a_folder_that_is_not_there_is_refused(tmp_path: Path, capsys: pytest.Ca
     assert "there is no such folder" in capsys.readouterr().err
     (tmp_path / "notes.txt").write_text("nothing of ours")
     assert main(["verify", str(tmp_path)]) == 2
-    assert "no artefact lies in it" in capsys.readouterr().err
+    assert "no artifact lies in it" in capsys.readouterr().err

@@ -9,7 +9,7 @@ import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.configuration.specification import EvaluationSpecification, TrainingSpecification
 from pipeline_lib.detection.average_precision import judge, mean_average_precision
 from pipeline_lib.detection.boxes import Boxes

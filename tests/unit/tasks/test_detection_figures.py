@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.records import make_record
+from pipeline_lib.artifacts.records import make_record
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import ReportedExperiment
 from pipeline_lib.detection.boxes import Boxes

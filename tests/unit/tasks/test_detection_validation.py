@@ -9,7 +9,7 @@ import pytest
 import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 
-from pipeline_lib.artefacts.tables import read_table, write_table
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.clips.keyframe_clips import keyframes_of
 from pipeline_lib.tasks.detection.task import Detection
 from pipeline_lib.tasks.outputs import Forward

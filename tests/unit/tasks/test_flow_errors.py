@@ -12,7 +12,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.artefacts.sealing import DamageError
+from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.clips.sampling import ClipRequest
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.configuration.objectives import FlowRegression

@@ -116,22 +116,22 @@ def prepared(packed: PackedSet, **objective_settings: Any) -> tuple[Any, Any, An
 def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, class_agnostic: bool) -> None:
     objective, clips, module = prepared(packed, class_agnostic_boxes=class_agnostic)
     batch = to_network_input(clips.__getitems__([0, 1]), torch.device("cpu"))
-    optimiser = torch.optim.Adam([one for one in module.parameters() if one.requires_grad], lr=0.01)
+    optimizer = torch.optim.Adam([one for one in module.parameters() if one.requires_grad], lr=0.01)
     module.train()
     for _ in range(48):
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         objective.losses(module, batch)["total"].backward()
-        optimiser.step()
+        optimizer.step()
     with torch.no_grad():
         found = detect(module.eval().network, batch["rgb"], batch["boxes"])
     size = torch.tensor([64.0, 36.0, 64.0, 36.0])
-    recognised = []
+    recognized = []
     for (clip, *corners), target in zip(batch["boxes"].tolist(), batch["targets"], strict=True):
         if target.any():
             own = found[int(clip)]
             near = own[box_iou(torch.tensor([corners]), own[:, :4] * size)[0] >= 0.5, 4:]
-            recognised.append(len(near) > 0 and bool(target[near.amax(dim=0).argmax()]))
-    assert len(recognised) == 4 and sum(recognised) >= 3
+            recognized.append(len(near) > 0 and bool(target[near.amax(dim=0).argmax()]))
+    assert len(recognized) == 4 and sum(recognized) >= 3
 
 
 def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedSet) -> None:

@@ -27,7 +27,7 @@ from pipeline_lib.tasks.classification.metrics import (
 from pipeline_lib.tasks.classification.presentation import PRESENTATION
 from pipeline_lib.tasks.classification.scores import (
     Clips,
-    LabelledVideo,
+    LabeledVideo,
     MemoryScores,
     ScoreFile,
     Scores,
@@ -44,7 +44,7 @@ def random_scores(
     generator = np.random.default_rng(seed)
     names = tuple(f"class {index}" for index in range(num_classes))
     truth = np.random.default_rng(99 if labels == "same" else seed).integers(num_classes, size=num_videos)
-    videos = tuple(LabelledVideo(f"v{row:04d}", "validation", (names[truth[row]],)) for row in range(num_videos))
+    videos = tuple(LabeledVideo(f"v{row:04d}", "validation", (names[truth[row]],)) for row in range(num_videos))
     video = np.repeat(np.arange(num_videos, dtype=np.int32), clips)
     logits = generator.normal(size=(num_videos * clips, num_classes)).astype(np.float32) * 2
     logits[np.arange(len(video)), truth[video]] += signal
@@ -132,7 +132,7 @@ def test_the_video_score_averages_probabilities_not_logits() -> None:
 
 
 def test_several_labels_count_once_when_one_is_hit() -> None:
-    videos = (LabelledVideo("a", "validation", ("x", "y")), LabelledVideo("b", "validation", ("z",)))
+    videos = (LabeledVideo("a", "validation", ("x", "y")), LabeledVideo("b", "validation", ("z",)))
     logits = np.array([[0, 5, 0], [0, 5, 0]], dtype=np.float32)
     clips = Clips(np.array([0, 1]), np.zeros(2, int), np.zeros(2, np.int8), logits)
     scores = MemoryScores(videos, ("x", "y", "z"), clips, {})
@@ -351,7 +351,7 @@ def test_per_class_differences_add_up() -> None:
 
 def test_a_single_video_of_a_class_is_no_certainty(tmp_path: Path) -> None:
     names, truth = ("walk", "run"), [0, 1, 1, 1]
-    videos = [LabelledVideo(f"v{row}", "validation", (names[label],)) for row, label in enumerate(truth)]
+    videos = [LabeledVideo(f"v{row}", "validation", (names[label],)) for row, label in enumerate(truth)]
     place = np.arange(4)
     for name, predicted in (("first", [0, 1, 1, 0]), ("second", [1, 0, 1, 0])):
         clips = Clips(place.astype(np.int32), 0 * place, np.zeros(4, np.int8), np.eye(2, dtype=np.float32)[predicted])
@@ -405,7 +405,7 @@ def test_ensemble_of_sure_members_does_not_underflow(tmp_path: Path) -> None:
 
 def test_an_unknown_label_is_refused() -> None:
     scores = random_scores(1, num_videos=1)
-    other = replaced(scores, videos=(LabelledVideo("v0000", "validation", ("juggling",)),))
+    other = replaced(scores, videos=(LabeledVideo("v0000", "validation", ("juggling",)),))
     with pytest.raises(UserError, match="'juggling'"):
         Evaluation(other)
 

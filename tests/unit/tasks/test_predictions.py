@@ -12,7 +12,7 @@ from small_tree import make_run, make_tree, training_specification
 from whole_scores import whole
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.cli.evaluate import describe
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import EvaluationSpecification
@@ -26,13 +26,13 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
     layout = make_tree(tmp_path_factory.mktemp("predictions") / "output", num_videos=8)
     table = pd.read_parquet(layout.manifest("tiny"))
     asked = table["subset_1"] == "validation"
-    table.loc[asked, "subset_1"] = "unlabelled"
+    table.loc[asked, "subset_1"] = "unlabeled"
     table["labels"] = [[] if without else labels for without, labels in zip(asked, table["labels"], strict=True)]
     write_table(layout.manifest("tiny"), pa.Table.from_pandas(table))
     training = training_specification("baseline")
     make_run(layout, training)
     place = layout.evaluation("baseline", "1", "0", "asked")
-    protocol = Protocol(num_clips=2, subset="unlabelled")
+    protocol = Protocol(num_clips=2, subset="unlabeled")
     specification = EvaluationSpecification(training=training, protocol_name="asked", protocol=protocol)
     record = evaluate(specification, layout.root, place, 1)
     assert record["metrics"] == {}

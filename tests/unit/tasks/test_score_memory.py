@@ -1,4 +1,4 @@
-"""No process holds the logits of a data set: written, read, judged and combined, they pass through."""
+"""No process holds the logits of a dataset: written, read, judged and combined, they pass through."""
 
 import tracemalloc
 from collections.abc import Callable
@@ -13,12 +13,12 @@ from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.combination import combine
 from pipeline_lib.tasks.classification.comparison import student_teacher_distance
 from pipeline_lib.tasks.classification.metrics import Evaluation
-from pipeline_lib.tasks.classification.scores import LabelledVideo, ScoreFile, ScoresPart
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, ScoresPart
 
 NUM_VIDEOS, NUM_CLIPS, NUM_CLASSES = 600, 40, 400
 FILE_BYTES = 4 * NUM_VIDEOS * NUM_CLIPS * NUM_CLASSES
 CLASSES = [f"class {number}" for number in range(NUM_CLASSES)]
-VIDEOS = [LabelledVideo(f"v{row:05d}", "validation", (CLASSES[row % NUM_CLASSES],)) for row in range(NUM_VIDEOS)]
+VIDEOS = [LabeledVideo(f"v{row:05d}", "validation", (CLASSES[row % NUM_CLASSES],)) for row in range(NUM_VIDEOS)]
 
 
 def peak_of(work: Callable[[], object]) -> int:

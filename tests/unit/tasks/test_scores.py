@@ -10,13 +10,13 @@ from whole_scores import whole
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.results import read_metrics, write_metrics
 from pipeline_lib.tasks.classification.metrics import figures
-from pipeline_lib.tasks.classification.scores import LabelledVideo, ScoreFile, ScoresPart, label_indices
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, ScoresPart, label_indices
 
 CLASSES = ("air drumming", "abseiling", "çà et là")
 VIDEOS = [
-    LabelledVideo("-abc_000001_000011", "validation", ("abseiling",)),
-    LabelledVideo("Xyz_000001_000011", "validation", ("çà et là", "air drumming")),
-    LabelledVideo("zzz", "validation", ("abseiling",)),
+    LabeledVideo("-abc_000001_000011", "validation", ("abseiling",)),
+    LabeledVideo("Xyz_000001_000011", "validation", ("çà et là", "air drumming")),
+    LabeledVideo("zzz", "validation", ("abseiling",)),
 ]
 RECORD = {"inputs": {"manifests/kinetics/summary.json": "0" * 64}, "digest": "1"}
 

@@ -1,4 +1,4 @@
-"""Normalisations that several processes share: which kind runs where, and back to plain ones for one process alone."""
+"""Normalizations that several processes share: which kind runs where, and back to plain ones for one process alone."""
 
 import pytest
 import torch
@@ -7,27 +7,27 @@ from torch import nn
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.models.layers import batch_norm
 from pipeline_lib.training.batch_norm import (
-    SynchronisedBatchNorm3d,
+    SynchronizedBatchNorm3d,
     batch_norms,
     freeze,
     reestimate,
     separate,
-    synchronise,
+    synchronize,
 )
 from pipeline_lib.training.networks import build_network
 from pipeline_lib.training.objectives.classification import FrozenForward
 
 
 @pytest.mark.parametrize("scale", [True, False])
-@pytest.mark.parametrize(("device", "kind"), [("cpu", SynchronisedBatchNorm3d), ("cuda", nn.SyncBatchNorm)])
-def test_synchronised_norms_hold_the_same_tensors_and_can_be_undone(device, kind, scale):
+@pytest.mark.parametrize(("device", "kind"), [("cpu", SynchronizedBatchNorm3d), ("cuda", nn.SyncBatchNorm)])
+def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind, scale):
     network = nn.Sequential(nn.Conv3d(3, 4, 1), nn.Sequential(batch_norm(4, eps=0.01, momentum=0.3, scale=scale)))
     network.eval()
     before = network.state_dict(keep_vars=True)
     clip = torch.randn(2, 3, 2, 4, 4)
     expected = network(clip)
     for change, found in (
-        (lambda: synchronise(network, torch.device(device)), kind),
+        (lambda: synchronize(network, torch.device(device)), kind),
         (lambda: separate(network), None),
     ):
         change()
@@ -40,11 +40,11 @@ def test_synchronised_norms_hold_the_same_tensors_and_can_be_undone(device, kind
     assert torch.equal(network(clip), expected)
 
 
-def test_a_standardised_classifier_sees_the_clips_of_all_processes():
+def test_a_standardized_classifier_sees_the_clips_of_all_processes():
     network = build_network(Model(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
-    module = FrozenForward(network, standardised=True)
-    synchronise(module, torch.device("cpu"))
-    assert [type(norm) for norm in batch_norms(module.network.head)] == [SynchronisedBatchNorm3d]
+    module = FrozenForward(network, standardized=True)
+    synchronize(module, torch.device("cpu"))
+    assert [type(norm) for norm in batch_norms(module.network.head)] == [SynchronizedBatchNorm3d]
 
 
 def test_frozen_norms_do_not_change_in_training():

@@ -13,8 +13,8 @@ import torch
 import torch.nn.functional as F
 from packed_set import CLASSES, PackedSet, make_packed_set, tiny_training
 
-from pipeline_lib.artefacts.records import read_record
-from pipeline_lib.artefacts.tables import write_table
+from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.dataset import ClipReader
 from pipeline_lib.clips.index import build_index
@@ -189,7 +189,7 @@ def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_trai
         assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch / 20, name
         assert count in (0, *range(8, 257)), name
     recipe = Recipe.model_validate(tiny := {
-        "source": "", "optimiser": {}, "schedule": {"base_rate": 0.1}, "sampling": {"crop": 224},
+        "source": "", "optimizer": {}, "schedule": {"base_rate": 0.1}, "sampling": {"crop": 224},
         "steps": 200, "global_batch": 8,
     })  # fmt: skip
     assert validation.curve_videos(recipe) == 8

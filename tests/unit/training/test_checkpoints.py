@@ -10,7 +10,7 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.errors import UserError
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.metrics_log import Means, MetricsLog

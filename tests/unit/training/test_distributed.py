@@ -35,8 +35,8 @@ def losses(folder: Path) -> list[float]:
     return [line["total"] for line in lines(folder) if "total" in line]
 
 
-def synchronised(packed: PackedSet, **recipe: object) -> TrainingSpecification:
-    return tiny_training(packed, recipe={"dropout": 0.0, "synchronise_batch_norm": True, "steps": 6, **recipe})
+def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpecification:
+    return tiny_training(packed, recipe={"dropout": 0.0, "synchronize_batch_norm": True, "steps": 6, **recipe})
 
 
 def train_words(specification: TrainingSpecification, packed: PackedSet, output: Path) -> list[str]:
@@ -49,7 +49,7 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # Three videos: the processes' shares of the validation are not equal.
-    specification = synchronised(packed, reestimate_batch_norm=2, validation_steps=3, validation_videos=3)
+    specification = synchronized(packed, reestimate_batch_norm=2, validation_steps=3, validation_videos=3)
     train(specification, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(specification, packed, tmp_path / "two", 2)
     assert "global batch 4 = 2 clips per forward pass × 2 processes × 1 accumulated passes" in printed
@@ -68,7 +68,7 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
 PLANS: dict[str, dict[str, object]] = {
     "4 groups": {"global_batch": 8, "batch_norm_batch": 2},
     "7 groups": {"global_batch": 14, "batch_norm_batch": 2},
-    "3, 3, 2 clips": {"global_batch": 8, "batch_norm_batch": 3, "optimiser": {"clip_gradient_norm": 1.0}},
+    "3, 3, 2 clips": {"global_batch": 8, "batch_norm_batch": 3, "optimizer": {"clip_gradient_norm": 1.0}},
 }
 RUNS = [
     ("7 groups", 2),
@@ -107,14 +107,14 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
 
 
 @pytest.mark.parametrize("objective", ["classification", "modist"])
-def test_three_processes_share_eight_clips_of_a_batch_normalisation(packed, tmp_path, objective):
+def test_three_processes_share_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
     recipe = {"global_batch": 8, "steps": 5}
-    specification = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronised(packed, **recipe)
+    specification = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
     if objective == "modist":
         measure_strengths(packed)
     train(specification, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(specification, packed, tmp_path / "three", 3)
-    assert "3 × 1; batch normalisation sees 8 clips" in printed
+    assert "3 × 1; batch normalization sees 8 clips" in printed
     assert losses(tmp_path / "three") == pytest.approx(losses(tmp_path / "one"), rel=1e-3, abs=1e-4)
 
 
@@ -155,7 +155,7 @@ def stop_with_a_slow_disk(environment: dict[str, str], specification: str, root:
 
 
 def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
-    specification = synchronised(packed)
+    specification = synchronized(packed)
     train_in_processes(specification, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
 
 
@@ -188,7 +188,7 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
 
 @pytest.mark.soak
 def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
-    specification = synchronised(packed, steps=30, checkpoint_steps=2)
+    specification = synchronized(packed, steps=30, checkpoint_steps=2)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     nodes = start_nodes(specification, packed, whole, 4)
     try:

@@ -29,7 +29,7 @@ from pipeline_lib.reporting.drawings.predicted_flow import rows_of
 from pipeline_lib.reporting.report import write_report
 from pipeline_lib.reporting.tables import results_text
 from pipeline_lib.tasks.flow.scores import FlowScores
-from pipeline_lib.training.networks import build_network, initialise, load_network
+from pipeline_lib.training.networks import build_network, initialize, load_network
 from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjective
 from pipeline_lib.training.run import train
 from pipeline_lib.training.weights import load_weights
@@ -66,7 +66,7 @@ def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
     assert {name.partition(".")[0] for name in set(tensors) - set(before)} == {"ending"}
     # Another training that starts from it takes the network alone.
     network = build_network(probe.model, 4, "rgb")
-    assert initialise(network, packed.layout.weights("probe", "1", "0")) == []
+    assert initialize(network, packed.layout.weights("probe", "1", "0")) == []
 
 
 def test_the_evaluation_measures_held_out_flow_in_stored_pixels(

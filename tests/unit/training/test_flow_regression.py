@@ -14,7 +14,7 @@ from pipeline_lib.planning.plan import load_plan
 from pipeline_lib.planning.run import Run
 from pipeline_lib.training.networks import build_network
 from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjective, build, flow_loss
-from pipeline_lib.training.optimisers import build_optimiser
+from pipeline_lib.training.optimizers import build_optimizer
 from pipeline_lib.training.schedules import learning_rate, scaled
 
 NETWORK = Model(name="s3dg_slim", options={"depth_multiplier": 0.0625, "minimum_depth": 4})
@@ -78,7 +78,7 @@ def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
     objective = FlowRegressionObjective(training.objective, "rgb", 20.0)
     torch.manual_seed(0)
     decoder = FlowDecoder("pwc", 192)
-    # As large as the features at 3A, after normalisation, ReLU and pooling; flow of 1.5 pixels.
+    # As large as the features at 3A, after normalization, ReLU and pooling; flow of 1.5 pixels.
     features = 0.75 * torch.randn(4, 192, 1, 4, 4).abs()
     flow = (1.2 / 20.0 * torch.randn(4, 2, 1, 1, 1)).expand(-1, -1, -1, 4, 4)
     batch = {"rgb": features, "flow": flow, "labels": torch.zeros(4, dtype=torch.int64)}
@@ -87,13 +87,13 @@ def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
         return {"logits": torch.zeros(4, 400), "predicted_flow": decoder(clip)}
 
     rate = learning_rate(scaled(training.recipe.schedule, training.recipe.global_batch), 0, training.recipe.steps)
-    optimiser = build_optimiser(decoder, training.recipe.optimiser, rate)
+    optimizer = build_optimizer(decoder, training.recipe.optimizer, rate)
     losses = []
     for _ in range(12):
-        optimiser.zero_grad()
+        optimizer.zero_grad()
         found = objective.losses(student, batch)
         found["total"].backward()
-        optimiser.step()
+        optimizer.step()
         losses.append(found["flow"].item())
     assert max(losses) < 4 * losses[0], losses
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
 
-from pipeline_lib.artefacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.fingerprint import code_fingerprint
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.training.run import train
 

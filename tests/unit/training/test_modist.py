@@ -209,8 +209,8 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
         assert torch.allclose(two[name].float(), tensor.float(), rtol=1e-2, atol=1e-3), name
 
 
-@pytest.mark.parametrize("standardised", [False, True])
-def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, standardised):
+@pytest.mark.parametrize("standardized", [False, True])
+def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, standardized):
     pretraining = tiny_modist(packed, recipe={"steps": 4})
     source = packed.layout.experiment("modist_tiny", "1", "0")
     train(pretraining, packed.root, source, 0)
@@ -220,7 +220,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
         stage="finetune",
         model=pretraining.model.model_dump(),
         start="modist_tiny/1-0",
-        objective={"name": "classification", "frozen": True, "standardised": standardised},
+        objective={"name": "classification", "frozen": True, "standardized": standardized},
         recipe={"steps": 4, "dropout": 0.0, "batch_norm_momentum": None},
     )
     clip = torch.rand(3, 3, 8, 32, 32)
@@ -268,7 +268,7 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
     ("changes", "words"),
     [
         ({"objective": {"losses": ["visual", "motion"]}}, "cross"),
-        ({"recipe": {"synchronise_batch_norm": False}}, "synchronise_batch_norm"),
+        ({"recipe": {"synchronize_batch_norm": False}}, "synchronize_batch_norm"),
         ({"recipe": {"validation_steps": 2}}, "validation_steps"),
         ({"objective": {"threshold": 1.0, "threshold_of": "clip_share"}}, "threshold.*share, below 1"),
         ({"recipe": {"sampling": {"spacing": "segments", **CLIPS}}}, "sampling.*segments.*whole video"),

@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 from loopback_server import loopback_server
 from packed_set import PackedSet, make_packed_set, tiny_training
 
-from pipeline_lib.artefacts.sealing import sealed
+from pipeline_lib.artifacts.sealing import sealed
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.configuration.download import Download
 from pipeline_lib.downloads.stage import run_download
 from pipeline_lib.generation.stage import generate
 from pipeline_lib.media.shards import ShardPart
-from pipeline_lib.tasks.classification.scores import LabelledVideo, ScoresPart
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoresPart
 from pipeline_lib.training.metrics_log import MetricsLog
 from pipeline_lib.training.run import train
 from pipeline_lib.training.saving import Saving
@@ -65,7 +65,7 @@ def scores(final: Path, ids: Iterable[str], finish: bool) -> None:
                 logits = np.arange(6, dtype=np.float32).reshape(2, 3) + IDS.index(id)
                 part.add(id, np.array([0, 5]), np.zeros(2, np.int8), logits)
         if finish:
-            part.write([LabelledVideo(id, "validation", ("a",)) for id in IDS], {"stage": "test"})
+            part.write([LabeledVideo(id, "validation", ("a",)) for id in IDS], {"stage": "test"})
 
 
 @pytest.mark.parametrize("make", [frames, scores])

@@ -61,7 +61,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         motion="exact",
         motion_kind={"method": "tvl1", "bound": 20.0},
         start="flow_tiny/1-0",
-        recipe={**recipe, "optimiser": {"name": "adamw", "weight_decay": 0.0}, "schedule": {"base_rate": 0.003}},
+        recipe={**recipe, "optimizer": {"name": "adamw", "weight_decay": 0.0}, "schedule": {"base_rate": 0.003}},
         objective={
             "name": "flow_regression",
             "endpoint": "predicted_flow",

@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from pipeline_lib.configuration.training import Colours, Recipe
+from pipeline_lib.configuration.training import Colors, Recipe
 from pipeline_lib.training.batch_plan import plan_batches
 from pipeline_lib.training.schedules import learning_rate, scaled
 
@@ -24,7 +24,7 @@ def rate(recipe: Recipe, step: int) -> float:
 def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
     recipe = load(name)
     for num_ranks in (1, 2, 3, 8):
-        plan = plan_batches(recipe, num_ranks, recipe.synchronise_batch_norm)
+        plan = plan_batches(recipe, num_ranks, recipe.synchronize_batch_norm)
         assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch
     assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch).base_rate
     # On Something-something S3D-G trains "at learning rate of 0.1 for 10k steps" (section 3.2).
@@ -128,14 +128,14 @@ def test_geometry_and_time_are_the_papers():
             assert (sampling.frames_per_second, sampling.past_end) == (30.0, "clamp"), path.stem
 
 
-def test_modists_fine_tuning_has_the_releases_colours_and_precise_statistics():
+def test_modists_fine_tuning_has_the_releases_colors_and_precise_statistics():
     full = load("modist_full")
-    assert full.sampling.colours == Colours(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.6, grey=0.5)
-    before = Colours(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.8, grey=0.2, blur=0.5)
-    assert load("modist").sampling.colours == load("modist_mini").sampling.colours == before
-    assert load("modist_linear").sampling.colours is None
+    assert full.sampling.colors == Colors(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.6, gray=0.5)
+    before = Colors(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.8, gray=0.2, blur=0.5)
+    assert load("modist").sampling.colors == load("modist_mini").sampling.colors == before
+    assert load("modist_linear").sampling.colors is None
     precise = {path.stem for path in RECIPES.glob("*.yaml") if load(path.stem).reestimate_batch_norm == 200}
     assert precise == {"modist_full", "modist_ssv2", "slow_r50"}
     # Sync-BN over 4 GPUs of 2 clips.
-    ssv2 = plan_batches(load("modist_ssv2"), 8, synchronised=True)
+    ssv2 = plan_batches(load("modist_ssv2"), 8, synchronized=True)
     assert (ssv2.groups, ssv2.micro_batch) == ((8, 8), 1)

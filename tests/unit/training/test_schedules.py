@@ -13,7 +13,7 @@ from pipeline_lib.training.schedules import learning_rate, rate_arithmetic, scal
 def recipe(**changes: object) -> Recipe:
     values = {
         "source": "test",
-        "optimiser": {},
+        "optimizer": {},
         "schedule": {"base_rate": 0.1, "milestones": [60_000, 70_000], "restarts": [75_000]},
         "steps": 80_000,
         "global_batch": 336,
@@ -67,7 +67,7 @@ def test_rates_per_clips_grow_with_the_batch():
 def test_one_number_shrinks_a_recipe_and_keeps_its_shape(trial):
     whole, short = recipe(), recipe().shrunk(trial)
     assert short.steps == max(1, round(80_000 * trial))
-    # Whole groups of batch normalisation, at least two clips, and rates in proportion to the batch.
+    # Whole groups of batch normalization, at least two clips, and rates in proportion to the batch.
     assert 2 <= short.global_batch <= max(2, round(336 * trial))
     assert short.global_batch % short.batch_norm_batch == 0
     rates = [scaled(r.schedule, r.global_batch).base_rate for r in (whole, short)]
@@ -80,11 +80,11 @@ def test_one_number_shrinks_a_recipe_and_keeps_its_shape(trial):
 
 
 @pytest.mark.parametrize(
-    ("num_ranks", "synchronised", "micro", "accumulated"),
+    ("num_ranks", "synchronized", "micro", "accumulated"),
     [(1, False, 6, 56), (4, False, 6, 14), (56, False, 6, 1), (2, True, 3, 56), (6, True, 1, 56)],
 )
-def test_accumulation_gives_the_papers_batch_on_any_devices(num_ranks, synchronised, micro, accumulated):
-    plan = plan_batches(recipe(), num_ranks, synchronised)
+def test_accumulation_gives_the_papers_batch_on_any_devices(num_ranks, synchronized, micro, accumulated):
+    plan = plan_batches(recipe(), num_ranks, synchronized)
     assert (plan.micro_batch, plan.num_accumulated) == (micro, accumulated)
     assert plan.micro_batch * plan.num_accumulated * plan.num_ranks == 336
     assert "336" in plan.arithmetic()
@@ -92,7 +92,7 @@ def test_accumulation_gives_the_papers_batch_on_any_devices(num_ranks, synchroni
 
 def test_without_a_batch_norm_batch_a_device_takes_its_share():
     assert plan_batches(recipe(batch_norm_batch=None), 4).micro_batch == 84
-    assert plan_batches(recipe(batch_norm_batch=None), 4, synchronised=True).micro_batch == 84
+    assert plan_batches(recipe(batch_norm_batch=None), 4, synchronized=True).micro_batch == 84
 
 
 def every_clip(plan: BatchPlan) -> list[int]:
@@ -104,17 +104,17 @@ def every_clip(plan: BatchPlan) -> list[int]:
     total=st.integers(1, 60),
     size=st.integers(1, 20) | st.none(),
     num_ranks=st.integers(1, 12),
-    synchronised=st.booleans(),
+    synchronized=st.booleans(),
 )
-def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(total, size, num_ranks, synchronised):
+def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(total, size, num_ranks, synchronized):
     if size is not None and size > total:
         return
     settings = recipe(global_batch=total, batch_norm_batch=size)
-    if synchronised and num_ranks > min(total, size or total, (total % size if size else 0) or total):
+    if synchronized and num_ranks > min(total, size or total, (total % size if size else 0) or total):
         with pytest.raises(UserError, match="processes cannot share"):
-            plan_batches(settings, num_ranks, synchronised)
+            plan_batches(settings, num_ranks, synchronized)
         return
-    plan = plan_batches(settings, num_ranks, synchronised)
+    plan = plan_batches(settings, num_ranks, synchronized)
     assert every_clip(plan) == list(range(total))
     assert len(plan.parts) == num_ranks and all(plan.parts)
     assert sum(plan.groups) == total
@@ -126,9 +126,9 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
     numbers = [part.number for own in plan.parts for part in own if part.counts]
     assert len(set(numbers)) == len(numbers)
     if size is not None:
-        alone = plan_batches(settings, 1, synchronised)
+        alone = plan_batches(settings, 1, synchronized)
         assert plan.groups == alone.groups
-        if not synchronised:
+        if not synchronized:
             assert {part.number: part for part in weights} == {part.number: part for part in alone.parts[0]}
     assert str(total) in plan.arithmetic()
 
@@ -144,11 +144,11 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
 )
 def test_the_papers_batches_are_said_where_they_do_not_divide(changes, num_ranks, passes):
     plan = plan_batches(recipe(**changes), num_ranks)
-    assert f"clips: {passes}; batch normalisation sees {plan.groups[0]} clips" in plan.arithmetic()
+    assert f"clips: {passes}; batch normalization sees {plan.groups[0]} clips" in plan.arithmetic()
 
 
 def test_only_what_means_nothing_is_refused():
     with pytest.raises(ValueError, match="batch_norm_batch: 512 is more than global_batch, 336"):
         recipe(batch_norm_batch=512)
     with pytest.raises(UserError, match=r"8 processes cannot share .* 6 clips .*Use at most 6 processes"):
-        plan_batches(recipe(), 8, synchronised=True)
+        plan_batches(recipe(), 8, synchronized=True)

@@ -15,7 +15,7 @@ import torch
 from packed_set import FRAME_FORMAT, PackedSet, make_packed_set, tiny_teacher, tiny_training
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artefacts.records import read_metadata
+from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.clips import decoding
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.errors import UserError
@@ -25,7 +25,7 @@ from pipeline_lib.training.signals import EXIT_INTERRUPTED
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.training.weights import load_weights, save_weights
 
-ARTEFACTS = ("weights.safetensors", "metrics.jsonl", "specification.json")
+ARTIFACTS = ("weights.safetensors", "metrics.jsonl", "specification.json")
 
 
 @pytest.fixture(scope="module")
@@ -44,7 +44,7 @@ def teacher(packed: PackedSet) -> TrainingSpecification:
 
 
 def contents(folder: Path) -> dict[str, bytes]:
-    return {name: (folder / name).read_bytes() for name in ARTEFACTS}
+    return {name: (folder / name).read_bytes() for name in ARTIFACTS}
 
 
 def lines(folder: Path) -> list[dict[str, float]]:
@@ -287,7 +287,7 @@ def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_pat
     parts = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch": 8, "batch_norm_batch": 2})
     for name, specification in (("whole", whole), ("parts", parts)):
         train(specification, packed.root, tmp_path / name, 0)
-    # Batch normalisation sees 8 clips in one and 2 in the other: close, and not equal.
+    # Batch normalization sees 8 clips in one and 2 in the other: close, and not equal.
     left, right = lines(tmp_path / "whole")[0], lines(tmp_path / "parts")[0]
     assert left["total"] == pytest.approx(right["total"], rel=0.2)
     assert left != right
@@ -395,9 +395,9 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
     assert seen == {0, 1, 2, 3, 4}
 
 
-@pytest.mark.parametrize("standardised", [False, True])
-def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, standardised):
-    changes = {"objective": {"name": "classification", "frozen": True, "standardised": standardised}}
+@pytest.mark.parametrize("standardized", [False, True])
+def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, standardized):
+    changes = {"objective": {"name": "classification", "frozen": True, "standardized": standardized}}
     changes["model"] = {"name": "f_r2d_18", "options": {"width": 8}}
     for name, steps in (("plain", 0), ("watched", 1)):
         recipe = {"steps": 4, "dropout": 0.5, "validation_steps": steps, "reestimate_batch_norm": 0}

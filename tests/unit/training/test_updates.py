@@ -1,4 +1,4 @@
-"""What one optimiser step does to the weights: clipped gradients, averaged weights, against their formulas."""
+"""What one optimizer step does to the weights: clipped gradients, averaged weights, against their formulas."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_training
 
-from pipeline_lib.training.optimisers import averaged
+from pipeline_lib.training.optimizers import averaged
 from pipeline_lib.training.run import train
 from pipeline_lib.training.weights import load_weights
 
@@ -22,7 +22,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 def trained(packed: PackedSet, output: Path, **recipe: object) -> dict[str, torch.Tensor]:
     """Tensors after a training that is the same but for the changes."""
-    defaults = {"optimiser": PLAIN, "steps": 1, "checkpoint_steps": 100}
+    defaults = {"optimizer": PLAIN, "steps": 1, "checkpoint_steps": 100}
     train(tiny_training(packed, recipe={**defaults, **recipe}), packed.root, output, 0)
     return load_weights(output / "weights.safetensors")[0]
 
@@ -39,9 +39,9 @@ def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
     first = trained(packed, tmp_path / "first", schedule={"base_rate": NO_STEP})
     free = movement(first, trained(packed, tmp_path / "free", schedule=schedule))
     clipping = {**PLAIN, "clip_gradient_norm": norm}
-    clipped = movement(first, trained(packed, tmp_path / "clipped", schedule=schedule, optimiser=clipping))
+    clipped = movement(first, trained(packed, tmp_path / "clipped", schedule=schedule, optimizer=clipping))
     loose = {**PLAIN, "clip_gradient_norm": 1e6}
-    unclipped = movement(first, trained(packed, tmp_path / "loose", schedule=schedule, optimiser=loose))
+    unclipped = movement(first, trained(packed, tmp_path / "loose", schedule=schedule, optimizer=loose))
     assert free.norm().item() > 2 * rate * norm
     assert clipped.norm().item() == pytest.approx(rate * norm, rel=1e-3)
     assert torch.nn.functional.cosine_similarity(free, clipped, dim=0).item() == pytest.approx(1.0, abs=1e-5)
@@ -54,7 +54,7 @@ def test_averaged_weights_follow_their_formula(packed, tmp_path):
     for step in range(1, num_steps + 1):
         weights = trained(packed, tmp_path / str(step), steps=step)
         for name in weights:
-            # Statistics of batch normalisation are not averaged: they are means over batches already.
+            # Statistics of batch normalization are not averaged: they are means over batches already.
             keep = 0.0 if "running" in name or "num_batches" in name else decay
             average[name] = keep * average[name] + (1 - keep) * weights[name]
     averaged = trained(packed, tmp_path / "averaged", steps=num_steps, ema_decay=decay)

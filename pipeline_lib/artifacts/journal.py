@@ -1,0 +1,215 @@
+"""Work in progress that survives a kill and a power cut: one line for each finished item, their bytes in one blob.
+
+An HDF5 file that was open at a kill may be unreadable. An append-only file loses nothing that was flushed, and the
+digest in each line shows what a power cut has damaged.
+"""
+
+import hashlib
+import itertools
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any, ClassVar, NamedTuple, Self
+
+from pipeline_lib.artifacts.atomic import named_faults, write_bytes
+from pipeline_lib.artifacts.digest import canonical_json
+
+SHAPES_NO_ARTIFACT = True
+
+_READ_BYTES = 1 << 22
+SYNC_SECONDS = 10.0
+"""How often what is appended is written through to the disk: as much work may be lost in a power cut."""
+
+
+class Entry(NamedTuple):
+    """A finished item, as plain data, with the number and the SHA-256 of its bytes in the blob."""
+
+    item: dict[str, Any]
+    num_bytes: int
+    sha256: str
+
+    def line(self, before: bytes) -> bytes:
+        """The entry as a line, which begins with a digest of its own text and of the line before it."""
+        text = canonical_json(list(self)).encode()
+        return _mark(before, text) + b" " + text + b"\n"
+
+
+def _mark(before: bytes, text: bytes) -> bytes:
+    return hashlib.sha256(before + text).hexdigest()[:16].encode()
+
+
+def _parsed(line: bytes, before: bytes) -> Entry | None:
+    """The entry of a line; None if the line is incomplete, changed or not in its place."""
+    mark, _, text = line.partition(b" ")
+    if not text.endswith(b"\n") or _mark(before, text[:-1]) != mark:
+        return None
+    return Entry(*json.loads(text))
+
+
+def _holds(blob: IO[bytes], entry: Entry) -> bool:
+    """Whether the next bytes of the blob are those of an entry."""
+    hasher, left = hashlib.sha256(), entry.num_bytes
+    while left:
+        piece = blob.read(min(left, _READ_BYTES))
+        if not piece:
+            return False
+        hasher.update(piece)
+        left -= len(piece)
+    return hasher.hexdigest() == entry.sha256
+
+
+def part_folder(final: Path) -> Path:
+    """Where the work in progress on an artifact lies."""
+    return final.parent / f".{final.name}.part"
+
+
+class Journal:
+    """The items of an artifact in the making. Use under ``artifact_lock(final)``.
+
+    The digest of the first line covers that of the work's origin (specification, code, inputs), and the digest of each
+    further line covers the line before it. So a line of another origin is not accepted, and the work starts again.
+
+    Args:
+        final: the finished artifact; the journal lies beside it in ``.{name}.part``.
+        origin: digest of what the work is made from.
+        num_reserved: bytes at the start of the blob that the journal leaves to its owner.
+
+    Attributes:
+        blob: the file with the bytes of all items, one after the other, behind the reserved ones.
+        num_bytes: number of bytes of all items.
+        entries: all items so far, those of an interrupted run first.
+        num_resumed: how many an interrupted run had finished.
+    """
+
+    def __init__(self, final: Path, origin: str, num_reserved: int = 0) -> None:
+        self.folder = part_folder(final)
+        self.blob = self.folder / "blob"
+        self._lines = self.folder / "journal"
+        self.folder.mkdir(parents=True, exist_ok=True)
+        for path in (self.blob, self._lines):
+            path.touch()
+        self.num_bytes, self.num_reserved = 0, num_reserved
+        self.entries: list[Entry] = []
+        self._origin = self._last = origin.encode()
+        self._resume()
+        self.num_resumed = len(self.entries)
+        self._bytes = open(self.blob, "r+b")
+        self._journal = open(self._lines, "ab")
+        self._synced = time.monotonic()
+
+    def _resume(self) -> None:
+        """Read the items up to the first damaged one; cut off the rest."""
+        kept = 0
+        with open(self._lines, "rb") as lines, open(self.blob, "rb") as blob:
+            blob.seek(self.num_reserved)
+            for line in lines:
+                entry = _parsed(line, self._last)
+                if entry is None or not _holds(blob, entry):
+                    break
+                kept += len(line)
+                self._last = line
+                self.num_bytes += entry.num_bytes
+                self.entries.append(entry)
+        os.truncate(self._lines, kept)
+        os.truncate(self.blob, self.num_reserved + self.num_bytes)
+
+    def append(self, item: Mapping[str, Any], pieces: Iterable[bytes | memoryview] = ()) -> Entry:
+        """Store an item and its bytes; when this returns, a kill of the process does not lose them.
+
+        Raises:
+            OSError: the disk is full or refuses; it names the file. The items before stay.
+        """
+        hasher, size = hashlib.sha256(), 0
+        with named_faults(self.blob):
+            # Write after the items: an item whose pieces raised an error may have left bytes there.
+            self._bytes.seek(self.num_reserved + self.num_bytes)
+            for piece in pieces:
+                hasher.update(piece)
+                size += self._bytes.write(piece)
+            self._bytes.flush()
+        entry = Entry(dict(item), size, hasher.hexdigest())
+        self._last = entry.line(self._last)
+        with named_faults(self._lines):
+            self._journal.write(self._last)
+            self._journal.flush()
+            if time.monotonic() - self._synced > SYNC_SECONDS:
+                # Not at every item: what a power cut loses is done again, and the digests say what it has lost.
+                os.fsync(self._bytes.fileno())
+                os.fsync(self._journal.fileno())
+                self._synced = time.monotonic()
+        self.num_bytes += size
+        self.entries.append(entry)
+        return entry
+
+    def forget(self, unwanted: Callable[[Entry], bool]) -> None:
+        """Remove entries; entries with bytes stay."""
+        self.entries = [entry for entry in self.entries if entry.num_bytes or not unwanted(entry)]
+        self._journal.close()
+        lines = [self._origin]
+        for entry in self.entries:
+            lines.append(entry.line(lines[-1]))
+        self._last = lines[-1]
+        write_bytes(self._lines, b"".join(lines[1:]))
+        self._journal = open(self._lines, "ab")
+
+    def remove(self) -> None:
+        """Remove the folder: the final artifact is written."""
+        self.close()
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def close(self) -> None:
+        """Close the files; they stay for a later run."""
+        for file in (self._bytes, self._journal):
+            # After a failed write the file tries once more. That error has been raised already.
+            with suppress(OSError):
+                file.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Part:
+    """An unfinished artifact with an item for each video, which continues after those of an interrupted run.
+
+    Use under ``artifact_lock(final)``.
+
+    Args:
+        final: path of the finished artifact.
+        origin: digest of what it is made from; see ``Journal``.
+
+    Attributes:
+        journal: its items have the ``id`` of a video each.
+        resumed: how many videos an interrupted run had finished.
+    """
+
+    num_reserved: ClassVar[int] = 0
+    """Bytes that the journal leaves free at the start of its blob."""
+
+    def __init__(self, final: Path, origin: str) -> None:
+        self.final, self.journal = final, Journal(final, origin, self.num_reserved)
+        self.resumed = self.journal.num_resumed
+
+    @property
+    def done(self) -> set[str]:
+        """Ids of the videos that it holds."""
+        return {entry.item["id"] for entry in self.journal.entries}
+
+    def places(self) -> dict[str, tuple[int, Entry]]:
+        """Id → where the bytes of a video begin in the journal's blob, and its entry."""
+        lengths = (entry.num_bytes for entry in self.journal.entries)
+        firsts = itertools.accumulate(lengths, initial=self.num_reserved)
+        return {entry.item["id"]: (first, entry) for first, entry in zip(firsts, self.journal.entries, strict=False)}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        # The part stays for a later run.
+        self.journal.close()

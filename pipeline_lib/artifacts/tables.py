@@ -1,0 +1,134 @@
+"""Parquet tables with a checksum per column, so that a reader checks just the columns that it reads."""
+
+import hashlib
+import itertools
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.digest import canonical_json, digest
+from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+SHAPES_NO_ARTIFACT = True
+
+_KEY = "checksums"
+ROWS_AT_A_TIME = 1 << 10
+"""Rows that are written, and counted in a digest, as one."""
+
+
+def _bytes(rows: "pa.Array") -> bytes:
+    """The values of some rows; they depend neither on how they are packed nor on the library's version."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    kind = rows.type
+    if not (pa.types.is_list(kind) or pa.types.is_fixed_size_list(kind)) or not pa.types.is_floating(kind.value_type):
+        return canonical_json(rows.to_pylist()).encode()
+    # Features and strengths are millions of numbers, which would take minutes as text.
+    lengths = canonical_json(pc.list_value_length(rows).to_pylist())
+    return lengths.encode() + bytes(rows.flatten().to_numpy(zero_copy_only=False).tobytes())
+
+
+def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
+    """Add the rows of a table to the digest of each of its columns."""
+    for name in table.column_names:
+        for first in range(0, table.num_rows, ROWS_AT_A_TIME):
+            rows = table[name].slice(first, ROWS_AT_A_TIME).combine_chunks()
+            digests[name].update(_bytes(rows))
+
+
+def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapping[str, Any] | None = None) -> str:
+    """Write a table as Parquet, atomically, with the checksums of its columns in the file's metadata.
+
+    Args:
+        path: of the table.
+        table: its rows; a long one in pieces of ``ROWS_AT_A_TIME``, of which the last may be shorter.
+        record: of its origin, for a table that no other artifact has the record of.
+
+    Returns:
+        The digest of its content.
+    """
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    pieces = iter([table] if isinstance(table, pa.Table) else table)
+    first = next(pieces)
+    digests = {name: hashlib.sha256() for name in first.column_names}
+    num_rows = 0
+    with atomic_path(path) as temporary:
+        with pq.ParquetWriter(temporary, first.schema, compression="zstd", store_schema=False) as writer:
+            for piece in itertools.chain([first], pieces):
+                _count(piece, digests)
+                writer.write_table(piece)
+                num_rows += piece.num_rows
+            each = {name: one.hexdigest() for name, one in digests.items()}
+            content = digest([num_rows, each])
+            told = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
+            if record is not None:
+                told["provenance"] = json.dumps(sealed({**record, "content": content}))
+            writer.add_key_value_metadata(told)
+    return content
+
+
+def column_names(path: Path, maker: str) -> list[str]:
+    """The names of a table's columns.
+
+    Raises:
+        UserError: the table is missing; ``maker`` says what makes it.
+        DamageError: it is no table.
+    """
+    import pyarrow.parquet as pq
+
+    with damage_named(path, maker):
+        names: list[str] = pq.read_schema(path).names
+    return names
+
+
+def check_table(path: Path) -> None:
+    """Read a table column by column.
+
+    Raises:
+        UserError: it is missing.
+        DamageError: it is not as it was written.
+    """
+    for name in column_names(path, "the target that makes it has not run"):
+        read_table(path, [name])
+
+
+def read_table(
+    path: Path, columns: Sequence[str] | None = None, maker: str = "`manifest build` makes it"
+) -> "pa.Table":
+    """Read some columns of a table that ``write_table`` wrote, and check them.
+
+    Args:
+        path: of the table.
+        columns: which; those that the table has not are left out. None reads all.
+        maker: what makes it, for the message if it is missing.
+
+    Raises:
+        UserError: the table is missing.
+        DamageError: it is not as it was written.
+    """
+    import pyarrow.parquet as pq
+
+    with damage_named(path, maker), pq.ParquetFile(path) as file:
+        told: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
+        if told is None:
+            raise DamageError(path, "its columns have no checksums")
+        rows, expected = told["rows"], told["columns"]
+        if told["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
+            raise DamageError(path, "its columns are not those that were written")
+        table = file.read(None if columns is None else [name for name in columns if name in expected])
+        if table.num_rows != rows:
+            raise DamageError(path, f"it has {table.num_rows} rows, {rows} were written")
+        digests = {name: hashlib.sha256() for name in table.column_names}
+        _count(table, digests)
+        for name, found in digests.items():
+            if found.hexdigest() != expected[name]:
+                raise DamageError(path, f"the column {name} does not agree with its checksum")
+    return table

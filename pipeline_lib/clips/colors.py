@@ -1,0 +1,54 @@
+"""Changes of color: drawn per sample, applied to whole clips on the device.
+
+MoDist (Xiao, Tighe, Modolo, "Modist: Motion distillation for self-supervised video representation learning"),
+section 4.1, prints probabilities and ratios, which are keys of a recipe. It does not print the blur's σ; the authors'
+release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py, GAUSSIAN_BLUR.SIGMA) has SimCLR's, uniform
+in [0.1, 2].
+"""
+
+import numpy as np
+import torch
+
+from pipeline_lib.configuration.training import Colors
+
+SIGMA = (0.1, 2.0)
+
+
+def draw_colors(random: np.random.Generator, settings: Colors) -> list[float]:
+    """Factors of brightness, contrast and saturation (1: unchanged), 1 for gray else 0, σ of the blur (0: none)."""
+    uniform = random.random(7)
+    ratios = np.array([settings.brightness, settings.contrast, settings.saturation])
+    factors = 1.0 + ratios * (2.0 * uniform[1:4] - 1.0) if uniform[0] < settings.jitter else np.ones(3)
+    sigma = SIGMA[0] + (SIGMA[1] - SIGMA[0]) * uniform[6] if uniform[5] < settings.blur else 0.0
+    return [*(float(factor) for factor in factors), float(uniform[4] < settings.gray), float(sigma)]
+
+
+def change_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:
+    """Apply drawn colors; every frame of a clip changes alike.
+
+    Args:
+        clips: uint8 (B, T, H, W, 3).
+        colors: (B, 5) as from ``draw_colors``, on the CPU.
+
+    Returns:
+        uint8 (B, T, H, W, 3).
+    """
+    # See ``augmentations`` for the place of this import.
+    from torchvision.transforms.v2 import functional as transforms
+
+    changed = []
+    for clip, (brightness, contrast, saturation, gray, sigma) in zip(clips, colors.tolist(), strict=True):
+        frames = clip.permute(0, 3, 1, 2)
+        if brightness != 1.0:
+            frames = transforms.adjust_brightness(frames, brightness)
+        if contrast != 1.0:
+            frames = transforms.adjust_contrast(frames, contrast)
+        if saturation != 1.0:
+            frames = transforms.adjust_saturation(frames, saturation)
+        if gray:
+            frames = transforms.rgb_to_grayscale(frames, num_output_channels=3)
+        if sigma > 0:
+            # The release's kernel, far shorter than three σ (`gaussian_blur` in slowfast/datasets/transform.py).
+            frames = transforms.gaussian_blur(frames, [3, 3], [sigma, sigma])
+        changed.append(frames.permute(0, 2, 3, 1))
+    return torch.stack(changed)
