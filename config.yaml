@@ -53,7 +53,7 @@ datasets:
     # The frames stage decodes every video anyway, and damage that only decoding finds is rejected and counted there. With
     # `decode` the manifest knows it beforehand, for 42 % more work on the videos. All published datasets have this.
     probe: headers
-    maximum_loss_share: 0.1
+    max_failed_fraction: 0.1
   # Parts of Kinetics-400. They take its lists, its videos, and the frames and motion that are extracted from the whole;
   # `own_shards: true` extracts those of the part alone.
   # MoDist's ablations: 60,000 of the training videos.
@@ -70,7 +70,7 @@ datasets:
     annotations: {train: null, validation: null}
     videos: []
     probe: headers
-    maximum_loss_share: 0.1
+    max_failed_fraction: 0.1
   # The videos of Kinetics-400 that were available in October 2018, on which D3D's authors trained and evaluated (section
   # 5.1). Their list is at jonathancstroud.com/d3d (footnote 1); docs/manifests.md says how to give it.
   kinetics400_october2018:
@@ -106,7 +106,7 @@ datasets:
     annotations: {train: null, validation: null}
     videos: []
     probe: headers   # decoding 100,000 hours of video once more would cost as much as extracting their frames
-    maximum_loss_share: 0.1
+    max_failed_fraction: 0.1
     num_shards: 1024
   ucf101:
     format: ucf101
@@ -160,19 +160,19 @@ datasets:
 
 frame_formats:
   # 25 fps and a short side of 256: the preprocessing of the I3D authors' released graph.
-  short256_25fps: {short_side: 256, frames_per_second: 25.0, jpeg_quality: 75}
+  short256_25fps: {short_side: 256, fps: 25.0, jpeg_quality: 75}
   short256_native: {short_side: 256, jpeg_quality: 75}
   # AVA: clips are drawn from short sides of 256 to 320 pixels.
-  short320_30fps: {short_side: 320, frames_per_second: 30.0, jpeg_quality: 75}
+  short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}
   # R(2+1)D on Kinetics: its authors bring the videos to this rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
-  short128_30fps: {short_side: 128, frames_per_second: 30.0, jpeg_quality: 75}
+  short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
   short128_native: {short_side: 128, jpeg_quality: 75}
   short90_native: {short_side: 90}
   short96_native: {short_side: 96, jpeg_quality: 90}
   short64_native: {short_side: 64, jpeg_quality: 90}
-  short64_8fps: {short_side: 64, frames_per_second: 8.0, jpeg_quality: 90}
+  short64_8fps: {short_side: 64, fps: 8.0, jpeg_quality: 90}
   short48_native: {short_side: 48, jpeg_quality: 90}
-  short48_8fps: {short_side: 48, frames_per_second: 8.0, jpeg_quality: 90}
+  short48_8fps: {short_side: 48, fps: 8.0, jpeg_quality: 90}
 
 motions:
   # OpenCV's DualTVL1 defaults, clipped to ±20 px: what I3D, S3D-G and D3D feed their temporal streams.
@@ -252,13 +252,13 @@ protocols:
   # Action detection: all keyframes, in the annotated boxes, or in those that the network finds itself.
   keyframes: {num_clips: all_frames}
   # The boxes of a person detector (docs/detection.md).
-  person_boxes: {num_clips: all_frames, proposals: persons, minimum_score: 0.8}
+  person_boxes: {num_clips: all_frames, proposals: persons, min_score: 0.8}
   # AVA judges 60 of its 80 actions: those of the 2018 challenge's label map. By its own rules, and by those of PySlowFast,
   # by which SlowFast and MoDist are judged.
   ava_boxes: &ava_boxes
     num_clips: all_frames
     proposals: persons
-    minimum_score: 0.8
+    min_score: 0.8
     evaluator: ava
     judged_classes: [
       "bend/bow (at the waist)", "crouch/kneel", "dance", "fall down", "get up", "jump/leap", "lie/sleep",
@@ -278,8 +278,8 @@ protocols:
   ava_own_boxes:
     <<: *ava_boxes
     proposals: null
-    minimum_score: 0.0
+    min_score: 0.0
   ava_boxes_slowfast:
     <<: *ava_boxes
-    minimum_score: 0.9   # DETECTION_SCORE_THRESH of its Slow network, whose schedule MoDist has
+    min_score: 0.9   # DETECTION_SCORE_THRESH of its Slow network, whose schedule MoDist has
     evaluator: pyslowfast

@@ -84,7 +84,7 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
     sampling = {"num_frames": 8, "stride": 2, "past_end": "clamp", "crop": 96, "short_side": [112, 112]}
 
     def schedule(steps: int, rate: float) -> dict[str, Any]:
-        return {"steps": steps, "schedule": {"name": "step", "base_rate": rate, "milestones": [steps * 4 // 5]}}
+        return {"steps": steps, "schedule": {"name": "step", "lr": rate, "milestones": [steps * 4 // 5]}}
 
     proposals: dict[str, Any] = {"moved": {"source": "jittered", "shift": 0.2}}
     if options.persons:
@@ -189,7 +189,7 @@ def show(layout: Layout, options: argparse.Namespace) -> dict[str, Any]:
             tubes = f"{figures['video_map']:.1f}" if "video_map" in figures else "–"
             say(
                 f"  {start:<10} {words:<16} {figures['frame_map']:5.1f} ({interval})  {tubes:>5}  "
-                f"{figures['class_share']:.1f}"
+                f"{figures['class_fraction']:.1f}"
             )
     say("Published frame-mAP, from Kinetics-400, whole networks, own boxes, three splits:")
     for name, value in PUBLISHED.items():
@@ -236,8 +236,8 @@ def main() -> None:
         "starts": options.starts,
         "steps": options.steps,
         "clip_steps": options.clip_steps,
-        "training_keyframes_per_second": round(clips, 1),
-        "evaluation_keyframes_per_second": round(judged, 1),
+        "training_keyfps": round(clips, 1),
+        "evaluation_keyfps": round(judged, 1),
         "share_decoding": round(decoded, 3),
         "figures": {" ".join(place): figures for place, figures in found.items()},
     }

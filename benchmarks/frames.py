@@ -95,7 +95,7 @@ def compare(files: list[Path], specification: FramesSpecification, workers: int,
             say(f"round {repeat + 1}: stage {num_frames / ours:.0f}, reference {num_frames / fastest:.0f} frames/s")
     fastest = min(best.values())
     return {
-        "frames_per_second": round(num_frames / ours, 1),
+        "fps": round(num_frames / ours, 1),
         "reference": round(num_frames / fastest, 1),
         "ratio": round(fastest / ours, 4),
         "references": {way: round(num_frames / seconds, 1) for way, seconds in best.items()},
@@ -129,7 +129,7 @@ def main() -> None:
         at_720 = compare(large * max(1, options.copies // 4), specification, options.workers, options.repeats)
     emit(
         "frames_stage",
-        plain["frames_per_second"],
+        plain["fps"],
         "frames/s",
         plain["reference"],
         conditions={

@@ -36,7 +36,7 @@ def synthetic(num_videos: int) -> ClipIndex:
         video_frames=np.full(num_videos, 250, dtype=np.int64),
         heights=np.full(num_videos, 256, dtype=np.int32),
         widths=np.full(num_videos, 340, dtype=np.int32),
-        frames_per_second=np.full(num_videos, 25.0),
+        fps=np.full(num_videos, 25.0),
         frames_paths=paths,
         motion_paths=paths,
         motion_bound=20.0,

@@ -7,7 +7,7 @@ import yaml
 
 SHAPES_NO_ARTIFACT = True
 
-MAXIMUM_VALUES = 1_000_000
+MAX_VALUES = 1_000_000
 """How many values a YAML file may stand for. Aliases that name aliases stand for millions in a few lines."""
 
 
@@ -36,8 +36,8 @@ def parse_yaml(text: str, loader: Any = yaml.SafeLoader) -> Any:
     """
     try:
         value = yaml.load(text, Loader=loader)
-        if _count(value) > MAXIMUM_VALUES:
-            raise ValueError(f"its aliases stand for more than {MAXIMUM_VALUES:,} values")
+        if _count(value) > MAX_VALUES:
+            raise ValueError(f"its aliases stand for more than {MAX_VALUES:,} values")
         return value
     except RecursionError:
         raise ValueError("it is nested too deeply") from None
@@ -53,7 +53,7 @@ def _count(value: Any, known: dict[int, int] | None = None) -> int:
         return 1
     if id(value) not in known:
         # A value that holds itself would never end; it counts as too much.
-        known[id(value)] = MAXIMUM_VALUES + 1
+        known[id(value)] = MAX_VALUES + 1
         inner = value.values() if isinstance(value, dict) else value
         known[id(value)] = 1 + sum(_count(item, known) for item in inner)
     return known[id(value)]

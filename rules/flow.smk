@@ -30,7 +30,7 @@ rule extract_motion:
         local_gpus=int(CARDS > 0),
         launcher=launcher(1),
         # This is not a parameter, because it changes no artifact; so a change reruns nothing.
-        maximum_loss_share=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].maximum_loss_share),
+        max_failed_fraction=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].max_failed_fraction),
         same_flow=same_flow,
     params:
         specification=lambda wildcards: PLAN.motion(
@@ -40,7 +40,7 @@ rule extract_motion:
     shell:
         "exec {resources.launcher} -m pipeline_lib extract-motion --specification {params.specification:q}"
         " --frames {input.frames:q} --videos {input.videos:q} --output {output:q} --threads {threads}"
-        " --maximum-loss-share {resources.maximum_loss_share} --beside {resources.same_flow:q} &> {log:q}"
+        " --max-failed-fraction {resources.max_failed_fraction} --beside {resources.same_flow:q} &> {log:q}"
 
 
 # After the earlier kinds of all shards: at the same time both jobs would compute the flow.
@@ -57,5 +57,5 @@ use rule extract_motion as extract_motion_on_cpu with:
     threads: shard_threads
     resources:
         launcher="python",
-        maximum_loss_share=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].maximum_loss_share),
+        max_failed_fraction=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].max_failed_fraction),
         same_flow=same_flow,

@@ -13,11 +13,11 @@ rule extract_frames:
     threads: shard_threads
     resources:
         # This is not a parameter, because it changes no artifact; so a change reruns nothing.
-        maximum_loss_share=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].maximum_loss_share),
+        max_failed_fraction=lambda wildcards: str(CONFIGURATION.datasets[wildcards.dataset].max_failed_fraction),
     params:
         specification=lambda wildcards: PLAN.frames(wildcards.dataset, wildcards.frame_format).model_dump_json(),
         code=code_fingerprint(code.FRAMES),
     shell:
         "exec python -m pipeline_lib extract-frames --specification {params.specification:q}"
         " --videos {input.videos:q} --output {output:q} --threads {threads}"
-        " --maximum-loss-share {resources.maximum_loss_share} &> {log:q}"
+        " --max-failed-fraction {resources.max_failed_fraction} &> {log:q}"

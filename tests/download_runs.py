@@ -18,7 +18,7 @@ def settings(tmp_path: Path, **values: object) -> Download:
         "destination": str(tmp_path / "videos"),
         "backoff_seconds": 0.01,
         "timeout_seconds": 1.0,
-        "minimum_free_gigabytes": 0.0,
+        "min_free_gigabytes": 0.0,
         "retries": 3,
         "workers": 2,
     }

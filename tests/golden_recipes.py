@@ -79,14 +79,14 @@ def lines(run: Run) -> Iterator[str]:
             },
         )
         yield f"besides    {_values(more)}"
-        if entry.train_share != 1.0:
-            yield f"share      {entry.train_share:g} of each class"
+        if entry.train_fraction != 1.0:
+            yield f"share      {entry.train_fraction:g} of each class"
         yield f"source     {entry.recipe}: {configuration.recipes[entry.recipe].source}"
     yield f"splits     {entry.splits if not isinstance(entry, Ensemble) else 'of its members'}"
     for name in entry.protocols:
         protocol = configuration.protocols[name]
         # What only detectors have says nothing of the others.
-        own = set() if TASKS[run.task].needs_keyframes else {"minimum_score", "evaluator"}
+        own = set() if TASKS[run.task].needs_keyframes else {"min_score", "evaluator"}
         yield f"protocol   {name}: {_values(protocol.model_dump(mode='json', exclude=own))}"
 
 

@@ -23,7 +23,7 @@ MODIST_COLORS = {"brightness": 0.4, "contrast": 0.4, "saturation": 0.4, "jitter"
 VELOCITIES = {"down": (0.0, 2.0), "left": (-2.0, 0.0), "right": (2.0, 0.0), "up": (0.0, -2.0)}
 
 
-FRAME_FORMAT = {"short_side": 36, "frames_per_second": None, "jpeg_quality": 90}
+FRAME_FORMAT = {"short_side": 36, "fps": None, "jpeg_quality": 90}
 
 
 @dataclass(frozen=True)
@@ -109,7 +109,7 @@ def make_packed_set(
                 "labels": [label],
                 "subset_1": subset,
                 "num_frames": length,
-                "frames_per_second": 25.0,
+                "fps": 25.0,
                 "height": shape[0],
                 "width": shape[1],
                 "shard": shard,
@@ -135,7 +135,7 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpecification
     recipe = {
         "source": "test",
         "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
-        "schedule": {"name": "step", "base_rate": 0.05, "milestones": [6]},
+        "schedule": {"name": "step", "lr": 0.05, "milestones": [6]},
         "steps": 8,
         "global_batch": 4,
         "batch_norm_momentum": 0.2,
@@ -162,7 +162,7 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpecification
         "modality": "rgb",
         "motion": None,
         "motion_kind": None,
-        "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "minimum_depth": 4}},
+        "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}},
         "recipe": recipe,
         "objective": {"name": "classification"},
         "teacher": None,

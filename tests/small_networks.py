@@ -9,10 +9,10 @@ from pipeline_lib.models import catalog
 from pipeline_lib.models.network import VideoNetwork
 
 SMALL: dict[str, dict[str, Any]] = {
-    catalog.INCEPTION: {"depth_multiplier": 0.0625, "minimum_depth": 4},
+    catalog.INCEPTION: {"depth_multiplier": 0.0625, "min_depth": 4},
     catalog.RESNET: {"width": 8},
     catalog.SLOW: {"width": 8},
-    catalog.PREDICTED_FLOW: {"depth_multiplier": 0.0625, "minimum_depth": 4},
+    catalog.PREDICTED_FLOW: {"depth_multiplier": 0.0625, "min_depth": 4},
     catalog.MVIT: {"depths": [1, 1, 2], "width": 8, "num_frames": 4, "side": 32},
     catalog.SWIN: {"depths": [2, 1], "width": 8, "num_heads": [1, 2], "window": [2, 4, 4]},
 }

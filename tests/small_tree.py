@@ -138,7 +138,7 @@ def training_specification(
         recipe=Recipe(
             source="test",
             optimizer=Optimizer(),
-            schedule=Schedule(base_rate=0.1),
+            schedule=Schedule(lr=0.1),
             steps=2,
             global_batch=2,
             sampling=Sampling(num_frames=8, crop=CROP, short_side=(HEIGHT, HEIGHT)),

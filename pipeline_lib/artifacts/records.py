@@ -24,7 +24,7 @@ SHAPES_NO_ARTIFACT = True
 LIBRARY_VERSION = "0.1.0"
 
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
-MAXIMUM_HEADER_BYTES = 100_000_000
+MAX_HEADER_BYTES = 100_000_000
 
 SEAL = "checksums"
 """The entry of a ``.safetensors`` file's metadata with the SHA-256 of its header and of its data."""
@@ -105,7 +105,7 @@ def _header(path: Path) -> tuple[bool, dict[str, Any]]:
     with damage_named(path, "the target that makes it has not run"):
         with open(path, "rb") as file:
             length = int.from_bytes(file.read(8), "little")
-            if not 0 < length <= MAXIMUM_HEADER_BYTES:
+            if not 0 < length <= MAX_HEADER_BYTES:
                 raise ValueError(f"a header of {length} bytes")
             header = parse_json(file.read(length))
         return checked_header(header, path)

@@ -213,7 +213,7 @@ def _card(
         "",
         f"Tensor (B, {_num_channels(described)}, {described['num_frames']}, {described['crop']}, {described['crop']}), "
         f"float32 in [-1, 1]: {'; then '.join(channels[one] for one in seen)}.",
-        *([] if frames.frames_per_second is None else [f"The video at {frames.frames_per_second:g} frames a second."]),
+        *([] if frames.fps is None else [f"The video at {frames.fps:g} frames a second."]),
         f"{_frames_taken(described)}; {_resized(described, specification['recipe']['sampling'].get('area'))}",
         "",
         "## Metrics",
@@ -244,7 +244,7 @@ def _num_channels(described: Mapping[str, Any]) -> int:
 
 def _data(specification: Mapping[str, Any], metadata: Mapping[str, Any]) -> str:
     """What the network was trained on, in words, with the digest of the manifest."""
-    share = float(specification.get("train_share", 1.0))
+    share = float(specification.get("train_fraction", 1.0))
     part = "" if share == 1.0 else f", {100 * share:g} % of each class's training videos"
     beside = metadata["provenance"].get("beside") or {}
     manifest = next((value for key, value in beside.items() if key.startswith("manifests/")), None)
@@ -283,7 +283,7 @@ def _use(
 ) -> list[str]:
     """Code that loads the files beside the card."""
     described = metadata["input"]
-    rate = "" if frames.frames_per_second is None else f", frames_per_second={frames.frames_per_second:g}"
+    rate = "" if frames.fps is None else f", fps={frames.fps:g}"
     # A file that says how its training's frames were scaled needs no arguments.
     scaled = "" if described.get("frame_format") else f", short_side={frames.short_side}{rate}"
     shape = (1, _num_channels(described), described["num_frames"], described["crop"], described["crop"])
@@ -323,7 +323,7 @@ def _frames_taken(described: Mapping[str, Any]) -> str:
     count = described["num_frames"]
     if described.get("spacing") == "segments":
         return f"{count} frames: the middle ones of as many equal segments of the whole video"
-    rate = described.get("frames_per_second")
+    rate = described.get("fps")
     unit = "" if rate is None else f" in units of 1/{rate:g} second"
     ends = {"clamp": "its last frame again", "pad": "zeros"}
     beyond = ends.get(described.get("past_end", "loop"), "the video again from its start")

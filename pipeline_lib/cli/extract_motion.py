@@ -20,7 +20,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--output", required=True, type=Path, help="motion shard to write (.h5)")
     parser.add_argument("--threads", type=int, default=cores(), help="CPU threads (default: all)")
     parser.add_argument(
-        "--maximum-loss-share", type=float, default=1.0, help="share of unusable videos that fails the shard"
+        "--max-failed-fraction", type=float, default=1.0, help="share of unusable videos that fails the shard"
     )
     parser.add_argument(
         "--beside",
@@ -39,7 +39,7 @@ def run(options: argparse.Namespace) -> int:
     from pipeline_lib.manifests.shard_lists import judged_only, read_shard_list
 
     specification = MotionSpecification.model_validate_json(options.specification)
-    place = (options.output, max(1, options.threads), options.maximum_loss_share)
+    place = (options.output, max(1, options.threads), options.max_failed_fraction)
     if options.videos is None and specification.motion_kind.reads_lists:
         raise UserError(f"--videos is missing: the list of the shard's videos, which `{specification.motion}` needs.")
     if METHODS[specification.motion_kind.method].reads_files:

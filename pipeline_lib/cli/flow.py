@@ -96,7 +96,7 @@ def _film(options: argparse.Namespace, video: Path) -> int:
             "gap": options.gap,
             "channels": json.dumps(method.quantization.channels),
             "unit": method.quantization.unit,
-            "frames_per_second": rate,
+            "fps": rate,
         }
         write_numbers(out, fields, attributes)
     print(f"{out}: {len(fields)} fields of {frames.shape[2]}×{frames.shape[1]} px by {options.method}")

@@ -139,8 +139,8 @@ def _check(options: argparse.Namespace) -> None:
         raise UserError(f"--every {options.every:g}: give seconds, more than 0.")
     if options.short_side is not None and options.short_side < 16:
         raise UserError(f"--short-side {options.short_side}: give at least 16 pixels.")
-    if options.frames_per_second is not None and not options.frames_per_second > 0:
-        raise UserError(f"--frames-per-second {options.frames_per_second:g}: give more than 0.")
+    if options.fps is not None and not options.fps > 0:
+        raise UserError(f"--fps {options.fps:g}: give more than 0.")
     forms = FORMS if options.boxes is None else (".mp4",)
     if options.out is not None and options.out.suffix not in forms:
         raise UserError(f"--out {options.out}: its name must end in {' or '.join(forms)}.")

@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--care",
         metavar="JSON",
         default="{}",
-        help="with --specification: checkpoint_minutes, keep_checkpoints and maximum_skipped_steps of the recipe, no "
+        help="with --specification: checkpoint_minutes, keep_checkpoints and max_skipped_steps of the recipe, no "
         "part of it",
     )
     parser.add_argument(

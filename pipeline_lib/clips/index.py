@@ -31,7 +31,7 @@ FLOW_STORED = (2, 128, 127)
 
 _COLUMNS = (
     *("shards", "frames_first", "motion_first", "video_frames"),
-    *("heights", "widths", "frames_per_second"),
+    *("heights", "widths", "fps"),
 )
 _RAGGED = {"ids": Texts, "labels": Labels}
 _GROUPS = {"strengths": Strengths, "keyframes": Keyframes}
@@ -70,7 +70,7 @@ class ClipIndex:
     """Height of the stored frames, pixels, int32 (N,)."""
     widths: np.ndarray
     """Width of the stored frames, pixels, int32 (N,)."""
-    frames_per_second: np.ndarray
+    fps: np.ndarray
     """Rate of the stored frames, float64 (N,)."""
     frames_paths: tuple[Path, ...]
     """Frames shards, in shard order."""
@@ -130,7 +130,7 @@ class ClipIndex:
             num_frames=int(self.video_frames[row]),
             height=int(self.heights[row]),
             width=int(self.widths[row]),
-            frames_per_second=float(self.frames_per_second[row]),
+            fps=float(self.fps[row]),
             id=self.ids[row],
         )
 
@@ -151,7 +151,7 @@ class ClipIndex:
             video_frames=self.video_frames[:count],
             heights=self.heights[:count],
             widths=self.widths[:count],
-            frames_per_second=self.frames_per_second[:count],
+            fps=self.fps[:count],
             strengths=None if self.strengths is None else replace(self.strengths, first=self.strengths.first[:count]),
             keyframes=None if self.keyframes is None else self.keyframes.until(count),
             digest=digest([self.digest, count]),
@@ -170,7 +170,7 @@ def _listed(layout: Layout, dataset: str, split: int, subset: str) -> pd.DataFra
     return chosen.sort_values("id", kind="stable", ignore_index=True)
 
 
-def kept_share(ids: Sequence[str], labels: Sequence[tuple[int, ...]], share: float) -> set[str]:
+def kept_fraction(ids: Sequence[str], labels: Sequence[tuple[int, ...]], share: float) -> set[str]:
     """A fixed part of each class (by a video's first label): the rounded share, but at least one video.
 
     Videos are ranked by the SHA-256 of their ids, so that smaller parts lie within larger ones and every run, seed and
@@ -215,7 +215,7 @@ def build_index(
         split: official split, from 1.
         subset: ``train`` or ``validation``.
         with_strengths: read the strength tables beside the motion shards too.
-        share: of the videos of each class that is kept, in (0, 1]; see ``kept_share``.
+        share: of the videos of each class that is kept, in (0, 1]; see ``kept_fraction``.
         with_keyframes: read the keyframes and boxes of a detection dataset too.
         proposals: name of the proposals at these keyframes; None takes the annotated boxes.
 
@@ -271,7 +271,7 @@ def build_index(
             raise UserError(f"{layout.manifest(dataset)}: video {id} has the class {unknown[0]!r}, not in summary.json")
         labels.append(tuple(class_index[label] for label in own))
     if share < 1.0:
-        kept = kept_share(ids, labels, share)
+        kept = kept_fraction(ids, labels, share)
         places = np.array([place for place, id in enumerate(ids) if id in kept])
         rows, ids, labels = rows.take(places), [ids[at] for at in places], [labels[at] for at in places]
     inputs = _described(layout, frames_paths) | _described(layout, motion_paths)
@@ -284,7 +284,7 @@ def build_index(
     keyframes = None
     if with_keyframes:
         proposed = proposals and [layout.proposals(below, frame_format, proposals, name) for name in names]
-        place = (ids, class_index, rows.num_frames, rows.frames_per_second)
+        place = (ids, class_index, rows.num_frames, rows.fps)
         keyframes, content = read_keyframes(layout, dataset, *place, proposed or None)
         origins.append(content)
         inputs |= _described(layout, proposed or ())
@@ -298,7 +298,7 @@ def build_index(
         video_frames=rows.num_frames,
         heights=rows.height,
         widths=rows.width,
-        frames_per_second=rows.frames_per_second,
+        fps=rows.fps,
         frames_paths=frames_paths,
         motion_paths=motion_paths,
         motion_bound=bound,
@@ -322,7 +322,7 @@ class _Rows:
     num_frames: np.ndarray
     height: np.ndarray
     width: np.ndarray
-    frames_per_second: np.ndarray
+    fps: np.ndarray
 
     def take(self, places: np.ndarray) -> "_Rows":
         return _Rows(*(column[places] for column in self.__dict__.values()))
@@ -352,7 +352,7 @@ def _rows_of_shard(position: int, group: pd.DataFrame, frames: Shard, flow: Shar
         num_frames=np.array([video.num_frames for video in videos], dtype=np.int64),
         height=np.array([video.height for video in videos], dtype=np.int32),
         width=np.array([video.width for video in videos], dtype=np.int32),
-        frames_per_second=np.array([video.frames_per_second for video in videos], dtype=np.float64),
+        fps=np.array([video.fps for video in videos], dtype=np.float64),
     )
 
 

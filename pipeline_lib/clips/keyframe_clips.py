@@ -46,7 +46,7 @@ def _row_boxes(placed: Sequence[np.ndarray]) -> torch.Tensor:
 
 def around(frame: int, request: ClipRequest, video: StoredVideo, sampling: Sampling) -> ClipRequest:
     """The same crop of the clip around a keyframe."""
-    stride = stored_stride(sampling.stride, sampling.frames_per_second, video)
+    stride = stored_stride(sampling.stride, sampling.fps, video)
     frames = window(frame, request.num_frames, stride, video.num_frames)
     return replace(request, start=frames[0], frames=frames)
 
@@ -94,13 +94,13 @@ class TrainingKeyframes(TrainingClips):
 
     def _has_proposal(self, keyframes: Keyframes, first: int, last: int) -> np.ndarray:
         """Which of some keyframes have a proposal to learn, bool; none of the excluded ones."""
-        counted = np.concatenate([[0], np.cumsum(keyframes.proposal_scores >= self.boxes.minimum_score)])
+        counted = np.concatenate([[0], np.cumsum(keyframes.proposal_scores >= self.boxes.min_score)])
         found: np.ndarray = np.diff(counted[keyframes.proposal_first[first : last + 1]]) > 0
         found &= keyframes.statuses[first:last] != KEYFRAME_STATUSES.index(EXCLUDED)
         if not found.any():
             raise UserError(
                 f"proposals.{self.boxes.proposals}: no box in the training videos has a score of "
-                f"{self.boxes.minimum_score:g} or more, and the objective's `training_boxes` learns these. A file must "
+                f"{self.boxes.min_score:g} or more, and the objective's `training_boxes` learns these. A file must "
                 "hold the boxes of the training videos too; or set training_boxes.proposals to null."
             )
         return found
@@ -140,7 +140,7 @@ class TrainingKeyframes(TrainingClips):
             random = generator(self.seed, BOX_JITTER, sample)
             found = found._replace(corners=jittered(annotated.corners, settings.jitter, random))
         if settings.proposals is not None:
-            proposed = keyframes.candidates(keyframe, settings.minimum_score)
+            proposed = keyframes.candidates(keyframe, settings.min_score)
             targets = proposal_targets(annotated, proposed.corners, settings.overlap)
             found = People(np.concatenate([found.corners, proposed.corners]), np.concatenate([found.targets, targets]))
         height, width = int(index.heights[request.video]), int(index.widths[request.video])
@@ -178,7 +178,7 @@ class KeyframeClips(ProtocolClips):
     Args:
         index: the videos, with keyframes.
         protocol: ``num_clips`` keyframes of each video, uniformly spaced among those that are judged, or all of them;
-            ``minimum_score`` of the proposals.
+            ``min_score`` of the proposals.
         sampling: the recipe's.
         modalities: what is read of a clip.
         rows: the videos that are judged; None takes all.
@@ -225,7 +225,7 @@ class KeyframeClips(ProtocolClips):
         return around(int(keyframes_of(self.index).frames[keyframe]), request, video, self.sampling)
 
     def _corners(self, keyframe: int) -> np.ndarray:
-        return keyframes_of(self.index).candidates(keyframe, self.protocol.minimum_score).corners
+        return keyframes_of(self.index).candidates(keyframe, self.protocol.min_score).corners
 
     def kind(self, request: ClipRequest) -> tuple[int, ...]:
         """Clips of one video are of one kind."""

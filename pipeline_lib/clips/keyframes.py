@@ -91,14 +91,14 @@ class Keyframes:
         targets[person.reshape(-1)[labels >= 0], labels[labels >= 0]] = 1.0
         return People(corners, targets)
 
-    def candidates(self, keyframe: int, minimum_score: float = 0.0) -> Candidates:
+    def candidates(self, keyframe: int, min_score: float = 0.0) -> Candidates:
         """The proposals of a keyframe; if none were read for the dataset, the annotated boxes with the score 1."""
         if not self.reads_proposals[0]:
             corners = np.unique(self.corners[self.boxes(keyframe)], axis=0)
             return Candidates(corners, np.ones(len(corners)))
         own = slice(int(self.proposal_first[keyframe]), int(self.proposal_first[keyframe + 1]))
         # They are sorted by falling score.
-        count = int((self.proposal_scores[own] >= minimum_score).sum())
+        count = int((self.proposal_scores[own] >= min_score).sum())
         return Candidates(self.flat_proposals.reshape(-1, 4)[own][:count], self.proposal_scores[own][:count])
 
     def whole_frames(self) -> "Keyframes":
@@ -117,10 +117,10 @@ class Keyframes:
         return Keyframes(**(self.__dict__ | {"first": self.first[: num_videos + 1]}))
 
 
-def frame_of(seconds: np.ndarray, frames_per_second: np.ndarray | float) -> np.ndarray:
+def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
     """Number of the stored frame that is nearest to each time in the video, int64."""
     # What is a half but for the rounding of rates counts as a half.
-    return np.floor(seconds * frames_per_second + (0.5 + 1e-6)).astype(np.int64)
+    return np.floor(seconds * fps + (0.5 + 1e-6)).astype(np.int64)
 
 
 def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tuple[int, ...]:
@@ -150,7 +150,7 @@ def read_keyframes(
     ids: Sequence[str],
     classes: Mapping[str, int],
     num_frames: np.ndarray,
-    frames_per_second: np.ndarray,
+    fps: np.ndarray,
     proposals: Sequence[Path] | None = None,
 ) -> tuple[Keyframes, str]:
     """Join the manifest's keyframes and boxes, and proposals, with the videos of an index.
@@ -163,7 +163,7 @@ def read_keyframes(
         ids: of the index's videos, sorted.
         classes: class → position.
         num_frames: stored frames per video.
-        frames_per_second: of the stored frames, per video.
+        fps: of the stored frames, per video.
         proposals: tables with id, time, x1, y1, x2, y2 and score; None takes the annotated boxes.
 
     Returns:
@@ -183,7 +183,7 @@ def read_keyframes(
             f"a keyframe is unknown. Set datasets.{dataset}.probe to `headers` or `decode`."
         )
     rows = table["row"].to_numpy()
-    table["frame"] = frame_of(seconds, frames_per_second[rows])
+    table["frame"] = frame_of(seconds, fps[rows])
     table = table[table["frame"].to_numpy() < num_frames[rows]].sort_values(["row", "time"], kind="stable")
     table["keyframe"] = np.arange(len(table))
 

@@ -75,7 +75,7 @@ def video_requests(protocol: Protocol, sampling: Sampling, video: StoredVideo) -
         frames = segment_frames(num_frames, video.num_frames)
         starts = [frames[0]] * protocol.num_clips
     else:
-        stride = stored_stride(sampling.stride, sampling.frames_per_second, video)
+        stride = stored_stride(sampling.stride, sampling.fps, video)
         if protocol.num_clips == "all_frames":
             num_frames = whole_length(protocol, num_frames, stride, video.num_frames)
             starts = [0]

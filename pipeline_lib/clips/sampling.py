@@ -31,14 +31,14 @@ PADDING = -1
 class StoredVideo(NamedTuple):
     """A video as its shard stores it: what decides which frames and pixels a clip of it holds.
 
-    ``row`` is that of the index; ``height`` and ``width`` are pixels; ``frames_per_second`` is 0 if it is unknown.
+    ``row`` is that of the index; ``height`` and ``width`` are pixels; ``fps`` is 0 if it is unknown.
     """
 
     row: int
     num_frames: int
     height: int
     width: int
-    frames_per_second: float = 0.0
+    fps: float = 0.0
     id: str = ""
 
 
@@ -63,26 +63,26 @@ def epoch_order(seed: int, epoch: int, num_videos: int) -> np.ndarray:
     return generator(seed, ORDER, epoch).permutation(num_videos)
 
 
-def stored_stride(stride: int, frames_per_second: float | None, video: StoredVideo) -> float:
+def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
     """Distance of two frames of a clip in stored frames; a fraction if the rates do not divide each other.
 
     Args:
         stride: as a recipe says it.
-        frames_per_second: the rate at which the stride counts; None: it counts stored frames.
+        fps: the rate at which the stride counts; None: it counts stored frames.
         video: with the rate of its stored frames.
 
     Raises:
         UserError: the stride counts seconds, and nobody knows the video's rate.
     """
-    if frames_per_second is None:
+    if fps is None:
         return float(stride)
-    if not video.frames_per_second > 0:
+    if not video.fps > 0:
         raise UserError(
             f"video {video.id or video.row}: nothing says how many frames a second it has, and the recipe's "
-            f"`sampling.frames_per_second: {frames_per_second:g}` counts its stride in seconds. Set it to null, or, "
-            "for a dataset of images, set its `frames_per_second`."
+            f"`sampling.fps: {fps:g}` counts its stride in seconds. Set it to null, or, "
+            "for a dataset of images, set its `fps`."
         )
-    return stride * video.frames_per_second / frames_per_second
+    return stride * video.fps / fps
 
 
 def frame_offsets(num_frames: int, stride: float) -> np.ndarray:
@@ -335,7 +335,7 @@ def random_request(
         frames = segment_frames(sampling.num_frames, video.num_frames, uniform[NUM_UNIFORM:])
         start, stride = frames[0], 1.0
     else:
-        frames, stride = None, stored_stride(sampling.stride, sampling.frames_per_second, video)
+        frames, stride = None, stored_stride(sampling.stride, sampling.fps, video)
         start = int(uniform[0] * (latest_start(sampling.num_frames, stride, video.num_frames) + 1))
     short_side = None
     if sampling.short_side is not None:

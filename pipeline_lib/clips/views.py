@@ -41,7 +41,7 @@ class MotionViews:
     Attributes:
         num_frames: of a clip (16 in MoDist).
         stride: of a clip (4 in MoDist: the same span as 8 visual frames at stride 8); it counts as the visual clips'
-            does, stored frames or units of 1 / ``frames_per_second``.
+            does, stored frames or units of 1 / ``fps``.
         threshold: γ; 0 takes any clip.
         jitter: False aligns the first visual clip with the second motion clip, and the second with the first. These
             are the pairs of equation 2, as in the paper's ablation without jitter.
@@ -52,7 +52,7 @@ class MotionViews:
     stride: int
     threshold: float
     jitter: bool
-    threshold_of: Literal["frame", "clip_share"] = "frame"
+    threshold_of: Literal["frame", "clip_fraction"] = "frame"
 
 
 class StartCounts(NamedTuple):
@@ -97,14 +97,14 @@ class PairedClips(Dataset[Batch]):
         """The last start of a motion clip in a video."""
         assert self.motion is not None
         video = self.reader.index.video(row)
-        stride = stored_stride(self.motion.stride, self.sampling.frames_per_second, video)
+        stride = stored_stride(self.motion.stride, self.sampling.fps, video)
         return latest_start(self.motion.num_frames, stride, video.num_frames)
 
     def motion_starts(self, row: int) -> MotionStarts:
         """Where motion clips of a video may start."""
         assert self.motion is not None
         index, motion, video = self.reader.index, self.motion, self.reader.index.video(row)
-        stride = stored_stride(motion.stride, self.sampling.frames_per_second, video)
+        stride = stored_stride(motion.stride, self.sampling.fps, video)
         if index.strengths is None or motion.threshold <= 0:
             latest = self._latest_start(row)
             return MotionStarts(np.arange(latest + 1), latest + 1)
@@ -143,7 +143,7 @@ class PairedClips(Dataset[Batch]):
                 video=row,
                 start=start,
                 num_frames=self.motion.num_frames,
-                stride=stored_stride(self.motion.stride, self.sampling.frames_per_second, video),
+                stride=stored_stride(self.motion.stride, self.sampling.fps, video),
                 crop=self.sampling.crop,
                 short_side=None if short_side is None else short_side[0],
                 resize=self.sampling.resize,

@@ -36,7 +36,7 @@ class Generated(Section):
     num_objects: int = Field(default=1, ge=1, le=4)
     """Objects of a video. Above 1 there are two or more, up to so many; each moves in its own way, and the lists hold
     their boxes: a dataset for action detection."""
-    misleading_share: float = Field(default=0.0, ge=0.0, le=1.0)
+    misleading_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
     """Share of training videos whose background hue follows the class; never in validation."""
     seed: int = 0
 
@@ -93,11 +93,11 @@ class Dataset(Section):
     characters of its name (the YouTube id) if those are unique."""
     filter: Filter = Filter()
     """A reduced dataset; part of the manifest's digest."""
-    validation_share: float = Field(default=0.2, ge=0.0, lt=1.0)
+    validation_fraction: float = Field(default=0.2, ge=0.0, lt=1.0)
     """Share of each class that becomes the validation list if the annotations name none (``folder``, ``table``) and
     there is one split."""
     generated: Generated | None = None
-    frames_per_second: float | None = Field(default=None, gt=0)
+    fps: float | None = Field(default=None, gt=0)
     """The rate of a dataset whose videos are folders of images; null: unknown (Something-Something v1: 12)."""
     num_splits: int = Field(default=1, ge=1)
     """Official train/validation divisions (UCF101 and HMDB51 have 3), or folds of cross-validation where the
@@ -118,13 +118,13 @@ class Dataset(Section):
     probe_seconds: float = Field(default=120.0, gt=0)
     """Time limit for probing one file, after which it is rejected. A longer film may take ten times as long as it
     lasts, up to an hour."""
-    maximum_seconds: float | None = Field(default=None, gt=0)
+    max_seconds: float | None = Field(default=None, gt=0)
     """Of a longer video only so many seconds in its middle are used: its other frames are neither stored nor seen."""
-    minimum_frames: int = Field(default=8, ge=1)
-    minimum_short_side: int = Field(default=32, ge=1)
-    maximum_reject_share: float = Field(default=0.5, ge=0.0, le=1.0)
+    min_frames: int = Field(default=8, ge=1)
+    min_short_side: int = Field(default=32, ge=1)
+    max_reject_fraction: float = Field(default=0.5, ge=0.0, le=1.0)
     """If a larger share of the listed videos is unusable, the manifest stage fails with the counts."""
-    maximum_loss_share: float = Field(default=0.05, ge=0.0, le=1.0, exclude=True)
+    max_failed_fraction: float = Field(default=0.05, ge=0.0, le=1.0, exclude=True)
     """If the frames or the motion stage cannot use a larger share of a shard's videos, which the manifest accepted, it
     fails with the counts (one video alone never fails a shard). It shapes no artifact, so a change reruns nothing."""
 
@@ -155,13 +155,13 @@ class Dataset(Section):
 
     @model_validator(mode="after")
     def _can_be_cut(self) -> Self:
-        if self.maximum_seconds is not None:
+        if self.max_seconds is not None:
             if self.has_boxes:
-                raise ValueError("maximum_seconds: keyframes may lie outside the middle of a film; take the key away")
+                raise ValueError("max_seconds: keyframes may lie outside the middle of a film; take the key away")
             if FORMATS[self.format].folders_of_frames:
-                raise ValueError("maximum_seconds: folders of images are used whole; take the key away")
+                raise ValueError("max_seconds: folders of images are used whole; take the key away")
             if self.probe == "none":
-                raise ValueError("maximum_seconds: with `probe: none` nobody knows how long a video is; take `headers`")
+                raise ValueError("max_seconds: with `probe: none` nobody knows how long a video is; take `headers`")
         return self
 
     def shards_below(self, name: str) -> str:
@@ -194,7 +194,7 @@ class FrameFormat(Section):
 
     short_side: int = Field(default=256, ge=16)
     """Pixels; smaller sources stay as they are."""
-    frames_per_second: float | None = Field(default=None, gt=0)
+    fps: float | None = Field(default=None, gt=0)
     """Resampled to this rate; null keeps the native rate."""
     jpeg_quality: int = Field(default=75, ge=1, le=100)
 

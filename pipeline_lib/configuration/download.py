@@ -36,11 +36,11 @@ class Download(Section):
     """First wait before a retry; doubled each time up to two minutes."""
     timeout_seconds: float = Field(default=30.0, gt=0)
     """Longest wait for a server's next bytes."""
-    minimum_free_gigabytes: float = Field(default=1.0, ge=0)
+    min_free_gigabytes: float = Field(default=1.0, ge=0)
     """The stage stops before less than this is left on the destination's disk."""
     keep_archives: bool = False
     """Keep the tar parts after extraction."""
-    maximum_height: int = Field(default=480, ge=64)
+    max_height: int = Field(default=480, ge=64)
     """``youtube``: the best format up to this height, pixels."""
 
     @model_validator(mode="after")

@@ -318,9 +318,7 @@ class _ExperimentChecks:
         if teacher is None or "flow" not in streams(teacher.modality):
             return
         formats = self.configuration.frame_formats
-        rates = [
-            formats[name].frames_per_second for name in (one.frame_format, teacher.frame_format) if name in formats
-        ]
+        rates = [formats[name].fps for name in (one.frame_format, teacher.frame_format) if name in formats]
         if len(set(rates)) > 1:
             own, its = (f"{rate:g} frames a second" if rate else "the videos' own rate" for rate in rates)
             yield (
@@ -352,25 +350,25 @@ class _ExperimentChecks:
     def the_data_set_has_its_rate_and_its_flow(self) -> Iterator[Problem]:
         one, configuration = self.experiment, self.configuration
         dataset = configuration.datasets.get(one.dataset)
-        rate = getattr(configuration.frame_formats.get(one.frame_format), "frames_per_second", None)
+        rate = getattr(configuration.frame_formats.get(one.frame_format), "fps", None)
         if dataset is None:
             return
         format = FORMATS[dataset.format]
-        own = dataset.frames_per_second or format.frames_per_second
+        own = dataset.fps or format.fps
         if format.folders_of_frames and rate is not None and own is None:
             yield (
                 ("frame_format",),
-                f"`{one.frame_format}` has {rate:g} frames a second; set datasets.{one.dataset}.frames_per_second, the "
+                f"`{one.frame_format}` has {rate:g} frames a second; set datasets.{one.dataset}.fps, the "
                 "rate of its images, or choose a frame format without a rate.",
             )
         sampling = None if self.recipe is None else self.recipe.sampling
         if format.folders_of_frames and own is None and sampling is not None and sampling.spacing == "stride":
-            wanted = sampling.frames_per_second
+            wanted = sampling.fps
             if rate is None and wanted is not None:
                 yield (
                     ("dataset",),
                     f"the recipe counts the strides of its clips at {wanted:g} frames a second; set "
-                    f"datasets.{one.dataset}.frames_per_second, the rate of its images.",
+                    f"datasets.{one.dataset}.fps, the rate of its images.",
                 )
         teacher = self.trained.get(one.teacher or "")
         kind = configuration.motions.get(one.motion or (teacher.motion if teacher else None) or "")

@@ -64,7 +64,7 @@ class Experiment(Section):
     """With ``rgb+flow``: the experiment whose weights the network on flow starts from; null: random ones."""
     splits: list[int] = [1]
     seeds: list[int] = [0]
-    train_share: float = Field(default=1.0, gt=0, le=1)
+    train_fraction: float = Field(default=1.0, gt=0, le=1)
     """Share of each class's training videos that is used, the same in every run (low-shot learning)."""
     protocols: list[str] = ["ten_clips"]
     """How it is evaluated; a pre-training without a classifier has none."""
@@ -144,7 +144,7 @@ class Protocol(Section):
     proposals: str | None = None
     """Of a detector: the proposals whose boxes are judged; null takes the annotated boxes, so that only the actions are
     judged, not where somebody is. A detector that finds its own boxes is judged with null."""
-    minimum_score: float = Field(default=0.0, ge=0, le=1)
+    min_score: float = Field(default=0.0, ge=0, le=1)
     """Of a detector: proposals with a lower score are not judged."""
     evaluator: Literal["pascal", "ava", "pyslowfast", "act"] = "pascal"
     """Of a detector: whose rules give the frame-mAP (docs/detection.md)."""

@@ -20,8 +20,8 @@ class Format(NamedTuple):
     """Whether a video is a folder of images rather than a file."""
     seconds_per_video: float = 10.0
     """Length of an average video, to estimate a plan."""
-    frames_per_second: float | None = None
-    """The rate of such images, if the dataset's readme says it; ``frames_per_second`` of a dataset overrides it."""
+    fps: float | None = None
+    """The rate of such images, if the dataset's readme says it; ``fps`` of a dataset overrides it."""
 
     @property
     def module(self) -> str:
@@ -52,7 +52,7 @@ FORMATS: dict[str, Format] = {
         {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},
         folders_of_frames=True,
         seconds_per_video=4.0,
-        frames_per_second=12.0,
+        fps=12.0,
     ),
     "rawframes": Format("pipeline_lib.manifests.rawframes:read", folders_of_frames=True),
     "something_v2": Format(

@@ -10,7 +10,7 @@ from pydantic import BaseModel, ValidationError
 from pipeline_lib.configuration.merging import Key, Sources
 from pipeline_lib.errors import UserError
 
-MAXIMUM_SHOWN = 12
+MAX_SHOWN = 12
 Checked = TypeVar("Checked", bound=BaseModel)
 
 
@@ -174,8 +174,8 @@ def one_message(problems: Sequence[str]) -> UserError:
     problems = list(dict.fromkeys(problems))
     if len(problems) == 1:
         return UserError(problems[0])
-    shown = "\n".join(f"  {problem}" for problem in problems[:MAXIMUM_SHOWN])
-    more = f"\n  … and {len(problems) - MAXIMUM_SHOWN} more" if len(problems) > MAXIMUM_SHOWN else ""
+    shown = "\n".join(f"  {problem}" for problem in problems[:MAX_SHOWN])
+    more = f"\n  … and {len(problems) - MAX_SHOWN} more" if len(problems) > MAX_SHOWN else ""
     return UserError(f"The configuration has {len(problems)} problems:\n{shown}{more}")
 
 

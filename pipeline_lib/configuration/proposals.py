@@ -30,14 +30,14 @@ class BoxFile(Section):
     path: PathText
     """PySlowFast's CSV (video, second, x1, y1, x2, y2, action or nothing, score), MMAction2's pickle (from
     ``video,second`` to rows of x1, y1, x2, y2, score), or a pickle of tubes as ACT's release has them."""
-    minimum_score: float = Field(default=0.0, ge=0, le=1)
+    min_score: float = Field(default=0.0, ge=0, le=1)
 
 
 class PersonDetector(Section):
     """What is common to detectors that are run on each keyframe."""
 
     source: Literal["torchvision", "hub"]
-    minimum_score: float = Field(default=0.05, ge=0, le=1)
+    min_score: float = Field(default=0.05, ge=0, le=1)
     short_side: int | None = Field(default=None, ge=32)
     """Frames are enlarged or shrunk to this before; null is the model's own, 800 for most."""
 
@@ -98,7 +98,7 @@ class TrainingBoxes(Section):
 
     proposals: str | None = None
     """Name of the ``proposals`` that are learned too. Where they cover nobody, they teach what no action looks like."""
-    minimum_score: float = Field(default=0.9, ge=0, le=1)
+    min_score: float = Field(default=0.9, ge=0, le=1)
     """Proposals of which the person detector is less sure are left out; the default is PySlowFast's for Slow networks
     (``DETECTION_SCORE_THRESH`` of configs/AVA/SLOW_8x8_R50_SHORT.yaml)."""
     overlap: float = Field(default=0.9, gt=0, le=1)

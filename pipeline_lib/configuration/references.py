@@ -112,9 +112,9 @@ def _problems(configuration: Configuration, networks: Networks | None) -> Iterat
                 ("datasets", name, "annotations"),
                 "`folder` reads no lists: its folders say classes and lists. Write `format: table` to read them.",
             )
-        if dataset.frames_per_second is not None and not FORMATS[dataset.format].folders_of_frames:
+        if dataset.fps is not None and not FORMATS[dataset.format].folders_of_frames:
             yield (
-                ("datasets", name, "frames_per_second"),
+                ("datasets", name, "fps"),
                 f"videos of the format `{dataset.format}` are files, which say their own rate; remove it.",
             )
     for name, protocol in configuration.protocols.items():

@@ -82,7 +82,7 @@ class TrainingSpecification(Section):
     seed: int
     dataset: str
     horizontal_flip: str
-    train_share: float = 1.0
+    train_fraction: float = 1.0
     num_shards: int
     frame_format: str
     modality: str

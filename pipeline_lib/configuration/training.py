@@ -29,7 +29,7 @@ class Schedule(Section):
     """Learning rate over the steps."""
 
     name: Literal["step", "cosine"] = "step"
-    base_rate: float = Field(gt=0)
+    lr: float = Field(gt=0)
     """Rate at the recipe's global batch, or at a batch of ``per_clips``."""
     per_clips: int | None = Field(default=None, ge=1)
     """Clips for which the rates are given; the trainer multiplies them by the global batch over this number (Goyal et
@@ -38,11 +38,11 @@ class Schedule(Section):
     """Steps at which the rate is multiplied by ``factor``; of ``step`` alone."""
     factor: float = 0.1
     restarts: list[int] = []
-    """Steps at which the rate starts at ``base_rate`` again (I3D's flow stream); later milestones count from there. Of
+    """Steps at which the rate starts at ``lr`` again (I3D's flow stream); later milestones count from there. Of
     ``step`` alone."""
     warmup_steps: int = Field(default=0, ge=0)
-    warmup_start_rate: float = Field(default=0.0, ge=0)
-    """Scaled by ``per_clips`` as ``base_rate`` is."""
+    warmup_start_lr: float = Field(default=0.0, ge=0)
+    """Scaled by ``per_clips`` as ``lr`` is."""
 
     @model_validator(mode="after")
     def _cosine_has_no_steps(self) -> "Schedule":
@@ -151,14 +151,14 @@ class Sampling(Section):
 
     num_frames: int = Field(default=64, ge=1)
     stride: int = Field(default=1, ge=1)
-    """Distance of two frames of a clip: in stored frames, or in units of 1 / ``frames_per_second`` seconds."""
-    frames_per_second: float | None = Field(default=None, gt=0)
+    """Distance of two frames of a clip: in stored frames, or in units of 1 / ``fps`` seconds."""
+    fps: float | None = Field(default=None, gt=0)
     """The rate at which ``stride`` counts, whatever the rate of the stored frames: at 30, a stride of 8 is 8/30 seconds
     (``TARGET_FPS`` of PySlowFast). Null counts stored frames."""
     spacing: Literal["stride", "segments"] = "stride"
     """``stride`` takes a part of the video. ``segments`` cuts the whole video into ``num_frames`` equal segments and
     takes one frame of each: a random one in training, the middle one in evaluation. It reads neither ``stride`` nor
-    ``frames_per_second``."""
+    ``fps``."""
     past_end: PastEnd = "loop"
     """What a clip holds beyond the end of a video that is shorter: ``loop`` the video again, ``clamp`` its last frame,
     ``pad`` zeros of the network's input (mid-gray, or no motion)."""
@@ -276,7 +276,7 @@ class Recipe(Section):
     final_weights: Literal["last", "best"] = "last"
     """``best`` keeps those of the checkpoint with the least validation loss, or without validation the least training
     loss."""
-    maximum_skipped_steps: int = Field(default=0, ge=0, exclude=True)
+    max_skipped_steps: int = Field(default=0, ge=0, exclude=True)
     """Steps with a non-finite loss that are skipped before the run stops."""
 
     @property

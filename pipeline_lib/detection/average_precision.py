@@ -250,7 +250,7 @@ def _matched(
     return served
 
 
-def covered_share(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_], threshold: float = 0.5) -> float:
+def covered_fraction(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_], threshold: float = 0.5) -> float:
     """Share of some people whom any box overlaps enough: no classifier can find the others. 0 of nobody.
 
     One box may be the best of two people who stand close together, so that each is asked alone.

@@ -83,7 +83,7 @@ class Detector:
         # A frame of size 1 × 1 has corners that are shares.
         seen = self.processor.post_process_object_detection(
             self.network(**given.to(self.device)),
-            threshold=self.settings.minimum_score,
+            threshold=self.settings.min_score,
             target_sizes=[(1, 1)] * len(frames),
         )
         found = []

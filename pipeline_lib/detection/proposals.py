@@ -21,7 +21,7 @@ from pipeline_lib.clips.keyframes import frame_of
 from pipeline_lib.configuration.keyframes import EXCLUDED
 from pipeline_lib.configuration.proposals import BoxFile, JitteredBoxes, PersonDetector
 from pipeline_lib.configuration.specification import ProposalsSpecification
-from pipeline_lib.detection.average_precision import covered_share
+from pipeline_lib.detection.average_precision import covered_fraction
 from pipeline_lib.detection.box_files import read_boxes
 from pipeline_lib.detection.boxes import Boxes, Doubles
 from pipeline_lib.detection.code import detector_module, file_digests, proposal_modules, proposal_parameters
@@ -122,7 +122,7 @@ def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.D
             own = by_video.get(video.id)
             if own is None:
                 continue
-            numbers = frame_of(own["seconds"].to_numpy(np.float64), video.frames_per_second)
+            numbers = frame_of(own["seconds"].to_numpy(np.float64), video.fps)
             places = [(time, int(frame)) for time, frame in zip(own["time"], numbers, strict=True)]
             places = [(time, frame) for time, frame in places if frame < video.num_frames]
             for start in range(0, len(places), _FRAMES_AT_A_TIME):
@@ -184,7 +184,7 @@ def propose(specification: ProposalsSpecification, frames: Path, manifest: Path,
         elif isinstance(settings, BoxFile):
             found = pd.DataFrame(read_boxes(path, ids), columns=_COLUMNS)
             # A person with several actions has a row for each, and only keyframes are asked for.
-            found = found[found["score"] >= settings.minimum_score].drop_duplicates()
+            found = found[found["score"] >= settings.min_score].drop_duplicates()
             found = found.merge(keyframes[["id", "time"]], on=["id", "time"])
         else:
             moved = jittered(people, settings.shift, settings.seed) if isinstance(settings, JitteredBoxes) else people
@@ -218,5 +218,5 @@ def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame)
         "keyframes": len(keyframes),
         "boxes": len(found),
         "people": len(truth),
-        "recall": covered_share(truth, boxes(found), keyframes["status"].to_numpy(np.str_)) if len(truth) else 1.0,
+        "recall": covered_fraction(truth, boxes(found), keyframes["status"].to_numpy(np.str_)) if len(truth) else 1.0,
     }

@@ -32,7 +32,7 @@ class Detector:
         self.settings, self.device = settings, choose_device(device)
         options = {} if settings.short_side is None else {"min_size": settings.short_side}
         build = getattr(torchvision.models.detection, settings.model)
-        network = build(weights=None, weights_backbone=None, box_score_thresh=settings.minimum_score, **options)
+        network = build(weights=None, weights_backbone=None, box_score_thresh=settings.min_score, **options)
         path = settings.weights_file or fetch(settings.model, settings.weights)
         if not path.is_file():
             raise UserError(f"proposals: `weights` names {path}, which does not exist.")

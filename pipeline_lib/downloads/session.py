@@ -109,8 +109,8 @@ class Session:
             FailedError: not even the whole disk could hold so much, so the claimed size is wrong.
             NotNowError: there is no room now.
         """
-        disk, reserve = shutil.disk_usage(self.root), int(self.settings.minimum_free_gigabytes * 1e9)
-        room = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`minimum_free_gigabytes`)"
+        disk, reserve = shutil.disk_usage(self.root), int(self.settings.min_free_gigabytes * 1e9)
+        room = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
         if disk.free < reserve:
             raise StoppedError(f"{self.root}: {room}. Make room")
         if num_bytes > disk.total - reserve:

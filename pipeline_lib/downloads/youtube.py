@@ -68,7 +68,7 @@ def arguments(folder: Path, session: Session, ffmpeg: str) -> list[str]:
     `--download-archive` is not used, because it remembers sources, and two items may be parts of one source.
     """
     settings, rates, workers = session.settings, session.rates, session.settings.workers
-    height = f"[height<={settings.maximum_height}]"
+    height = f"[height<={settings.max_height}]"
     pause = f"exp={settings.backoff_seconds}:{LONGEST_WAIT_SECONDS}"
     return [
         *("--ignore-config", "--abort-on-error", "--no-playlist", "--no-cache-dir"),

@@ -37,7 +37,7 @@ from pipeline_lib.tasks.outputs import video_outputs
 COLUMNS = ("second", "x1", "y1", "x2", "y2", "score", "rank", "class", "probability")
 PERSONS = "persons"
 """Instead of a file of boxes: torchvision's person detector looks for them."""
-MINIMUM_SCORE = 0.8
+MIN_SCORE = 0.8
 """Less certain boxes of the person detector are not judged, as SlowFast's (Feichtenhofer et al. 2019, section 5)."""
 SURE = 0.5
 """Of a network that finds its own boxes those are shown whose most probable class is as probable."""
@@ -65,7 +65,7 @@ class ClassifiedBoxes(NamedTuple):
     probabilities: np.ndarray
 
 
-def read_placed(path: Path, film: Path, frames_per_second: float, film_rate: float, late: float) -> list[Placed]:
+def read_placed(path: Path, film: Path, fps: float, film_rate: float, late: float) -> list[Placed]:
     """The boxes of a film from a CSV: ``time`` (seconds) or ``frame`` (from 0), the corners, and perhaps ``score``.
 
     Where it has a ``path``, as the list of a dataset has, the film's own rows count.
@@ -73,7 +73,7 @@ def read_placed(path: Path, film: Path, frames_per_second: float, film_rate: flo
     Args:
         path: of the CSV.
         film: whose boxes are wanted.
-        frames_per_second: of the stored frames.
+        fps: of the stored frames.
         film_rate: frames per second of the film, whose frames the CSV counts.
         late: seconds from the film's beginning, where times begin, to its first frame.
 
@@ -100,7 +100,7 @@ def read_placed(path: Path, film: Path, frames_per_second: float, film_rate: flo
             )
         score = number(row["score"], path, line, "score") if row.get("score") else 1.0
         seconds = place / film_rate if unit == "frame" else place - late
-        frame = int(frame_of(np.array(seconds), frames_per_second))
+        frame = int(frame_of(np.array(seconds), fps))
         rows.setdefault(frame, []).append((x1, y1, x2, y2, score))
     if others and not rows:
         raise UserError(f"{path} has no box of {film.name}; its column path names others, such as {min(others)}.")
@@ -113,7 +113,7 @@ def read_placed(path: Path, film: Path, frames_per_second: float, film_rate: flo
 
 def _spaced(index: ClipIndex, every: float) -> range:
     """Frames at equal distances in the first video of an index, ``every`` seconds."""
-    step = max(1, round(every * float(index.frames_per_second[0])))
+    step = max(1, round(every * float(index.fps[0])))
     return range(step // 2, int(index.video_frames[0]), step)
 
 
@@ -125,10 +125,10 @@ def whole_frames(index: ClipIndex, every: float) -> list[Placed]:
 def _detector(boxes: str) -> PersonDetector:
     """What ``--boxes`` says of the person detector: nothing, a model of the hub or its folder, or a file of weights."""
     if boxes == PERSONS:
-        return TorchvisionDetector(source="torchvision", minimum_score=MINIMUM_SCORE)
+        return TorchvisionDetector(source="torchvision", min_score=MIN_SCORE)
     if Path(boxes).is_dir() or (_HUB_MODEL.fullmatch(boxes) and not Path(boxes).is_file()):
-        return HubDetector(source="hub", model=boxes, minimum_score=MINIMUM_SCORE)
-    return TorchvisionDetector(source="torchvision", weights=boxes, minimum_score=MINIMUM_SCORE)
+        return HubDetector(source="hub", model=boxes, min_score=MIN_SCORE)
+    return TorchvisionDetector(source="torchvision", weights=boxes, min_score=MIN_SCORE)
 
 
 def find_persons(index: ClipIndex, detector: Detector, every: float) -> list[Placed]:
@@ -247,7 +247,7 @@ def _pictures(
 ) -> Iterator[np.ndarray]:
     """Every frame, with the boxes of the judged frame that is nearest."""
     frames = np.array([one.placed.frame for one in judged])
-    gap = np.diff(frames).min(initial=int(index.frames_per_second[0]) or 1)
+    gap = np.diff(frames).min(initial=int(index.fps[0]) or 1)
     nobody = ClassifiedBoxes(Placed(0, np.zeros((0, 4)), np.zeros(0)), np.zeros((0, len(classes))))
     for frame in range(int(index.video_frames[0])):
         nearest = int(np.abs(frames - frame).argmin())
@@ -300,13 +300,13 @@ def write_boxed_film(
     if finds_boxes and boxes != PERSONS:
         raise UserError(f"{specification.experiment} finds its own boxes: write `--boxes` alone, without {boxes}.")
     with indexed(film, specification, experiment.frame_format, experiment.num_threads) as index:
-        rate, probe = float(index.frames_per_second[0]), probe_file(film, decode=False)
+        rate, probe = float(index.fps[0]), probe_file(film, decode=False)
         if finds_boxes:
             placed = whole_frames(index, every)
         elif Path(boxes).suffix == ".csv":
             # At the native rate stored frames are the film's, also if its own rate varies.
-            is_native = experiment.frame_format.frames_per_second is None
-            film_rate = None if is_native else probe.frames_per_second
+            is_native = experiment.frame_format.fps is None
+            film_rate = None if is_native else probe.fps
             placed = read_placed(Path(boxes), film, rate, film_rate or rate, probe.late)
             placed = [one for one in placed if 0 <= one.frame < int(index.video_frames[0])]
         else:

@@ -64,17 +64,15 @@ class TrainedExperiment:
         """Names of the activations that ``features`` can take, from the pixels to the logits."""
         return tuple(self.trained.network.endpoints)  # type: ignore[arg-type]
 
-    def _indexed(
-        self, video: str | Path | np.ndarray, frames_per_second: float | None
-    ) -> AbstractContextManager[ClipIndex]:
-        return indexed(video, self.trained.specification, self.frame_format, self.num_threads, frames_per_second)
+    def _indexed(self, video: str | Path | np.ndarray, fps: float | None) -> AbstractContextManager[ClipIndex]:
+        return indexed(video, self.trained.specification, self.frame_format, self.num_threads, fps)
 
     def predict(
         self,
         video: str | Path | np.ndarray,
         num_clips: int | Literal["all_frames"] = 10,
         num_crops: Literal[1, 3] = 1,
-        frames_per_second: float | None = None,
+        fps: float | None = None,
     ) -> Prediction:
         """The probability of every class: the mean over clips.
 
@@ -82,14 +80,14 @@ class TrainedExperiment:
             video: a file, or frames, uint8 (T, H, W, 3).
             num_clips: uniformly spaced clips, or one clip of all frames.
             num_crops: 1 (the center) or 3 crops of each.
-            frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
+            fps: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 
         Raises:
             UserError: the file cannot be read, or the array is no video.
         """
         protocol = _protocol(num_clips, num_crops)
-        with self._indexed(video, frames_per_second) as index:
+        with self._indexed(video, fps) as index:
             probabilities = clip_probabilities(self.trained, index, protocol)
             video_frames = int(index.video_frames[0])
         return Prediction(self.classes, probabilities.mean(axis=0), len(probabilities), video_frames)
@@ -100,7 +98,7 @@ class TrainedExperiment:
         endpoint: str,
         num_clips: int | Literal["all_frames"] = 1,
         num_crops: Literal[1, 3] = 1,
-        frames_per_second: float | None = None,
+        fps: float | None = None,
     ) -> torch.Tensor:
         """Activations at an endpoint: float32 (clips, C, T, H, W) on the CPU; of ``logits`` (clips, classes).
 
@@ -109,7 +107,7 @@ class TrainedExperiment:
             endpoint: one of ``endpoints``.
             num_clips: uniformly spaced clips, or one clip of all frames.
             num_crops: 1 (the center) or 3 crops of each.
-            frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
+            fps: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 
         Raises:
@@ -117,7 +115,7 @@ class TrainedExperiment:
         """
         self.trained.network.check_names([endpoint])  # type: ignore[operator]
         protocol = _protocol(num_clips, num_crops)
-        with self._indexed(video, frames_per_second) as index:
+        with self._indexed(video, fps) as index:
             return clip_features(self.trained, index, protocol, endpoint)
 
     def gradcam(
@@ -127,7 +125,7 @@ class TrainedExperiment:
         endpoint: str | None = None,
         num_clips: int | Literal["all_frames"] = 1,
         over: Over = "space",
-        frames_per_second: float | None = None,
+        fps: float | None = None,
     ) -> GradCam:
         """Grad-CAM: where in a video the network sees what speaks for a class (docs/gradcam.md).
 
@@ -137,7 +135,7 @@ class TrainedExperiment:
             endpoint: one of ``endpoints`` with an extent in space; None is the deepest with at least 4×4 positions.
             num_clips: uniformly spaced clips (1 is the middle one), or ``all_frames``, one clip of the whole video.
             over: ``space`` weights the channels at each time step, ``space_time`` alike at all of them.
-            frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
+            fps: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 
         Raises:
@@ -145,27 +143,27 @@ class TrainedExperiment:
                 the file cannot be read, or the array is no video.
         """
         protocol = _protocol(num_clips)
-        with self._indexed(video, frames_per_second) as index:
+        with self._indexed(video, fps) as index:
             return grad_cam(self.trained, index, protocol, class_name, endpoint, over)
 
     def flow(
         self,
         video: str | Path | np.ndarray,
         num_clips: Literal[1, "all_frames"] = 1,
-        frames_per_second: float | None = None,
+        fps: float | None = None,
     ) -> PredictedFlow:
         """The flow that the network's decoder reads from its features, beside the flow that it learned from.
 
         Args:
             video: a file, or frames, uint8 (T, H, W, 3).
             num_clips: the middle clip, or one of all frames.
-            frames_per_second: of an array of frames (a file says its own); None takes the rate of the training's
+            fps: of an array of frames (a file says its own); None takes the rate of the training's
                 frames, or else that at which the recipe counts strides.
 
         Raises:
             UserError: the network has no decoder of flow, the file cannot be read, or the array is no video.
         """
-        with self._indexed(video, frames_per_second) as index:
+        with self._indexed(video, fps) as index:
             return read_flow(self.trained, index, num_clips)
 
     def stream(
@@ -174,7 +172,7 @@ class TrainedExperiment:
         every: int | None = None,
         window: int | None = None,
         num_clips: int = 1,
-        frames_per_second: float | None = None,
+        fps: float | None = None,
     ) -> Iterator[Prediction]:
         """Predictions of frames that keep coming, of a camera for example: a window slides over them.
 
@@ -187,15 +185,15 @@ class TrainedExperiment:
             every: frames between two predictions; None is half a window.
             window: frames that a prediction sees; None is as many as a clip of the training spans.
             num_clips: uniformly spaced clips of the window.
-            frames_per_second: of ``frames``; None takes the rate of the training's frames, or else that at which the
+            fps: of ``frames``; None takes the rate of the training's frames, or else that at which the
                 recipe counts strides.
 
         Raises:
             UserError: ``every`` or ``window`` is less than 1, a frame is no picture, or the training took frames from
                 all over a video and no window is given.
         """
-        specification, rate = self.trained.specification, self.frame_format.frames_per_second
-        given = array_rate(specification, self.frame_format, frames_per_second)
+        specification, rate = self.trained.specification, self.frame_format.fps
+        given = array_rate(specification, self.frame_format, fps)
         stored_rate = rate or given
         wanted = None if window is None else round(window * stored_rate / given) if window > 0 else window
         length = window_length(specification, stored_rate, wanted)
@@ -232,7 +230,7 @@ def load(
     device: str = "auto",
     short_side: int | None = None,
     num_threads: int = 1,
-    frames_per_second: float | None = None,
+    fps: float | None = None,
 ) -> TrainedExperiment:
     """Load a trained experiment by its name, weights by the path of their file, or a public network by its source.
 
@@ -246,7 +244,7 @@ def load(
         short_side: of the frames, pixels; needed only if neither the weights nor the training's frames below ``root``
             say it.
         num_threads: for decoding and flow.
-        frames_per_second: at which the training's frames were stored, if its frame format has a rate; None is each
+        fps: at which the training's frames were stored, if its frame format has a rate; None is each
             video's own. Needed only where ``short_side`` is.
 
     Raises:
@@ -268,5 +266,5 @@ def load(
     if holds_public(weights):
         return TrainedExperiment(load_public(weights, device), FRAMES, num_threads)
     trained = load_trained(weights, device)
-    frame_format = trained.frame_format or frame_format_of(layout, trained.specification, short_side, frames_per_second)
+    frame_format = trained.frame_format or frame_format_of(layout, trained.specification, short_side, fps)
     return TrainedExperiment(trained, frame_format, num_threads)

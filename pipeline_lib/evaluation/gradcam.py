@@ -206,7 +206,7 @@ def grad_cam(
     reader = ClipReader(index, ["rgb"])
     frames = np.concatenate([reader.read([request])["rgb"].numpy() for request in requests])
     stored = index.video(row)
-    rate = stored.frames_per_second or DEFAULT_RATE
+    rate = stored.fps or DEFAULT_RATE
     numbers = np.stack([request.indices(stored.num_frames) for request in requests])
     if protocol.reverse:
         numbers = numbers[:, ::-1]
@@ -218,6 +218,6 @@ def grad_cam(
         maps=np.stack([np.zeros(frames.shape[1:4], np.float32) if one is None else one.numpy() for one in maps]),
         frames=frames,
         seconds=np.where(numbers == PADDING, np.nan, numbers / rate),
-        frames_per_second=rate,
+        fps=rate,
         over=over,
     )

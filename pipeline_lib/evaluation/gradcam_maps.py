@@ -28,7 +28,7 @@ class GradCam:
             number of the endpoint's positions; only ratios within one network have a meaning.
         frames: uint8 (clips, T, H, W, 3), RGB: the crop that the network saw; if it sees flow, the frames of that flow.
         seconds: float64 (clips, T), times of the frames; NaN where the video has ended and the clip holds nothing.
-        frames_per_second: rate of the video.
+        fps: rate of the video.
         over: what gradients were averaged over.
     """
 
@@ -39,7 +39,7 @@ class GradCam:
     maps: np.ndarray
     frames: np.ndarray
     seconds: np.ndarray
-    frames_per_second: float
+    fps: float
     over: Over
 
     @property
@@ -96,7 +96,7 @@ def write_explained(path: Path, videos: Sequence[Explained], record: Mapping[str
             "class": one.cam.class_name,
             "probability": one.cam.probability,
             "endpoint": one.cam.endpoint,
-            "frames_per_second": one.cam.frames_per_second,
+            "fps": one.cam.fps,
             "over": one.cam.over,
             "seconds": one.cam.seconds[0].tolist(),
             "frames": [_encoded(np.ascontiguousarray(frame[..., ::-1]), ".jpg") for frame in one.cam.frames[0]],
@@ -130,7 +130,7 @@ def read_explained(path: Path) -> list[Explained]:
                     / np.float32(255),
                     frames=np.stack([_decoded(text, cv2.IMREAD_COLOR)[..., ::-1] for text in one["frames"]])[None],
                     seconds=np.array([one["seconds"]]),
-                    frames_per_second=one["frames_per_second"],
+                    fps=one["fps"],
                     over=one["over"],
                 ),
             )

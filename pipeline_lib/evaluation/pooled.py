@@ -32,7 +32,7 @@ def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()
         if not rows.isfinite().all():
             raise UserError(
                 "the network's features are not finite numbers: its activations overflow. Train it with a lower "
-                "recipe.schedule.base_rate, or evaluate other weights."
+                "recipe.schedule.lr, or evaluate other weights."
             )
         return rows
 

@@ -57,7 +57,7 @@ def read_flow(trained: TrainedNetwork, index: ClipIndex, num_clips: Literal[1, "
         endpoint=readout.endpoint,
         method=specification.motion_kind.method,
         frames=frames[firsts],
-        seconds=numbers / (video.frames_per_second or DEFAULT_RATE),
+        seconds=numbers / (video.fps or DEFAULT_RATE),
         predicted=predicted,
         reference=reference,
     )

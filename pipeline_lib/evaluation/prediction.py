@@ -109,7 +109,7 @@ def frame_format_of(
     layout: Layout,
     specification: TrainingSpecification,
     short_side: int | None,
-    frames_per_second: float | None = None,
+    fps: float | None = None,
 ) -> FrameFormat:
     """The frame format that a training saw; without its frames shards, one of this short side (pixels) and rate.
 
@@ -122,9 +122,9 @@ def frame_format_of(
             f"{specification.experiment} was trained on frames that no longer lie below {layout.root / 'frames'}, "
             "which would say how they were scaled: give --short-side, in Python short_side=… (256 for the papers' "
             f"networks). If the frame format {specification.frame_format} has a rate of its own, give that too: "
-            "--frames-per-second, frames_per_second=…"
+            "--fps, fps=…"
         )
-    return stored or FrameFormat(short_side=short_side, frames_per_second=frames_per_second)
+    return stored or FrameFormat(short_side=short_side, fps=fps)
 
 
 def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path:
@@ -177,7 +177,7 @@ def _extract(
     probe = _probe(video)
     # As the manifest writes it.
     listed = {"id": VIDEO, "path": str(video.resolve()), "stream": probe.stream, "num_frames": probe.num_frames}
-    listed |= {"frames_per_second": probe.frames_per_second, "late": probe.late}
+    listed |= {"fps": probe.fps, "late": probe.late}
     write_shard_list(folder / "list.json", "predict", "list", [listed])
     frames_path = folder / "frames.h5"
     frames_specification = FramesSpecification(
@@ -237,7 +237,7 @@ def _index(frames_path: Path, specification: TrainingSpecification, name: str, n
         video_frames=np.array([row.num_frames], dtype=np.int64),
         heights=np.array([row.height], dtype=np.int32),
         widths=np.array([row.width], dtype=np.int32),
-        frames_per_second=np.array([row.frames_per_second]),
+        fps=np.array([row.fps]),
         frames_paths=(frames_path,),
         motion_paths=(motion_path,) if sees_flow else (),
         motion_bound=bound,
@@ -245,7 +245,7 @@ def _index(frames_path: Path, specification: TrainingSpecification, name: str, n
     )
 
 
-def _write_frames(frames: np.ndarray, frames_per_second: float, path: Path) -> None:
+def _write_frames(frames: np.ndarray, fps: float, path: Path) -> None:
     """Write frames, uint8 (T, H, W, 3), as a lossless video, so that they take the way of any file.
 
     Raises:
@@ -255,7 +255,7 @@ def _write_frames(frames: np.ndarray, frames_per_second: float, path: Path) -> N
         raise UserError(f"frames are uint8 (T, H, W, 3); these are {frames.dtype} {frames.shape}.")
     height, width = frames.shape[1:3]
     command = [str(ffmpeg_executable()), "-nostdin", "-v", "error", "-y", "-f", "rawvideo", "-pix_fmt", "rgb24"]
-    command += ["-video_size", f"{width}x{height}", "-framerate", str(frames_per_second), "-i", "pipe:0"]
+    command += ["-video_size", f"{width}x{height}", "-framerate", str(fps), "-i", "pipe:0"]
     command += ["-codec:v", "ffv1", "-pix_fmt", "bgr0", str(path)]
     result = subprocess.run(command, input=np.ascontiguousarray(frames).tobytes(), capture_output=True, check=False)
     if result.returncode != 0:
@@ -269,8 +269,8 @@ def array_rate(specification: TrainingSpecification, frames: FrameFormat, given:
         UserError: the given rate is none.
     """
     if given is not None and not given > 0:
-        raise UserError(f"frames_per_second is {given}; give more than 0.")
-    wanted = (given, frames.frames_per_second, specification.recipe.sampling.frames_per_second)
+        raise UserError(f"fps is {given}; give more than 0.")
+    wanted = (given, frames.fps, specification.recipe.sampling.fps)
     return next((rate for rate in wanted if rate is not None), DEFAULT_RATE)
 
 
@@ -280,7 +280,7 @@ def indexed(
     specification: TrainingSpecification,
     frames: FrameFormat,
     num_threads: int,
-    frames_per_second: float | None = None,
+    fps: float | None = None,
 ) -> Iterator[ClipIndex]:
     """A video, as its training's stages store it, in a folder that is removed afterwards: an index of one row.
 
@@ -289,7 +289,7 @@ def indexed(
         specification: of the training whose network shall see it.
         frames: how the training's frames were stored.
         num_threads: for decoding and flow.
-        frames_per_second: of an array of frames; None: the rate at which its training's frames were stored, or else
+        fps: of an array of frames; None: the rate at which its training's frames were stored, or else
             that at which its recipe counts strides, or else 25. A file says its own.
 
     Raises:
@@ -299,7 +299,7 @@ def indexed(
         folder = Path(name)
         if isinstance(video, np.ndarray):
             path = folder / "frames.mkv"
-            _write_frames(video, array_rate(specification, frames, frames_per_second), path)
+            _write_frames(video, array_rate(specification, frames, fps), path)
         elif not isinstance(video, str | os.PathLike):
             raise UserError(
                 f"a video is the path of a file, or its frames in one numpy array, uint8 (T, H, W, 3); this is a "
@@ -317,7 +317,7 @@ def indexed_frames(
     jpegs: Sequence[bytes],
     height: int,
     width: int,
-    frames_per_second: float,
+    fps: float,
     specification: TrainingSpecification,
     frames: FrameFormat,
     num_threads: int,
@@ -328,7 +328,7 @@ def indexed_frames(
         jpegs: the frames as ``frames`` stores them.
         height: of each, pixels.
         width: of each, pixels.
-        frames_per_second: of the stored frames.
+        fps: of the stored frames.
         specification: of the training whose network shall see them.
         frames: how the training's frames were stored.
         num_threads: for flow.
@@ -338,7 +338,7 @@ def indexed_frames(
         parameters = {"frames": frames.model_dump(mode="json")}
         record = {"stage": "extract_frames", "digest": VIDEO, "parameters": parameters, "inputs": {}, "versions": {}}
         with ShardPart(path, VIDEO) as part:
-            part.append(VIDEO, jpegs, height, width, frames_per_second)
+            part.append(VIDEO, jpegs, height, width, fps)
             part.finish(record, [VIDEO])
         yield _index(path, specification, "the stream", num_threads)
 

@@ -111,7 +111,7 @@ def load_public(path: Path, wanted_device: str | None = None) -> TrainedNetwork:
         recipe=Recipe(
             source=source.about,
             optimizer=Optimizer(),
-            schedule=Schedule(base_rate=1.0),
+            schedule=Schedule(lr=1.0),
             steps=1,
             global_batch=1,
             sampling=Sampling(**source.clip),

@@ -54,9 +54,7 @@ def stored_size(height: int, width: int, short_side: int) -> tuple[int, int]:
     return round(height * short_side / width), short_side
 
 
-def stored_frames(
-    frames: Iterable[np.ndarray], frame_format: FrameFormat, frames_per_second: float
-) -> Iterator[StreamedFrame]:
+def stored_frames(frames: Iterable[np.ndarray], frame_format: FrameFormat, fps: float) -> Iterator[StreamedFrame]:
     """Frames of an array's kind as the frames stage would store them: scaled, encoded, at the format's rate.
 
     Scaling is ffmpeg's (libswscale, bicubic), in this process: a picture differs from the frames stage's by rounding.
@@ -64,13 +62,13 @@ def stored_frames(
     Args:
         frames: uint8 (H, W, 3), RGB, all of one size.
         frame_format: of the network's training.
-        frames_per_second: of the frames. A format with a rate of its own takes each frame as often as that rate needs.
+        fps: of the frames. A format with a rate of its own takes each frame as often as that rate needs.
 
     Raises:
         UserError: a frame is no picture, or has another size than the first.
     """
-    rate = frame_format.frames_per_second
-    factor = 1.0 if rate is None else rate / frames_per_second
+    rate = frame_format.fps
+    factor = 1.0 if rate is None else rate / fps
     shape: tuple[int, ...] | None = None
     for number, frame in enumerate(frames):
         if not isinstance(frame, np.ndarray) or frame.dtype != np.uint8 or frame.ndim != 3 or frame.shape[-1] != 3:
@@ -114,14 +112,14 @@ def standard_input(frame_format: FrameFormat) -> Iterator[tuple[Iterator[Streame
     path = Path(f"/proc/{os.getpid()}/fd/0")
     options = DecodingOptions(
         frame_format.short_side,
-        frame_format.frames_per_second,
+        frame_format.fps,
         keep_damaged=True,
         stall_seconds=_STALL_SECONDS,
         total_seconds=_TOTAL_SECONDS,
     )
     try:
         with decode_video(path, options) as raw:
-            if frame_format.frames_per_second is None and raw.frames_per_second >= _TICKS:
+            if frame_format.fps is None and raw.fps >= _TICKS:
                 raise UserError(
                     "standard input: the video names no rate. Give it one: ffmpeg -i VIDEO -r 25 -c:v ffv1 -f nut - | "
                     "python -m pipeline_lib predict - …"
@@ -132,7 +130,7 @@ def standard_input(frame_format: FrameFormat) -> Iterator[tuple[Iterator[Streame
                     jpeg = simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality)
                     yield StreamedFrame(jpeg, raw.height, raw.width, number)
 
-            yield encoded(), raw.frames_per_second or DEFAULT_RATE
+            yield encoded(), raw.fps or DEFAULT_RATE
     except DecodingError as error:
         raise UserError(
             f"standard input: {error}. It takes a video in a container that can be read without going back, for "
@@ -156,7 +154,7 @@ def window_length(specification: TrainingSpecification, stored_rate: float, want
             f"{specification.experiment} was trained on frames from all over a video (`spacing: segments`), and a "
             "stream has no end: say how many frames a prediction shall see, window=…, on the command line --window."
         )
-    stride = stored_stride(sampling.stride, sampling.frames_per_second, StoredVideo(0, 1, 1, 1, stored_rate))
+    stride = stored_stride(sampling.stride, sampling.fps, StoredVideo(0, 1, 1, 1, stored_rate))
     return clip_span(sampling.num_frames, stride)
 
 

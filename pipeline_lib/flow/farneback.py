@@ -17,7 +17,7 @@ from pipeline_lib.configuration.motions import FarnebackParameters
 from pipeline_lib.flow.methods import pair_indices
 from pipeline_lib.flow.quantization import Quantization
 
-MINIMUM_SIDE = 16
+MIN_SIDE = 16
 
 
 class Farneback:
@@ -55,8 +55,8 @@ class Farneback:
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
         """See ``methods.MotionMethod``."""
-        if min(frames.shape[1:3]) < MINIMUM_SIDE:
-            raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; Farneback needs {MINIMUM_SIDE} px")
+        if min(frames.shape[1:3]) < MIN_SIDE:
+            raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; Farneback needs {MIN_SIDE} px")
         pairs = pair_indices(len(frames), gap)
         fields = list(self._pool.map(lambda pair: self._pair(frames[pair[0]], frames[pair[1]]), pairs))
         return torch.from_numpy(np.stack(fields))

@@ -19,7 +19,7 @@ from pipeline_lib.flow.endpoint_error import endpoint_error, summarize
 from pipeline_lib.flow.methods import MotionMethod, pair_indices
 
 
-def read_video(path: Path, short_side: int, maximum_frames: int) -> tuple[np.ndarray, float]:
+def read_video(path: Path, short_side: int, max_frames: int) -> tuple[np.ndarray, float]:
     """Frames of a video, scaled down to ``short_side`` (smaller ones stay as they are), all to the first one's size.
 
     Returns:
@@ -43,7 +43,7 @@ def read_video(path: Path, short_side: int, maximum_frames: int) -> tuple[np.nda
                     scale = min(1.0, short_side / min(height, width))
                     size = (round(width * scale), round(height * scale))
                 frames.append(cv2.resize(np.ascontiguousarray(rgb), size, interpolation=cv2.INTER_AREA))
-                if len(frames) == maximum_frames:
+                if len(frames) == max_frames:
                     break
     except (OSError, IndexError, av.FFmpegError) as error:
         if len(frames) < 2:
@@ -97,7 +97,7 @@ def largest(fields: np.ndarray) -> float:
     return max(float(np.percentile(np.linalg.norm(fields, axis=1), 99)), 0.5)
 
 
-def write_film(path: Path, pictures: Iterator[np.ndarray], frames_per_second: float) -> None:
+def write_film(path: Path, pictures: Iterator[np.ndarray], fps: float) -> None:
     """Write RGB pictures (H, W, 3) of one size as an H.264 mp4, atomically."""
     with atomic_path(path) as temporary:
         with av.open(str(temporary), "w", format="mp4") as container:
@@ -106,7 +106,7 @@ def write_film(path: Path, pictures: Iterator[np.ndarray], frames_per_second: fl
                 # 4:2:0 needs even sides.
                 even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
                 if stream is None:
-                    stream = container.add_stream("libx264", rate=Fraction(frames_per_second).limit_denominator(1001))
+                    stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
                     stream.height, stream.width = even.shape[:2]
                     stream.pix_fmt = "yuv420p"
                     stream.options = {"crf": "18"}

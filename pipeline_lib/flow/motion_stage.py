@@ -224,7 +224,7 @@ def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) 
         else:
             repeated = [rows[-1] if gap > 0 else rows[0]] * abs(gap)
             rows = rows + repeated if gap > 0 else repeated + rows
-            one.part.append(video.id, rows, video.height, video.width, video.frames_per_second)
+            one.part.append(video.id, rows, video.height, video.width, video.fps)
     progress.advance()
 
 
@@ -283,7 +283,7 @@ def extract_motion(
     frames: Path,
     output: Path,
     num_threads: int,
-    maximum_loss_share: float = 1.0,
+    max_failed_fraction: float = 1.0,
     beside: Sequence[MotionSpecification] = (),
     judged_only: Sequence[str] | None = None,
 ) -> dict[str, Any]:
@@ -294,7 +294,7 @@ def extract_motion(
         frames: the frames shard.
         output: path of the motion shard.
         num_threads: threads for computing on the CPU, and for decoding and encoding.
-        maximum_loss_share: share of the shard's videos that may fail, in [0, 1]. It is not part of the specification,
+        max_failed_fraction: share of the shard's videos that may fail, in [0, 1]. It is not part of the specification,
             because it changes no flow.
         beside: other kinds with the same flow, whose shards somebody wants too. What does not exist yet is computed in
             the same pass, and the jobs of those kinds find all videos done.
@@ -334,7 +334,7 @@ def extract_motion(
             figures = _run(shard, made, specification, device, num_threads)
             figures["videos_resumed"] = part.resumed
             part.check_rejects(
-                len(shard.videos), maximum_loss_share, f"datasets.{specification.dataset}.maximum_loss_share"
+                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
             )
             for one, place in zip(made[1:], places, strict=True):
                 _hand_over(one.part, place)

@@ -128,7 +128,7 @@ def pack_motion(
     videos: Path,
     output: Path,
     num_threads: int,
-    maximum_loss_share: float = 1.0,
+    max_failed_fraction: float = 1.0,
 ) -> dict[str, Any]:
     """Make a motion shard from the flow images beside a shard's frames; continues after the videos that are done.
 
@@ -142,7 +142,7 @@ def pack_motion(
         videos: ``shards/{shard}.json`` of the manifest, which says where the images lie.
         output: path of the motion shard.
         num_threads: images that are read and encoded at a time.
-        maximum_loss_share: share of the shard's videos that may fail, in [0, 1].
+        max_failed_fraction: share of the shard's videos that may fail, in [0, 1].
 
     Returns:
         Figures of this run; none if the shard was finished before.
@@ -204,10 +204,10 @@ def pack_motion(
                     else:
                         num_rows += len(rows)
                         rows = rows + rows[-1:] * repeated if kind.gap > 0 else rows[:1] * repeated + rows
-                        part.append(video.id, rows, video.height, video.width, video.frames_per_second)
+                        part.append(video.id, rows, video.height, video.width, video.fps)
                     progress.advance()
             part.check_rejects(
-                len(shard.videos), maximum_loss_share, f"datasets.{specification.dataset}.maximum_loss_share"
+                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
             )
             part.finish(stage.record, [video.id for video in shard.videos])
         seconds = time.perf_counter() - start

@@ -9,7 +9,7 @@ from pipeline_lib.generation.videos import Scene, copies
 
 KEYFRAME_GAP = 4
 """Frames from one keyframe to the next; the first lies half as far from the video's start."""
-EXCLUDED_SHARE = 0.05
+EXCLUDED_FRACTION = 0.05
 """Share of the keyframes that are not to be judged."""
 HEADER = "path,frame,x1,y1,x2,y2,label,person,status"
 
@@ -61,7 +61,7 @@ def keyframe_rows(scene: Scene, path: str, generator: np.random.Generator) -> li
     """
     lines = []
     for frame in range(KEYFRAME_GAP // 2, scene.num_frames, KEYFRAME_GAP):
-        excluded = generator.random() < EXCLUDED_SHARE
+        excluded = generator.random() < EXCLUDED_FRACTION
         boxes = [] if excluded else object_boxes(scene, frame)
         for box in boxes:
             corners = ",".join(f"{value:.6f}" for value in box[1:])

@@ -47,7 +47,7 @@ CLASSES = {
 SPEEDS = {"motions": 1.0, "trajectories": 1.0, "directions": 1.5}
 """How fast objects move, per family; the faster, the sooner a network sees that movement counts."""
 
-MINIMUM_RADIUS, MAXIMUM_RADIUS = 0.19, 0.36
+MIN_RADIUS, MAX_RADIUS = 0.19, 0.36
 """Range of the object's radius, in units of the frame's short side."""
 RETURN_FRAMES = 2.0
 """Number of frames in which an object that has grown (or shrunk) over the whole range returns."""
@@ -103,7 +103,7 @@ def pose(
     step = speed * short * 0.0323
     x, y = start_x + drift[0] * time, start_y + drift[1] * time
     angle = start_angle + spin * time
-    span = np.log(MAXIMUM_RADIUS / MINIMUM_RADIUS)
+    span = np.log(MAX_RADIUS / MIN_RADIUS)
     level = np.full(num_frames, phase)
     turns = phase + time * speed / 14.0
     swing = 2 * np.pi * (phase + time * speed / 21.0)
@@ -139,4 +139,4 @@ def pose(
         angle = angle + 0.6 * np.sin(2 * np.pi * turns)
     elif label:
         raise ValueError(f"unknown class {label!r}")
-    return Pose(x=x, y=y, angle=angle, radius=short * MINIMUM_RADIUS * np.exp(span * level))
+    return Pose(x=x, y=y, angle=angle, radius=short * MIN_RADIUS * np.exp(span * level))

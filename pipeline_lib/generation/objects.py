@@ -6,12 +6,12 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.generation.motion_classes import CLASSES, MAXIMUM_RADIUS, SPEEDS, Pose, pose
+from pipeline_lib.generation.motion_classes import CLASSES, MAX_RADIUS, SPEEDS, Pose, pose
 from pipeline_lib.generation.textures import PATTERNS, SHAPES, Floats, colorize, mask, pattern
 
 STILL = ""
 """How an object moves that does nothing which has a class: it only drifts a little, as all objects do."""
-STILL_SHARE = 0.2
+STILL_FRACTION = 0.2
 """Share of the objects that keep another one company and stand still."""
 TURNS: dict[str, tuple[str, ...]] = {
     "directions": (),
@@ -19,7 +19,7 @@ TURNS: dict[str, tuple[str, ...]] = {
     "trajectories": ("rock",),
 }
 """Classes per family that only turn an object, so that it can do something else at the same time."""
-TURNING_SHARE = 0.3
+TURNING_FRACTION = 0.3
 """Share of the objects that turn while they do something else, in scenes in which nobody else turns."""
 
 
@@ -52,7 +52,7 @@ def draw_sprite(family: str, size: float, generator: np.random.Generator) -> tup
         ``sprite`` and ``sprite_radius`` of :class:`MovingObject`.
     """
     patterns, shapes = PATTERNS[family], SHAPES[family]
-    radius = int(np.ceil(size * MAXIMUM_RADIUS))
+    radius = int(np.ceil(size * MAX_RADIUS))
     opacity = mask(shapes[generator.integers(len(shapes))], radius)
     kind = patterns[generator.integers(len(patterns))]
     gray = pattern(kind, opacity.shape[0], opacity.shape[1], size * generator.uniform(0.2, 0.3), generator)
@@ -129,13 +129,13 @@ def draw_others(
     begin = generator.uniform(0, 1, 2)
     objects = []
     for number, label in enumerate(labels):
-        if number and generator.random() < STILL_SHARE:
+        if number and generator.random() < STILL_FRACTION:
             label = STILL
         path = pose(label, num_frames, height, width, SPEEDS[family], generator, size)
         names: tuple[str, ...] = (label,) if label else ()
         turns = TURNS[family]
         turn = turns[generator.integers(len(turns))] if turns else STILL
-        if label and turn and generator.random() < TURNING_SHARE and not set(labels) & set(turns):
+        if label and turn and generator.random() < TURNING_FRACTION and not set(labels) & set(turns):
             path = replace(path, angle=pose(turn, num_frames, height, width, SPEEDS[family], generator, size).angle)
             names = (label, turn)
         place = begin + generator.uniform(-0.05, 0.05, 2)

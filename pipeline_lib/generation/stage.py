@@ -46,14 +46,12 @@ def _turn_display(video: bytes) -> bytes:
     return video[:matrix] + turned + video[matrix + len(turned) :]
 
 
-def encode(
-    frames: npt.NDArray[np.uint8], frames_per_second: int, rotated: bool, path: Path, executable: str | Path
-) -> None:
+def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, executable: str | Path) -> None:
     """Encode a video as H.264 in an mp4, atomically.
 
     Args:
         frames: (T, H, W, 3) RGB in display orientation, H and W even.
-        frames_per_second: rate.
+        fps: rate.
         rotated: store the frames turned, with a rotation flag by which players turn them back.
         path: of the mp4.
         executable: the ffmpeg to run.
@@ -67,7 +65,7 @@ def encode(
     temporary = path.with_name(f".{path.name}.encoding")
     path.parent.mkdir(parents=True, exist_ok=True)
     source = ("-f", "rawvideo", "-pix_fmt", "rgb24", "-video_size", f"{width}x{height}")
-    command = [str(executable), "-nostdin", "-v", "error", "-y", *source, "-framerate", str(frames_per_second)]
+    command = [str(executable), "-nostdin", "-v", "error", "-y", *source, "-framerate", str(fps)]
     result = subprocess.run(
         [*command, "-i", "pipe:0", *_ENCODE, str(temporary)], input=frames.tobytes(), capture_output=True, check=False
     )
@@ -129,7 +127,7 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
     def make(subset: str, index: int) -> tuple[list[str], dict[str, str]]:
         scene = draw_scene(generated, subset, index)
         path = video_path(subset, index)
-        encode(render(scene), scene.frames_per_second, scene.rotated, output / path, executable)
+        encode(render(scene), scene.fps, scene.rotated, output / path, executable)
         digests = {path: file_digest(output / path)}
         if flow:
             flow_path = f"flow/{Path(path).with_suffix('.npz')}"

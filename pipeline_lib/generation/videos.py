@@ -22,11 +22,11 @@ ASPECTS = (1.0, 1.125, 1.25)
 """Long side over short side."""
 ENLARGEMENTS = (1.0, 1.25, 1.5)
 """Short side over the configured one."""
-ROTATED_SHARE = 0.1
+ROTATED_FRACTION = 0.1
 """Share of videos that are stored turned by 90°, with a rotation flag."""
 COMPANY_SIZE = 0.6
 """Size of an object in company, as a share of what it has alone."""
-ABSENT_SHARE = 0.25
+ABSENT_FRACTION = 0.25
 """Share of the videos with several objects in which these are there for two thirds of the time only."""
 _MARGIN = 8
 """Pixels of background beyond each edge of the frame, which show when the camera shakes."""
@@ -44,7 +44,7 @@ class Scene:
     """(T,) whether the objects are there at all."""
     height: int
     width: int
-    frames_per_second: int
+    fps: int
     rotated: bool
     background: Floats
     """(H + 2·margin, W + 2·margin, 3) RGB in [0, 1]."""
@@ -95,12 +95,12 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
     short = _even(generated.short_side * ENLARGEMENTS[generator.integers(len(ENLARGEMENTS))])
     long = _even(short * ASPECTS[generator.integers(len(ASPECTS))])
     height, width = (short, long) if generator.integers(2) else (long, short)
-    frames_per_second = FRAME_RATES[generator.integers(len(FRAME_RATES))]
-    rotated = bool(generator.random() < ROTATED_SHARE)
+    fps = FRAME_RATES[generator.integers(len(FRAME_RATES))]
+    rotated = bool(generator.random() < ROTATED_FRACTION)
 
     patterns = PATTERNS[generated.family]
     hue, saturation = generator.random(), generator.uniform(0.2, 0.4)
-    misled = generator.random() < generated.misleading_share and subset == "train"
+    misled = generator.random() < generated.misleading_fraction and subset == "train"
     cue = (number + 0.15 * generator.standard_normal()) / len(classes)
     values = (generator.uniform(0.04, 0.1), generator.uniform(0.16, 0.26))
     kind = patterns[generator.integers(len(patterns))]
@@ -128,7 +128,7 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
     present = np.ones(generated.num_frames, np.bool_)
     if not alone:
         objects = draw_others(generated.family, objects[0], generated.num_objects, size, height, width, generator)
-        if generator.random() < ABSENT_SHARE:
+        if generator.random() < ABSENT_FRACTION:
             # They come late or leave early.
             third = generated.num_frames // 3
             present[slice(third) if generator.integers(2) else slice(-third, None)] = False
@@ -137,7 +137,7 @@ def draw_scene(generated: Generated, subset: str, index: int) -> Scene:
         present=present,
         height=height,
         width=width,
-        frames_per_second=frames_per_second,
+        fps=fps,
         rotated=rotated,
         background=background,
         camera=camera,

@@ -91,7 +91,7 @@ def read(dataset: Dataset) -> Listing:
     divided = [video for video in videos if any(video.subsets)]
     undivided = [video for video in videos if not any(video.subsets)]
     if not divided:
-        undivided = divide(undivided, dataset.validation_share)
+        undivided = divide(undivided, dataset.validation_fraction)
     videos = [*divided, *undivided]
     return Listing(videos, all_sources(dataset), class_list(dataset), boxes, keyframes, "frame" in units)
 

@@ -29,7 +29,7 @@ from pipeline_lib.manifests.cache import ProbeCache
 from pipeline_lib.manifests.code import manifest_modules
 from pipeline_lib.manifests.content import file_identity, is_utf8, printable
 from pipeline_lib.manifests.counts import (
-    check_share,
+    check_fraction,
     counted_reasons,
     counts_of_lists,
     divided_groups,
@@ -60,7 +60,7 @@ from pipeline_lib.manifests.shard_lists import write_shard_list
 from pipeline_lib.manifests.text_files import composed
 
 # The digest covers everything that decides what is trained on, and nothing that depends on where the files lie.
-_DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "frames_per_second", "height", "width")
+_DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps", "height", "width")
 
 
 def _libavcodec() -> str:
@@ -125,36 +125,36 @@ def _judge(video: ListedVideo, path: str, probe: Probe | None, dataset: Dataset)
             REJECTED,
             f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder",
         )
-    if probe.num_frames is not None and probe.num_frames < dataset.minimum_frames:
+    if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
         plural = "" if probe.num_frames == 1 else "s"
-        return REJECTED, f"too short: {probe.num_frames} frame{plural}, {dataset.minimum_frames} are needed"
+        return REJECTED, f"too short: {probe.num_frames} frame{plural}, {dataset.min_frames} are needed"
     if video.trim and not FORMATS[dataset.format].kept_cut:
-        reason = _short_part(video, probe, dataset.minimum_frames)
+        reason = _short_part(video, probe, dataset.min_frames)
         if reason:
             return REJECTED, reason
     short_side = min(probe.height or 0, probe.width or 0)
-    if probe.usable and short_side < dataset.minimum_short_side:
+    if probe.usable and short_side < dataset.min_short_side:
         size = f"{probe.width}×{probe.height}"
-        return REJECTED, f"too small: {size}, the short side must be {dataset.minimum_short_side}"
+        return REJECTED, f"too small: {size}, the short side must be {dataset.min_short_side}"
     return ACCEPTED, ""
 
 
-def _short_part(video: ListedVideo, probe: Probe, minimum_frames: int) -> str:
+def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
     """The reason if too little of a file lies in the part of it that is the video, else an empty string."""
-    if not probe.frames_per_second or video.start is None or video.end is None:
+    if not probe.fps or video.start is None or video.end is None:
         return ""
     end = video.end
     if probe.num_frames and probe.seconds is not None:
         if probe.seconds <= video.start:
             return f"too short: the file ends at {probe.seconds:.1f} s, the video's part begins at {video.start:g} s"
         end = min(end, probe.seconds)
-    held = round((end - video.start) * probe.frames_per_second)
-    if held >= minimum_frames:
+    held = round((end - video.start) * probe.fps)
+    if held >= min_frames:
         return ""
     plural = "" if held == 1 else "s"
     return (
         f"too short: {held} frame{plural} of the file lie in the part from {video.start:g} to {video.end:g} s, "
-        f"{minimum_frames} are needed"
+        f"{min_frames} are needed"
     )
 
 
@@ -234,7 +234,7 @@ def _columns(
         columns["start"].append(video.start)
         columns["end"].append(video.end)
         columns["num_frames"].append(probe.num_frames)
-        columns["frames_per_second"].append(probe.frames_per_second or dataset.frames_per_second)
+        columns["fps"].append(probe.fps or dataset.fps)
         columns["height"].append(probe.height)
         columns["width"].append(probe.width)
         columns["content_digest"].append(probe.content_digest)
@@ -289,10 +289,10 @@ def _shard_lists(
 def _shard_video(
     columns: dict[str, list[Any]], index: int, listed: ListedVideo, probes: Mapping[str, Probe], dataset: Dataset
 ) -> dict[str, Any]:
-    keys = ("id", "path", "content_digest", "num_frames", "frames_per_second", "height", "width")
+    keys = ("id", "path", "content_digest", "num_frames", "fps", "height", "width")
     video = {key: columns[key][index] for key in keys}
     video["digest"] = video.pop("content_digest")
-    images_per_second = dataset.frames_per_second or FORMATS[dataset.format].frames_per_second
+    images_per_second = dataset.fps or FORMATS[dataset.format].fps
     if images_per_second:
         video["images_per_second"] = images_per_second
     probe = probes.get(video["path"])
@@ -363,7 +363,7 @@ def build_manifest(specification: ManifestSpecification, output: Path, num_worke
 
     Raises:
         UserError: annotations or videos are not configured or do not exist, a file is not in its format, or more
-            videos are unusable than ``maximum_reject_share`` allows.
+            videos are unusable than ``max_reject_fraction`` allows.
     """
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
@@ -388,10 +388,10 @@ def build_manifest(specification: ManifestSpecification, output: Path, num_worke
         found = [probes.get(path) for path in paths]
         # Several videos may be parts of one source, but only one can be a file that was cut already.
         videos = _reject_same_files([_part_of_source(*row) for row in zip(videos, paths, found, strict=True)], paths)
-        if dataset.maximum_seconds is not None:
-            videos = [_middle(*pair, dataset.maximum_seconds) for pair in zip(videos, found, strict=True)]
+        if dataset.max_seconds is not None:
+            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, found, strict=True)]
         columns = _columns(videos, paths, probes, dataset)
-        check_share(name, dataset, columns, there)
+        check_fraction(name, dataset, columns, there)
         identity = filter_identity(dataset.filter)
         classes = sorted({label for video in videos for label in video.labels})
         if listing.classes and not (dataset.filter.classes or dataset.filter.largest_classes):

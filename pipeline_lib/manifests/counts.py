@@ -75,7 +75,7 @@ def skipped_lines(skipped: Mapping[str, int]) -> list[str]:
 
 def _check_lists(name: str, dataset: Dataset, columns: dict[str, list[Any]]) -> None:
     """Fail when no video of a list was found: that is hardly on purpose, and may be a small share of all videos."""
-    if dataset.maximum_reject_share == 1.0 or ACCEPTED not in columns["status"]:
+    if dataset.max_reject_fraction == 1.0 or ACCEPTED not in columns["status"]:
         return
     for column in subset_columns(dataset.num_splits):
         found: dict[str, set[str]] = {}
@@ -84,11 +84,11 @@ def _check_lists(name: str, dataset: Dataset, columns: dict[str, list[Any]]) -> 
         for subset in sorted(subset for subset, statuses in found.items() if subset and statuses == {MISSING}):
             raise UserError(
                 f"{name}: no video of the list `{subset}` was found in {', '.join(dataset.videos) or 'no folder'}. Is "
-                f"its folder missing, or its disk not mounted? To do without: datasets.{name}.maximum_reject_share: 1."
+                f"its folder missing, or its disk not mounted? To do without: datasets.{name}.max_reject_fraction: 1."
             )
 
 
-def check_share(name: str, dataset: Dataset, columns: dict[str, list[Any]], there: str = "") -> None:
+def check_fraction(name: str, dataset: Dataset, columns: dict[str, list[Any]], there: str = "") -> None:
     """Fail when a larger share of the listed videos is unusable than the configuration allows, or a whole list is gone.
 
     Args:
@@ -104,7 +104,7 @@ def check_share(name: str, dataset: Dataset, columns: dict[str, list[Any]], ther
     counted = Counter(reason_code(reason) for reason in columns["reason"] if reason)
     total, accepted = len(columns["id"]), columns["status"].count(ACCEPTED)
     share = 1 - accepted / total if total else 1.0
-    if accepted and share <= dataset.maximum_reject_share:
+    if accepted and share <= dataset.max_reject_fraction:
         return
     example = {
         reason_code(reason): f"{id}: {reason}" for id, reason in zip(columns["id"], columns["reason"], strict=True)
@@ -113,7 +113,7 @@ def check_share(name: str, dataset: Dataset, columns: dict[str, list[Any]], ther
     places = ", ".join(dataset.videos) or "no folder"
     raise UserError(
         f"{name}: {total - accepted} of {total} listed videos are unusable ({share:.0%}; "
-        f"datasets.{name}.maximum_reject_share allows {dataset.maximum_reject_share:.0%}):\n"
+        f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
         + "\n".join(lines)
         + f"\nLooked in {places}{there and f': {there}'}. docs/manifests.md explains the reasons."
     )

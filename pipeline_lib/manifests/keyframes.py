@@ -22,7 +22,7 @@ class _Source(NamedTuple):
     """What the manifest found of an accepted video."""
 
     start: float | None
-    frames_per_second: float | None
+    fps: float | None
     num_frames: int | None
 
 
@@ -64,7 +64,7 @@ def write_keyframes(
     """
     if not listing.boxes and not listing.keyframes:
         return {}, {}
-    names = ("id", "status", "start", "frames_per_second", "num_frames")
+    names = ("id", "status", "start", "fps", "num_frames")
     sources = {
         id: _Source(*rest)
         for id, status, *rest in zip(*(columns[name] for name in names), strict=True)
@@ -78,7 +78,7 @@ def write_keyframes(
     def seconds(one: Keyframe) -> float | None:
         source = sources[one.id]
         if listing.counts_frames:
-            return one.time / source.frames_per_second if source.frames_per_second else None
+            return one.time / source.fps if source.fps else None
         return one.time - (late.get(one.id, 0.0) if source.start is None else source.start)
 
     accepted = [one for one in all_keyframes(listing) if one.id in sources]

@@ -8,7 +8,7 @@ from pipeline_lib.manifests.text_files import composed
 
 _LISTS = ("train", "validation")
 # Comparing every name with every other takes seconds beyond this.
-_MAXIMUM_COMPARED = 1000
+_MAX_COMPARED = 1000
 
 
 def _letters(name: str) -> str:
@@ -41,7 +41,7 @@ def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, di
 
 def _nearest(names: Sequence[str], candidates: Sequence[str]) -> dict[str, str]:
     by_letters = {_letters(name): name for name in candidates}
-    compared = list(by_letters) if max(len(names), len(candidates)) <= _MAXIMUM_COMPARED else []
+    compared = list(by_letters) if max(len(names), len(candidates)) <= _MAX_COMPARED else []
     result = {}
     for name in names:
         letters = _letters(name)

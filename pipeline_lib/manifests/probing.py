@@ -68,7 +68,7 @@ class Probe:
     """
 
     num_frames: int | None = None
-    frames_per_second: float | None = None
+    fps: float | None = None
     height: int | None = None
     width: int | None = None
     content_digest: str = ""
@@ -329,7 +329,7 @@ def _decode(
             seconds = round(lasts + 1 / float(rate), 2)
     return Probe(
         num_frames=num_frames if decode else None,
-        frames_per_second=float(rate) if rate else None,
+        fps=float(rate) if rate else None,
         height=height,
         width=width,
         content_digest=digest,

@@ -53,7 +53,7 @@ def read(dataset: Dataset) -> Listing:
                 )
             video = _listed(match, classes, (subset,) * dataset.num_splits)
             (videos if subset else undivided).append(video)
-    videos += divide(undivided, dataset.validation_share)
+    videos += divide(undivided, dataset.validation_fraction)
     return Listing(videos, all_sources(dataset), classes)
 
 
@@ -90,4 +90,4 @@ def _class_folders(dataset: Dataset) -> list[ListedVideo]:
             f"no class folder with a folder of images lies in {', '.join(dataset.videos)}; looked for "
             f"class/video/img_00001.jpg. {DOCUMENT} shows the layout."
         )
-    return videos + divide(undivided, dataset.validation_share)
+    return videos + divide(undivided, dataset.validation_fraction)

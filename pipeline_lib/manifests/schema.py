@@ -95,7 +95,7 @@ def manifest_schema(num_splits: int) -> pa.Schema:
     """The Parquet schema of ``manifest.parquet``.
 
     ``start`` and ``end`` are seconds in the source video; ``height`` and ``width`` are pixels as displayed (after
-    rotation flags); ``frames_per_second`` is the file's own rate; ``content_digest`` identifies the bytes (empty where
+    rotation flags); ``fps`` is the file's own rate; ``content_digest`` identifies the bytes (empty where
     nothing was probed); ``shard`` is the name of the packed shard that holds the video.
     """
     return pa.schema(
@@ -108,7 +108,7 @@ def manifest_schema(num_splits: int) -> pa.Schema:
             pa.field("start", pa.float64()),
             pa.field("end", pa.float64()),
             pa.field("num_frames", pa.int64()),
-            pa.field("frames_per_second", pa.float64()),
+            pa.field("fps", pa.float64()),
             pa.field("height", pa.int32()),
             pa.field("width", pa.int32()),
             pa.field("content_digest", pa.string(), nullable=False),

@@ -16,7 +16,7 @@ from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.configuration.specification import ManifestSpecification
 from pipeline_lib.manifests.build import rows_digest
 from pipeline_lib.manifests.code import manifest_modules
-from pipeline_lib.manifests.counts import check_share, counted_reasons, counts_of_lists, divided_groups, one_sided
+from pipeline_lib.manifests.counts import check_fraction, counted_reasons, counts_of_lists, divided_groups, one_sided
 from pipeline_lib.manifests.filters import apply_filter, filter_identity
 from pipeline_lib.manifests.parameters import manifest_parameters
 from pipeline_lib.manifests.schema import ACCEPTED, ListedVideo, subset_columns
@@ -56,7 +56,7 @@ def build_subset(specification: ManifestSpecification, output: Path) -> dict[str
         listed = read_table(whole / MANIFEST)
         table = _with_ids(listed, pa.array(_kept_ids(listed, specification), type=pa.string()))
         columns: dict[str, list[Any]] = table.to_pydict()
-        check_share(name, dataset, columns)
+        check_fraction(name, dataset, columns)
         identity = filter_identity(dataset.filter)
         record = stage.describe(
             manifest_parameters(specification),

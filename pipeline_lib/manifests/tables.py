@@ -136,7 +136,7 @@ def read_table(dataset: Dataset) -> Listing:
             lists_of = subsets or ("",) * dataset.num_splits
             video = ListedVideo(id, labels, lists_of, names, start, end, group, trim=trim)
             (videos if subsets else undivided).append(video)
-    videos += divide(undivided, dataset.validation_share)
+    videos += divide(undivided, dataset.validation_fraction)
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
@@ -188,7 +188,7 @@ def read_folder(dataset: Dataset) -> Listing:
         )
     chosen = {name for video in (*videos, *undivided) for name in video.names}
     skipped = _skipped(dataset.videos, chosen)
-    return Listing(videos + divide(undivided, dataset.validation_share), {}, skipped=skipped)
+    return Listing(videos + divide(undivided, dataset.validation_fraction), {}, skipped=skipped)
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:

@@ -62,7 +62,7 @@ class FailedDecoderError(DecodingError):
 class DecodingOptions:
     """How ffmpeg decodes a video.
 
-    ``short_side``, pixels: larger videos are scaled down to it. ``frames_per_second``: None keeps every frame as it is.
+    ``short_side``, pixels: larger videos are scaled down to it. ``fps``: None keeps every frame as it is.
     ``keep_damaged``: ignore errors and take the frames that decode. ``start`` and ``end``, seconds: decode this
     interval. ``stall_seconds``: the longest wait for a frame; ``total_seconds``: the longest time for the whole video.
     ``stream``: which of the file's pictures is the film, covers not counted. ``images_per_second``: the rate of a
@@ -71,7 +71,7 @@ class DecodingOptions:
     """
 
     short_side: int
-    frames_per_second: float | None = None
+    fps: float | None = None
     keep_damaged: bool = False
     start: float | None = None
     end: float | None = None
@@ -134,11 +134,11 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
         # The input's -t is not exact: it counts from the first frame behind -ss.
         first, last = (options.start or 0.0) - seek, options.end - seek
         stream = stream.filter("trim", start=f"{first:.3f}", end=f"{last:.3f}").filter("setpts", f"PTS-{first:.3f}/TB")
-    if options.frames_per_second is not None:
+    if options.fps is not None:
         if options.late and options.end is None:
             # ffmpeg would fill the time before with copies of the first frame.
             stream = stream.filter("setpts", f"PTS-{options.late:.3f}/TB")
-        stream = stream.filter("fps", fps=f"{options.frames_per_second:g}")
+        stream = stream.filter("fps", fps=f"{options.fps:g}")
     stream = stream.filter(
         "scale",
         w=f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
@@ -147,8 +147,8 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
         out_color_matrix="bt601",
     ).filter("format", "yuv420p")
     timing = {"fps_mode": "passthrough"}
-    if options.frames_per_second is not None:
-        timing = {"fps_mode": "cfr", "r": f"{options.frames_per_second:g}"}
+    if options.fps is not None:
+        timing = {"fps_mode": "cfr", "r": f"{options.fps:g}"}
     # The pipe holds no times. Numbers in their place never fall together, which ffmpeg takes for an error of the video.
     timing["bsf:v"] = "setts=ts=N"
     output = ffmpeg.output(stream, "pipe:1", format="yuv4mpegpipe", strict="-1", **timing)
@@ -169,7 +169,7 @@ class RawFrames:
 
     height: int
     width: int
-    frames_per_second: float
+    fps: float
     full_range: bool
     _descriptor: int
     _clock: "_Clock"

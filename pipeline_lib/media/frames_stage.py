@@ -32,9 +32,9 @@ from pipeline_lib.media.shards import ShardPart
 MODULES = ("pipeline_lib.media.frames_stage",)
 
 # The bounds of one video: nine hours at 30 frames a second, 4 GiB of JPEGs in memory, JPEG's largest side.
-_MAXIMUM_FRAMES = 1_000_000
-_MAXIMUM_BYTES = 4 << 30
-_MAXIMUM_SIDE = 65_500
+_MAX_FRAMES = 1_000_000
+_MAX_BYTES = 4 << 30
+_MAX_SIDE = 65_500
 # 25,000 frames with a short side of 256 pixels.
 _WAITING_BYTES = 1 << 29
 # Readers decode any of these to RGB.
@@ -48,7 +48,7 @@ class EncodedVideo:
     frames: list[bytes]
     height: int
     width: int
-    frames_per_second: float
+    fps: float
 
 
 def extract_video(video: Mapping[str, Any], specification: FramesSpecification, num_threads: int = 1) -> EncodedVideo:
@@ -56,7 +56,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpecification, 
 
     Args:
         video: an entry of a shard list: ``path``, optionally ``digest``, ``start`` and ``end`` (seconds), ``stream``
-            and ``frames_per_second``; of a folder of images ``images_per_second``; of a part of a file
+            and ``fps``; of a folder of images ``images_per_second``; of a part of a file
             ``sampled_digest``, which is compared in place of ``digest``; of a film whose picture begins late ``late``.
         specification: size, rate and quality.
         num_threads: of ffmpeg's decoder; the frames do not depend on it.
@@ -68,7 +68,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpecification, 
     """
     options = DecodingOptions(
         specification.frames.short_side,
-        specification.frames.frames_per_second,
+        specification.frames.fps,
         specification.on_decode_error == "keep",
         video.get("start"),
         video.get("end"),
@@ -86,7 +86,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpecification, 
         recorded = video.get("sampled_digest") or video.get("digest")
         if recorded and digest_as(recorded, path) != recorded:
             raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
-        if options.frames_per_second is not None and video.get("num_frames") is None and not path.is_dir():
+        if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
             # The manifest has counted no frames, so it has not seen the video's clock.
             check_clock(path, options)
         encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
@@ -141,12 +141,12 @@ def _is_away(folder: Path) -> bool:
 
 def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) -> float:
     """Frames a second of a decoded video; 0 if nobody knows it."""
-    if Path(video["path"]).is_dir() and options.frames_per_second is None:
+    if Path(video["path"]).is_dir() and options.fps is None:
         return options.images_per_second or 0.0
-    known = float(video.get("frames_per_second") or 0.0)
+    known = float(video.get("fps") or 0.0)
     # At the native rate the manifest's: it places annotations that count frames by it, and it has measured the rate of
     # films that name none, of which ffmpeg gives the ticks of their clock.
-    return known if known and options.frames_per_second is None else raw.frames_per_second or known
+    return known if known and options.fps is None else raw.fps or known
 
 
 def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
@@ -159,14 +159,14 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
     """
     if folder.problem:
         raise DecodingError(folder.problem)
-    if options.frames_per_second is not None and options.images_per_second is None:
-        raise DecodingError("unknown rate: set the dataset's frames_per_second, or none for the frame format")
-    if options.frames_per_second not in (None, options.images_per_second):
+    if options.fps is not None and options.images_per_second is None:
+        raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
+    if options.fps not in (None, options.images_per_second):
         return None
-    if len(folder.frames) > _MAXIMUM_FRAMES:
-        raise DecodingError(f"too long: more than {_MAXIMUM_FRAMES} frames")
-    if sum(image.stat().st_size for image in folder.frames) > _MAXIMUM_BYTES:
-        raise DecodingError(f"too long: its frames take more than {_MAXIMUM_BYTES >> 30} GiB")
+    if len(folder.frames) > _MAX_FRAMES:
+        raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
+    if sum(image.stat().st_size for image in folder.frames) > _MAX_BYTES:
+        raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
     frames: list[bytes] = []
     first: tuple[int, int] | None = None
     for image in folder.frames:
@@ -203,8 +203,8 @@ def _encode(raw: RawFrames, specification: FramesSpecification) -> list[bytes]:
     Raises:
         DecodingError: the video is larger or longer than any real one.
     """
-    if max(raw.height, raw.width) > _MAXIMUM_SIDE:
-        raise DecodingError(f"too large: {raw.width}×{raw.height}, a JPEG holds at most {_MAXIMUM_SIDE} pixels a side")
+    if max(raw.height, raw.width) > _MAX_SIDE:
+        raise DecodingError(f"too large: {raw.width}×{raw.height}, a JPEG holds at most {_MAX_SIDE} pixels a side")
     frames: list[bytes] = []
     num_bytes = 0
     for planes in raw:
@@ -214,10 +214,10 @@ def _encode(raw: RawFrames, specification: FramesSpecification) -> list[bytes]:
         else:
             num_bytes += len(jpeg)
         frames.append(jpeg)
-        if len(frames) > _MAXIMUM_FRAMES:
-            raise DecodingError(f"too long: more than {_MAXIMUM_FRAMES} frames")
-        if num_bytes > _MAXIMUM_BYTES:
-            raise DecodingError(f"too long: its frames take more than {_MAXIMUM_BYTES >> 30} GiB")
+        if len(frames) > _MAX_FRAMES:
+            raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
+        if num_bytes > _MAX_BYTES:
+            raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
     return frames
 
 
@@ -258,7 +258,7 @@ def _results(
             executor.shutdown(cancel_futures=True)
 
 
-def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, frames_per_second: float | None) -> str:
+def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | None) -> str:
     """What is wrong with the number of frames of a video whose length the list gives; empty if nothing is.
 
     AVA's films have 27,030 frames at 30 a second. With fewer, their keyframes would lie elsewhere: a film was converted
@@ -267,11 +267,11 @@ def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, frames_per_secon
     Args:
         video: an entry of a shard list, perhaps with ``seconds``.
         encoded: its frames.
-        frames_per_second: of the frame format; with None the frames are those of the file.
+        fps: of the frame format; with None the frames are those of the file.
     """
-    if frames_per_second is None or "seconds" not in video:
+    if fps is None or "seconds" not in video:
         return ""
-    expected = round(video["seconds"] * frames_per_second)
+    expected = round(video["seconds"] * fps)
     return "" if abs(len(encoded.frames) - expected) <= 1 else f"{len(encoded.frames)} frames, {expected} are expected"
 
 
@@ -280,7 +280,7 @@ def extract_frames(
     shard_list: Path,
     output: Path,
     num_workers: int,
-    maximum_loss_share: float = 1.0,
+    max_failed_fraction: float = 1.0,
 ) -> None:
     """Make a frames shard; continues after the videos that an interrupted run had finished.
 
@@ -292,7 +292,7 @@ def extract_frames(
         shard_list: ``shards/{shard}.json`` of the manifest.
         output: the ``.h5`` file.
         num_workers: videos decoded at a time.
-        maximum_loss_share: share of the shard's videos that may be unusable, in [0, 1]. It is not part of the
+        max_failed_fraction: share of the shard's videos that may be unusable, in [0, 1]. It is not part of the
             specification, because it changes no frame.
 
     Raises:
@@ -318,16 +318,18 @@ def extract_frames(
                 for id, result in _results(left, specification, max(1, num_workers)):
                     if isinstance(result, EncodedVideo):
                         num_frames += len(result.frames)
-                        odd = odd_length(by_id[id], result, specification.frames.frames_per_second)
+                        odd = odd_length(by_id[id], result, specification.frames.fps)
                         num_odd += bool(odd)
                         if odd:
                             tell(f"{id}: {odd}; keyframes behind the end are left out")
-                        part.append(id, result.frames, result.height, result.width, result.frames_per_second)
+                        part.append(id, result.frames, result.height, result.width, result.fps)
                     else:
                         part.reject(id, str(result))
                         tell(f"{id}: {result}")
                     progress.advance()
-            part.check_rejects(len(videos), maximum_loss_share, f"datasets.{specification.dataset}.maximum_loss_share")
+            part.check_rejects(
+                len(videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
+            )
             num_rejected = len(part.rejected)
             part.finish(stage.record, [video["id"] for video in videos])
         stage.finish(

@@ -2,7 +2,7 @@
 
 Layout of ``{shard}.h5``: ``blob`` uint8 (bytes of all encoded frames, video after video), ``offsets`` int64
 (num_frames + 1) into it, ``checksums`` uint32 (num_frames; CRC-32 of each frame's bytes), the tables ``videos`` (id,
-first_frame, num_frames, height, width, frames_per_second, sha256 of its frames) and ``rejected`` (id, reason), and the
+first_frame, num_frames, height, width, fps, sha256 of its frames) and ``rejected`` (id, reason), and the
 attribute ``provenance`` (JSON). There is no HDF5 compression (the frames are JPEGs) and no time in the file, so that
 equal content gives equal bytes.
 
@@ -35,14 +35,14 @@ _COPY_BYTES = 1 << 24
 _FRAMES_AT_A_TIME = 64
 _MAKER = "the rules extract_frames and extract_motion make it"
 # The columns of the table of videos beside ``id``, in the order of ``ShardVideo``.
-_COLUMNS = ("first_frame", "num_frames", "height", "width", "frames_per_second")
+_COLUMNS = ("first_frame", "num_frames", "height", "width", "fps")
 
 
 @dataclass(frozen=True)
 class ShardVideo:
     """One row of a shard's table of videos.
 
-    ``height`` and ``width`` are those of the stored frames in pixels; ``frames_per_second`` is that of the stored
+    ``height`` and ``width`` are those of the stored frames in pixels; ``fps`` is that of the stored
     frames; ``first_frame`` counts from the start of the shard.
     """
 
@@ -51,7 +51,7 @@ class ShardVideo:
     num_frames: int
     height: int
     width: int
-    frames_per_second: float
+    fps: float
 
 
 def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
@@ -109,11 +109,11 @@ class ShardPart(Part):
         items = [entry.item for entry in self.journal.entries]
         return {item["id"]: item["reason"] for item in items if "reason" in item}
 
-    def append(self, id: str, frames: Sequence[bytes], height: int, width: int, frames_per_second: float) -> None:
+    def append(self, id: str, frames: Sequence[bytes], height: int, width: int, fps: float) -> None:
         """Store one video's encoded frames; when this returns, a kill of the process does not lose them."""
         if not frames:
             raise ValueError(f"{id}: no frames; reject it instead")
-        item = {"id": id, "height": height, "width": width, "frames_per_second": frames_per_second}
+        item = {"id": id, "height": height, "width": width, "fps": fps}
         item |= {"lengths": [len(frame) for frame in frames], "checksums": [checksum([frame]) for frame in frames]}
         self.journal.append(item, frames)
 
@@ -121,7 +121,7 @@ class ShardPart(Part):
         """Note that a video cannot be used, and why."""
         self.journal.append({"id": id, "reason": reason})
 
-    def check_rejects(self, num_listed: int, maximum_share: float, key: str) -> None:
+    def check_rejects(self, num_listed: int, max_fraction: float, key: str) -> None:
         """Refuse to finish a shard with too many unusable videos; the stored videos stay in the part.
 
         One bad video never fails a shard, however small it is. The rejected videos are forgotten, so that the next
@@ -129,20 +129,20 @@ class ShardPart(Part):
 
         Args:
             num_listed: videos that the shard should hold.
-            maximum_share: of them may be rejected, in [0, 1].
+            max_fraction: of them may be rejected, in [0, 1].
             key: the configuration's key of that share, for the message.
 
         Raises:
             UserError: too many videos are rejected; the message has counts and examples.
         """
         rejected = self.rejected
-        if len(rejected) <= 1 or len(rejected) <= maximum_share * num_listed:
+        if len(rejected) <= 1 or len(rejected) <= max_fraction * num_listed:
             return
         examples = [f"  - {id}: {reason}" for id, reason in list(rejected.items())[:5]]
         self.journal.forget(lambda entry: "reason" in entry.item)
         raise UserError(
             f"{self.final}: {len(rejected)} of {num_listed} videos cannot be used ({len(rejected) / num_listed:.0%}; "
-            f"{key} allows {maximum_share:.0%}), e.g.\n" + "\n".join(examples) + "\nNothing that was done is lost: "
+            f"{key} allows {max_fraction:.0%}), e.g.\n" + "\n".join(examples) + "\nNothing that was done is lost: "
             "the same command tries those videos again. Raise the share if they are to be left out."
         )
 
@@ -169,7 +169,7 @@ class ShardPart(Part):
             "num_frames": np.array(counts, dtype="i8"),
             "height": np.array([item["height"] for item in items], dtype="i4"),
             "width": np.array([item["width"] for item in items], dtype="i4"),
-            "frames_per_second": np.array([item["frames_per_second"] for item in items], dtype="f8"),
+            "fps": np.array([item["fps"] for item in items], dtype="f8"),
         }
         ids, checksums = [item["id"] for item in items], [entry.sha256 for entry in entries]
         told = {

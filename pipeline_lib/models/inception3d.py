@@ -262,7 +262,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     }
 
     def depth(channels: int) -> int:
-        return max(int(channels * given.depth_multiplier), given.minimum_depth)
+        return max(int(channels * given.depth_multiplier), given.min_depth)
 
     stages: dict[str, nn.Module] = {}
 

@@ -23,13 +23,13 @@ class ClipInput:
         channels: 3 for RGB, 2 for flow.
         num_frames: the only T that it takes, or None if it takes any.
         side: the only H and W that it takes, in pixels, or None if it takes any.
-        minimum_side: smallest H and W whose features still have a meaning, in pixels.
+        min_side: smallest H and W whose features still have a meaning, in pixels.
     """
 
     channels: int
     num_frames: int | None = None
     side: int | None = None
-    minimum_side: int = 16
+    min_side: int = 16
 
     def check(self, shape: tuple[int, ...]) -> None:
         """Raise ``UserError`` if the network cannot see a clip of this shape."""
@@ -52,9 +52,9 @@ class ClipInput:
                 f"the network takes clips of exactly {self.side}×{self.side} pixels and got {shape[3]}×{shape[4]}; "
                 f"set its option side to the crop or crop {self.side} pixels"
             )
-        if shape[2] < 1 or min(shape[3:]) < self.minimum_side:
+        if shape[2] < 1 or min(shape[3:]) < self.min_side:
             raise UserError(
-                f"a clip needs at least one frame of {self.minimum_side}×{self.minimum_side} pixels; got {shape[2]} of "
+                f"a clip needs at least one frame of {self.min_side}×{self.min_side} pixels; got {shape[2]} of "
                 f"{shape[3]}×{shape[4]}"
             )
 
@@ -176,7 +176,7 @@ class VideoNetwork(nn.Module, ABC):
             UserError: an unknown endpoint, or a clip that does not suit the network.
         """
         num_frames = num_frames or self.input.num_frames or 16
-        side = side or self.input.side or max(self.input.minimum_side, 32)
+        side = side or self.input.side or max(self.input.min_side, 32)
         shadow = deepcopy(self).to("meta").eval()
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
         with torch.no_grad():
@@ -190,7 +190,7 @@ class VideoNetwork(nn.Module, ABC):
             UserError: an unknown endpoint.
         """
         shadow = deepcopy(self).to("meta").eval().requires_grad_(True)
-        num_frames, side = self.input.num_frames or 16, self.input.side or max(self.input.minimum_side, 32)
+        num_frames, side = self.input.num_frames or 16, self.input.side or max(self.input.min_side, 32)
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
         with torch.enable_grad():
             activation = shadow.forward_features(clip, [endpoint])[endpoint]

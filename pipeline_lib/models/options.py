@@ -85,7 +85,7 @@ class InceptionOptions(NetworkOptions):
     classes of motion in far fewer steps (docs/claim.md). Weights of a ``start`` replace either."""
     depth_multiplier: float = Field(default=1.0, gt=0)
     """Scales every width."""
-    minimum_depth: Positive = 16
+    min_depth: Positive = 16
     """Least number of channels of a layer, as slim's ``min_depth``."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
     """Weight of a new batch in the running statistics; short runs need more."""
@@ -141,7 +141,7 @@ class InceptionOptions(NetworkOptions):
         layers = range(self.first_temporal_layer, self.last_temporal_layer + 1)
         separable = self.convolution == "separable"
         # Every width of the papers is a multiple of 8.
-        widths = [max(int(width * self.depth_multiplier), self.minimum_depth) for width in range(16, 385, 8)]
+        widths = [max(int(width * self.depth_multiplier), self.min_depth) for width in range(16, 385, 8)]
         return {
             "convolution": self.convolution,
             "first_temporal_layer": layers.start if layers else None,
@@ -170,7 +170,7 @@ class PredictedFlowOptions(NetworkOptions):
     """Temporal window of both stems."""
     depth_multiplier: float = Field(default=1.0, gt=0)
     """Scales every width of both."""
-    minimum_depth: Positive = 16
+    min_depth: Positive = 16
     """Least number of channels of a layer."""
     norm_scale: bool = False
     """Whether the normalizations of both have a scale, as a temporal stream from torchvision's 2D Inception v1 does."""

@@ -76,7 +76,7 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
         "--short-side", type=int, help="of the frames, px; only if neither the weights nor the frames shards say it"
     )
     parser.add_argument(
-        "--frames-per-second",
+        "--fps",
         type=float,
         help="of the training's frames, if their format has a rate; only needed where --short-side is",
     )
@@ -90,7 +90,7 @@ def load_named(options: argparse.Namespace, name: str) -> "TrainedExperiment":
     from pipeline_lib.evaluation.experiment import load
 
     place = (options.root, options.split, options.seed, options.device)
-    return load(name, *place, options.short_side, max(1, options.threads), options.frames_per_second)
+    return load(name, *place, options.short_side, max(1, options.threads), options.fps)
 
 
 def add_picture_arguments(parser: argparse.ArgumentParser) -> None:

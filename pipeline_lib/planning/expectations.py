@@ -81,7 +81,7 @@ def training_lists(run: Run) -> dict[str, tuple[Any, ...]]:
     split = (specification.num_shards, run.split)
     boxes = (objective.needs_keyframes, objective.learned_boxes.proposals)
     motion = run.motion if run.reads_motion else None
-    read = (specification.subset, objective.needs_strength, specification.train_share)
+    read = (specification.subset, objective.needs_strength, specification.train_fraction)
     found: dict[str, tuple[Any, ...]] = {"clips": (*place, motion, *split, *read, *boxes)}
     if specification.recipe.validation_steps:
         motion = run.motion if "flow" in judged_modalities(run.task, specification.modality) else None

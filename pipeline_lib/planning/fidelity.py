@@ -18,7 +18,7 @@ MOST_KEYS = 6
 # Keys of a recipe that shape no weights, or only how often something is written.
 _UNSHAPING = (
     *("source", "log_steps", "checkpoint_steps", "checkpoint_minutes", "keep_checkpoints"),
-    *("validation_steps", "validation_videos", "maximum_skipped_steps"),
+    *("validation_steps", "validation_videos", "max_skipped_steps"),
 )
 # Keys of a dataset that say where it lies and how it is checked, not which videos it has.
 _PLACES = (
@@ -34,7 +34,7 @@ _PLACES = (
         "on_decode_error",
         "probe_seconds",
     ),
-    *("maximum_reject_share", "minimum_frames", "minimum_short_side"),
+    *("max_reject_fraction", "min_frames", "min_short_side"),
 )
 _START = "start"
 
@@ -72,7 +72,7 @@ def settings(run: Run) -> dict[str, Any]:
         "model": training.model.model_dump(mode="json"),
         "objective": training.objective.model_dump(mode="json"),
         "recipe": recipe,
-        "train_share": one.train_share,
+        "train_fraction": one.train_fraction,
         "teacher": one.teacher,
         "flow_start": one.flow_start,
     }

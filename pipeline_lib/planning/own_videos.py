@@ -35,7 +35,7 @@ SECONDS_PER_VIDEO, SECONDS = 20.0, 60.0
 """Limits of the measurement: for one video, and for all."""
 MOTION_VIDEOS, MOTION_FRAMES = 8, 6
 """Videos whose flow is measured, and consecutive frames of each."""
-VALIDATION_SHARE = 0.2
+VALIDATION_FRACTION = 0.2
 LISTS = SUBSET_NAMES | {"test": "validation", "testing": "validation"}
 
 
@@ -231,14 +231,14 @@ def look(folder: Path, chosen: Path | None = None) -> OwnVideos:
             "network learns to tell classes apart: give at least two."
         )
     # A whole table is divided here only if nothing in it, and no second list, names the lists.
-    undivided = read_listing(dataset.model_copy(update={"validation_share": 0.0})).videos
+    undivided = read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos
     is_divided = any(video.subsets[0] == "validation" for video in undivided)
     has_groups = bool(lists) and any(video.group for video in videos)
     rule = None if has_groups or is_divided else recognized(videos)
     grouping = _given_groups(videos) if has_groups else rule.about if rule is not None else ""
     changes: dict[str, object] = {"group_pattern": None if rule is None else rule.pattern}
     if not is_divided:
-        changes["validation_share"] = _share(videos, rule.pattern if rule is not None else None)
+        changes["validation_fraction"] = _share(videos, rule.pattern if rule is not None else None)
     dataset = dataset.model_copy(update=changes)
     listing = read_listing(dataset)
     own = OwnVideos(dataset, tuple(listing.videos), grouping, is_divided, listing.skipped)
@@ -268,7 +268,7 @@ def _share(videos: Sequence[ListedVideo], pattern: str | None) -> float:
         for video in videos:
             sources.setdefault(video.group or video.id, set()).add(video.labels)
     counted = Counter(labels for held in sources.values() for labels in held)
-    return round(max(VALIDATION_SHARE, min(1 / 3, 2 / min(counted.values()))), 2)
+    return round(max(VALIDATION_FRACTION, min(1 / 3, 2 / min(counted.values()))), 2)
 
 
 def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
@@ -279,7 +279,7 @@ def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
 
 def _extent(video: ListedVideo, probe: Probe) -> tuple[float, int]:
     """Where a video begins in its file, seconds, and how many frames it has."""
-    rate = probe.frames_per_second or 0.0
+    rate = probe.fps or 0.0
     if not video.trim or video.start is None or video.end is None:
         return 0.0, probe.num_frames or round((probe.seconds or 0.0) * rate)
     end = video.end if probe.seconds is None else min(video.end, probe.seconds)
@@ -324,11 +324,11 @@ def measure(own: OwnVideos, num_workers: int) -> tuple[Measured, list[tuple[Path
             continue
         probe = probes[path]
         start, num_frames = _extent(video, probe)
-        if probe.problem or not probe.frames_per_second or num_frames < 1:
-            problems[reason_code(probe.problem) or ("too short" if probe.frames_per_second else "no rate")] += 1
+        if probe.problem or not probe.fps or num_frames < 1:
+            problems[reason_code(probe.problem) or ("too short" if probe.fps else "no rate")] += 1
         else:
             short = min(probe.height or 0, probe.width or 0)
-            found.append((path, start, short, probe.frames_per_second, num_frames))
+            found.append((path, start, short, probe.fps, num_frames))
     if not found:
         reasons = ", ".join(f"{count} × {reason}" for reason, count in problems.most_common())
         raise UserError(
@@ -344,7 +344,7 @@ def measure(own: OwnVideos, num_workers: int) -> tuple[Measured, list[tuple[Path
 def motion_quantile(
     places: Sequence[tuple[Path, float]],
     short_side: int,
-    frames_per_second: float | None,
+    fps: float | None,
     num_threads: int,
     quantile: float = 0.995,
 ) -> float:
@@ -354,14 +354,14 @@ def motion_quantile(
         places: of videos, a file and where the video begins in it, seconds. Some frames of the first four seconds of
             ``MOTION_VIDEOS`` of them are taken.
         short_side: of the stored frames, pixels.
-        frames_per_second: of the stored frames; None is the native rate.
+        fps: of the stored frames; None is the native rate.
         num_threads: of the flow.
         quantile: of |u| and |v| over all pixels.
     """
     method = create_method(Motion(method="tvl1"), torch.device("cpu"), num_threads)
     values = []
     for file, start in places[:: max(1, len(places) // MOTION_VIDEOS)][:MOTION_VIDEOS]:
-        options = DecodingOptions(short_side, frames_per_second, keep_damaged=True, stall_seconds=SECONDS_PER_VIDEO)
+        options = DecodingOptions(short_side, fps, keep_damaged=True, stall_seconds=SECONDS_PER_VIDEO)
         frames: list[np.ndarray] = []
         try:
             with decode_video(file, replace(options, start=start, end=start + 4.0)) as raw:

@@ -252,7 +252,7 @@ class Plan:
         dataset = self.configuration.datasets[name]
         if dataset.subset_of is not None:
             # The rest comes with the manifest of the whole.
-            kept = {key: getattr(dataset, key) for key in ("num_shards", "num_splits", "maximum_reject_share")}
+            kept = {key: getattr(dataset, key) for key in ("num_shards", "num_splits", "max_reject_fraction")}
             return Dataset(subset_of=dataset.subset_of, own_shards=dataset.own_shards, filter=dataset.filter, **kept)
         if dataset.generated is None:
             return dataset

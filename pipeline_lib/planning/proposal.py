@@ -82,11 +82,11 @@ class Proposal:
     """The settings; sizes in pixels, lengths in stored frames.
 
     Attributes:
-        short_side, frames_per_second: of the stored frames; a rate of None keeps each video's own.
+        short_side, fps: of the stored frames; a rate of None keeps each video's own.
         num_frames, spacing, stride, crop: of a clip.
         protocol, num_clips: of the evaluation.
         motion, motion_seen, bound: method; how far pixels were seen to move, and where the stored flow is clipped.
-        batch, steps, epochs, optimizer, base_rate, rate_clips: of the recipe; the rate is for ``rate_clips`` clips.
+        batch, steps, epochs, optimizer, lr, rate_clips: of the recipe; the rate is for ``rate_clips`` clips.
         pass_clips: that one forward pass takes on a GPU, and a batch normalization sees.
         num_shards, num_threads: jobs per stage, and threads of a training on the CPU.
         probe: how the manifest looks at the videos.
@@ -97,7 +97,7 @@ class Proposal:
     """
 
     short_side: int
-    frames_per_second: float | None
+    fps: float | None
     num_frames: int
     spacing: str
     stride: int
@@ -111,7 +111,7 @@ class Proposal:
     steps: int
     epochs: int
     optimizer: str
-    base_rate: float
+    lr: float
     rate_clips: int
     pass_clips: int
     num_shards: int
@@ -269,12 +269,12 @@ def propose(
     num_frames, spacing, stride, why_clip = clip_length(frames, float(np.median(rates)), student, machine)
     clips = 1.0 if spacing == "segments" else float(np.median(frames)) / (num_frames * stride)
     protocol, num_clips = next((name, number) for most, name, number in PROTOCOLS if clips <= most)
-    batch, steps, epochs, optimizer, base_rate, rate_clips = recipe_size(own.count("train"), student)
+    batch, steps, epochs, optimizer, lr, rate_clips = recipe_size(own.count("train"), student)
     sided = [name for name in own.classes if SIDED.search(as_words(name))]
     alike = NETWORKS[student.name].module == NETWORKS[flow_network.name].module == INCEPTION
     return Proposal(
         short_side=short_side,
-        frames_per_second=rate,
+        fps=rate,
         num_frames=num_frames,
         spacing=spacing,
         stride=stride,
@@ -288,7 +288,7 @@ def propose(
         steps=steps,
         epochs=epochs,
         optimizer=optimizer,
-        base_rate=base_rate,
+        lr=lr,
         rate_clips=rate_clips,
         pass_clips=clips_of_a_pass(batch, num_frames, crop, alike),
         num_shards=shards_for(len(own.videos)),
@@ -301,7 +301,7 @@ def propose(
         weight=100.0 if alike else 1.0,
         reason={
             "short_side": why_size,
-            "frames_per_second": why_rate,
+            "fps": why_rate,
             "num_frames": why_clip,
             "protocol": f"a video of median length holds {clips:.1f} clips",
             "horizontal_flip": f"The class {sided[0]!r} names a side, and a mirrored clip would belong to another class"

@@ -360,7 +360,7 @@ class Run:
             dataset=experiment.dataset,
             horizontal_flip=dataset.horizontal_flip,
             num_shards=dataset.shards,
-            train_share=experiment.train_share,
+            train_fraction=experiment.train_fraction,
             frame_format=experiment.frame_format,
             modality=experiment.modality,
             motion=self.motion,

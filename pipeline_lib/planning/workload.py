@@ -38,7 +38,7 @@ FRAMES_PER_CORE = 250.0
 BYTES_PER_FRAME = 0.16
 """Bytes per pixel of a JPEG frame of quality 75, and of a gray flow frame of quality 95 over its two halves."""
 ASPECT = 4 / 3
-FRAMES_PER_SECOND = 25.0
+FPS = 25.0
 
 
 @dataclass
@@ -153,8 +153,8 @@ def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
 def _stored_rate(plan: Plan, dataset: str, frame_format: str) -> float:
     """Stored frames per second."""
     section = plan.configuration.datasets[dataset]
-    of_images = section.frames_per_second or FORMATS[section.format].frames_per_second
-    return plan.configuration.frame_formats[frame_format].frames_per_second or of_images or FRAMES_PER_SECOND
+    of_images = section.fps or FORMATS[section.format].fps
+    return plan.configuration.frame_formats[frame_format].fps or of_images or FPS
 
 
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
@@ -167,7 +167,7 @@ def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     known = read_summary(summary).mean_seconds if summary.exists() else None
     parts = None if known else _listed_parts(section.model_dump_json())
     usual = FORMATS[section.format].seconds_per_video if parts is None else parts.mean_seconds
-    return (known or min(usual, section.maximum_seconds or math.inf)) * rate
+    return (known or min(usual, section.max_seconds or math.inf)) * rate
 
 
 @lru_cache(maxsize=8)
@@ -273,7 +273,7 @@ def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
         frames = total * max(frames_per_video(plan, *place) for place, whole in wholes.items() if whole == dataset)
         # Whoever looks for damage decodes the films, and not their parts alone.
         if parts := _listed_parts(datasets[dataset].model_dump_json()):
-            frames = parts.film_seconds * FRAMES_PER_SECOND
+            frames = parts.film_seconds * FPS
         seconds = {"decode": frames / PROBED_PER_CORE, "headers": total / OPENED_PER_CORE, "none": 0.0}
         hours = seconds[datasets[dataset].probe] / 3600
         about = f"{total:,} videos by {source}"
@@ -416,9 +416,9 @@ def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) 
         elif protocol.num_clips == "all_frames":
             frames = round(frames_per_video(plan, specification.dataset, specification.frame_format))
             stride = float(sampling.stride)
-            if sampling.frames_per_second is not None:
+            if sampling.fps is not None:
                 rate = _stored_rate(plan, specification.dataset, specification.frame_format)
-                stride *= rate / sampling.frames_per_second
+                stride *= rate / sampling.fps
             clips = whole_length(protocol, sampling.num_frames, stride, frames) / sampling.num_frames
         else:
             clips = float(protocol.num_clips)

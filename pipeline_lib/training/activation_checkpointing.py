@@ -22,7 +22,7 @@ from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.training.batch_norm import batch_norms
 
 # Of a GPU's memory: clips with more boxes than those of the trial need more, and so does memory in pieces.
-_SPARE_SHARE = 0.05
+_SPARE_FRACTION = 0.05
 # A trained value's gradient, what an optimizer keeps of it (two moments at most), and its moving average.
 _COPIES_OF_WEIGHTS = 4
 
@@ -76,7 +76,7 @@ def has_room(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: 
     if device.type == "cpu":
         return True
     _, whole = torch.cuda.mem_get_info(device)
-    return fits(module, total_loss, int(_SPARE_SHARE * whole), device)
+    return fits(module, total_loss, int(_SPARE_FRACTION * whole), device)
 
 
 def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:

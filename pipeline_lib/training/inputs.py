@@ -55,7 +55,7 @@ def open_training_list(
         specification.split,
         specification.subset,
         with_strengths=specification.objective.needs_strength,
-        share=specification.train_share,
+        share=specification.train_fraction,
         with_keyframes=specification.objective.needs_keyframes,
         proposals=specification.objective.learned_boxes.proposals,
     )

@@ -385,9 +385,7 @@ def input_description(specification: TrainingSpecification, motion_bound: float)
         motion_bound: of the motion shards, in the unit of the motion; used for a network that sees motion.
     """
     sampling = specification.recipe.sampling
-    clip = sampling.model_dump(
-        mode="json", include={"num_frames", "stride", "frames_per_second", "spacing", "past_end", "crop"}
-    )
+    clip = sampling.model_dump(mode="json", include={"num_frames", "stride", "fps", "spacing", "past_end", "crop"})
     return {
         "modality": specification.modality,
         **clip,

@@ -86,7 +86,7 @@ class Saving:
             raise UserError(
                 f"the weights are not finite after step {step}. Last good checkpoint: "
                 f"{self.checkpoints.last_path or 'none'}. "
-                "Lower recipe.schedule.base_rate or set recipe.optimizer.clip_gradient_norm."
+                "Lower recipe.schedule.lr or set recipe.optimizer.clip_gradient_norm."
             )
 
     def _is_best(self, step: int, score: Score | None) -> bool:

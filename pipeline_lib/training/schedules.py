@@ -13,7 +13,7 @@ def scaled(schedule: Schedule, global_batch: int) -> Schedule:
     """
     if schedule.per_clips is None:
         return schedule
-    names = ("base_rate", "warmup_start_rate")
+    names = ("lr", "warmup_start_lr")
     rates = {name: getattr(schedule, name) * global_batch / schedule.per_clips for name in names}
     return schedule.model_copy(update={**rates, "per_clips": None})
 
@@ -21,17 +21,17 @@ def scaled(schedule: Schedule, global_batch: int) -> Schedule:
 def rate_arithmetic(schedule: Schedule, global_batch: int) -> str:
     """The largest rate as a line of text."""
     if schedule.per_clips is None:
-        return f"rate {schedule.base_rate:g}"
-    largest = scaled(schedule, global_batch).base_rate
-    return f"rate {schedule.base_rate:g} per {schedule.per_clips} clips × {global_batch} clips = {largest:g}"
+        return f"rate {schedule.lr:g}"
+    largest = scaled(schedule, global_batch).lr
+    return f"rate {schedule.lr:g} per {schedule.per_clips} clips × {global_batch} clips = {largest:g}"
 
 
 def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:
     """Rate of optimizer step ``step``, counted from 0.
 
     The step schedule multiplies by ``factor`` at each milestone since the last restart, at which the rate returns to
-    ``base_rate`` (I3D's flow stream: google-deepmind/kinetics-i3d, README.md, "Provided checkpoints"). The
-    cosine is Loshchilov & Hutter's (SGDR, 2017) without restarts. A warm-up is linear from ``warmup_start_rate`` to
+    ``lr`` (I3D's flow stream: google-deepmind/kinetics-i3d, README.md, "Provided checkpoints"). The
+    cosine is Loshchilov & Hutter's (SGDR, 2017) without restarts. A warm-up is linear from ``warmup_start_lr`` to
     the schedule's own value at its end (Goyal et al. 2017, section 2.2; ``get_lr_at_epoch`` of PySlowFast).
 
     Args:
@@ -43,14 +43,14 @@ def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:
         return _full_rate(schedule, step, num_steps)
     # A trial that ends during its warm-up is on its way to the first rate: behind its end a cosine has none.
     end = _full_rate(schedule, schedule.warmup_steps if schedule.warmup_steps < num_steps else 0, num_steps)
-    start = schedule.warmup_start_rate
+    start = schedule.warmup_start_lr
     return start + (end - start) * (step + 1) / schedule.warmup_steps
 
 
 def _full_rate(schedule: Schedule, step: int, num_steps: int) -> float:
     """Without the warm-up."""
     if schedule.name == "cosine":
-        return 0.5 * schedule.base_rate * (1.0 + math.cos(math.pi * step / num_steps))
+        return 0.5 * schedule.lr * (1.0 + math.cos(math.pi * step / num_steps))
     since = max((restart for restart in schedule.restarts if restart <= step), default=0)
     passed = sum(since < milestone <= step for milestone in schedule.milestones)
-    return schedule.base_rate * schedule.factor**passed
+    return schedule.lr * schedule.factor**passed

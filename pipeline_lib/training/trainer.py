@@ -103,9 +103,9 @@ class Trainer:
         self.step = 0
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch)
-        self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.base_rate)
+        self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
-        self.skipped = SkippedSteps(module, recipe.maximum_skipped_steps)
+        self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
         self.times = PhaseTimes(runtime.device)
         self._earlier, self._began = 0.0, time.monotonic()
 
@@ -203,11 +203,11 @@ class Trainer:
     def _not_finite(self, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
         return UserError(
-            f"the loss is not finite at step {self.step} (recipe.maximum_skipped_steps: {self.skipped.allowed}). "
+            f"the loss is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
             f"Clips of the step are from {ids}. "
             f"Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. "
-            "Lower recipe.schedule.base_rate, set recipe.optimizer.clip_gradient_norm, or look at those videos. With a "
-            "higher maximum_skipped_steps the training goes on from that checkpoint."
+            "Lower recipe.schedule.lr, set recipe.optimizer.clip_gradient_norm, or look at those videos. With a "
+            "higher max_skipped_steps the training goes on from that checkpoint."
         )
 
     def _validate(self) -> bool:

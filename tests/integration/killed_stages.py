@@ -149,7 +149,7 @@ def download_commands(project: Project) -> Iterator[list[StageCommand]]:
             urls.write_text("".join(f"{server.url}{path}\n" for path in resources if path.endswith(ending)))
             folder = project.output / "downloads" / kind
             download = {"kind": kind, "urls": str(urls), "destination": str(folder / "videos"), "backoff_seconds": 0.01}
-            limits = {"megabytes_per_second": 1.0, "minimum_free_gigabytes": 0.0, "workers": 2}
+            limits = {"megabytes_per_second": 1.0, "min_free_gigabytes": 0.0, "workers": 2}
             specification = json.dumps({"name": kind, "download": download | limits})
             words = ["download", "--specification", specification, "--output", str(folder / "summary.json")]
             commands.append(StageCommand(f"download {kind}", ["-m", "pipeline_lib", *words], folder))

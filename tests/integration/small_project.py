@@ -34,7 +34,7 @@ frame_formats:
   short64_native: {short_side: 48, jpeg_quality: 90}
 recipes:
   demo_rgb: &recipe
-    schedule: {name: step, base_rate: 0.01, milestones: [8], factor: 0.1}
+    schedule: {name: step, lr: 0.01, milestones: [8], factor: 0.1}
     steps: 10
     global_batch: 4
     reestimate_batch_norm: 2

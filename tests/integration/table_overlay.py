@@ -14,8 +14,8 @@ from pipeline_lib.planning.run import with_sources
 
 SIDE = 40
 _NARROW: dict[type, dict[str, Any]] = {
-    InceptionOptions: {"depth_multiplier": 0.0625, "minimum_depth": 8},
-    PredictedFlowOptions: {"depth_multiplier": 0.0625, "minimum_depth": 8},
+    InceptionOptions: {"depth_multiplier": 0.0625, "min_depth": 8},
+    PredictedFlowOptions: {"depth_multiplier": 0.0625, "min_depth": 8},
     ResNetOptions: {"width": 8},
     SlowOptions: {"width": 8},
 }
@@ -53,7 +53,7 @@ def make_data(media: Path, folder: Path) -> dict[str, Any]:
     for name in ("ava", "jhmdb", "ucf101_24"):
         sections[name] = _boxes(clips, folder / name)
     # Some of the few clips are damaged.
-    common = {"num_shards": 1, "probe": "headers", "maximum_loss_share": 0.5}
+    common = {"num_shards": 1, "probe": "headers", "max_failed_fraction": 0.5}
     whole = {name: common | section for name, section in sections.items()}
     return whole | {"mini_kinetics200": {"filter": {"largest_classes": 2}}}
 
@@ -166,7 +166,7 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
         "hardware": {"device": "cpu", "num_threads": 1},
         "datasets": make_data(media, folder),
         "frame_formats": {
-            name: {"short_side": SIDE, "frames_per_second": 5.0}
+            name: {"short_side": SIDE, "fps": 5.0}
             for name in ("short256_25fps", "short256_native", "short128_native", "short320_30fps")
         },
         # Machines without RAFT's weights have TV-L1.

@@ -11,12 +11,12 @@ from small_project import Project, copy_sources
 
 OVERLAY = """
 datasets:
-  mine: {format: folder, videos: [videos], num_shards: 1, maximum_reject_share: 1.0}
+  mine: {format: folder, videos: [videos], num_shards: 1, max_reject_fraction: 1.0}
 frame_formats:
   short64_native: {short_side: 48, jpeg_quality: 90}
 recipes:
   demo_rgb: &recipe
-    schedule: {name: step, base_rate: 0.01, milestones: [], factor: 0.1}
+    schedule: {name: step, lr: 0.01, milestones: [], factor: 0.1}
     steps: 3
     global_batch: 4
     reestimate_batch_norm: 0
@@ -157,9 +157,7 @@ def test_a_missing_video_that_arrives_is_looked_for(done: Project, tmp_path: Pat
     videos = [path for path in sorted((project.folder / "videos").rglob("*")) if path.is_file()]
     rows = "".join(f"{path.name},{path.parent.name}\n" for path in videos)
     (project.folder / "list.csv").write_text(f"path,label\n{rows}")
-    table = (
-        "{format: table, annotations: {train: list.csv}, videos: [videos], num_shards: 1, maximum_reject_share: 1.0}"
-    )
+    table = "{format: table, annotations: {train: list.csv}, videos: [videos], num_shards: 1, max_reject_fraction: 1.0}"
     (project.folder / "small.yaml").write_text(f"datasets:\n  listed: {table}\n")
     late, away = videos[0], tmp_path / videos[0].name
     late.rename(away)

@@ -38,7 +38,7 @@ def test_videos_come_from_a_mirror_and_what_fails_is_listed(mirror: tuple[Projec
         "urls": "urls.txt",
         "destination": "fetched",
         "retries": 0,
-        "minimum_free_gigabytes": 0,
+        "min_free_gigabytes": 0,
     }
     small = project.folder / "small.yaml"
     small.write_text(small.read_text() + yaml.safe_dump({"downloads": {"mirror": download}}))

@@ -26,7 +26,7 @@ recipes:
   d3d:
     source: memorizes nine clips
     optimizer: {{name: adamw, weight_decay: 1.0e-7}}
-    schedule: {{name: step, base_rate: 0.002, milestones: [60], factor: 0.1}}
+    schedule: {{name: step, lr: 0.002, milestones: [60], factor: 0.1}}
     steps: 80
     global_batch: 9
     batch_norm_batch: 9

@@ -6,7 +6,7 @@ from rawframes import write_raw_frames
 from small_project import copy_sources
 
 OVERLAY = {
-    "datasets": {"own": {"format": "rawframes", "videos": ["tree"], "num_shards": 1, "frames_per_second": 25.0}},
+    "datasets": {"own": {"format": "rawframes", "videos": ["tree"], "num_shards": 1, "fps": 25.0}},
     "motions": {"own_flow": {"method": "precomputed", "parameters": {"written_bound": 20.0}}},
 }
 MOTION = "output/motion/own/short64_native/own_flow/000.h5"

@@ -136,7 +136,7 @@ def test_forcerun_does_what_it_says(project: Project) -> None:
 
 def test_forced_trainings_lose_their_weights_only_when_they_begin(project: Project) -> None:
     before = when_trained(project)
-    options = ("--forceall", "--set-resources", "extract_frames:maximum_loss_share=none", "--until", "train_baseline")
+    options = ("--forceall", "--set-resources", "extract_frames:max_failed_fraction=none", "--until", "train_baseline")
     outcome = project.run("demo", options=options)
     assert outcome.status != 0 and outcome.jobs["extract_frames"] and not outcome.jobs["train_baseline"], outcome.text
     assert all(Path(str(path).removesuffix(".run.json")).exists() for path in before)

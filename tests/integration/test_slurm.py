@@ -125,7 +125,7 @@ def test_downloads_run_where_snakemake_runs_because_nodes_seldom_reach_the_inter
     slurm.site_profile(project)
     with loopback_server({"/video.mp4": Resource(b"content")}) as server:
         (project.folder / "urls.txt").write_text(f"{server.url}/video.mp4\n")
-        fetched = {"kind": "files", "urls": "urls.txt", "destination": "fetched", "minimum_free_gigabytes": 0}
+        fetched = {"kind": "files", "urls": "urls.txt", "destination": "fetched", "min_free_gigabytes": 0}
         overlay = project.folder / "small.yaml"
         overlay.write_text(overlay.read_text() + yaml.safe_dump({"downloads": {"mirror": fetched}}))
         outcome = slurm.succeed(project, "download")

@@ -145,7 +145,7 @@ egogestar_56_teacher:
   modality: flow
   motion: tvl1_small
   # Each network has the rate that suits it.
-  recipe_changes: {schedule: {base_rate: 0.002}}
+  recipe_changes: {schedule: {lr: 0.002}}
 
 egogestar_56_baseline:
   <<: *egogestar_56

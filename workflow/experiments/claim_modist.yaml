@@ -23,7 +23,7 @@ _egogestar: &egogestar
     name: modist_r18
     options: {width: 8, stem_kernel: 3, temporal_kernels: [1, 3, 3, 3], stem_start: differences}
   recipe: claim_egogestar
-  recipe_changes: {steps: 450, validation_steps: 75, checkpoint_steps: 150, schedule: {base_rate: 0.01}}
+  recipe_changes: {steps: 450, validation_steps: 75, checkpoint_steps: 150, schedule: {lr: 0.01}}
   splits: [1, 2, 3, 4]
 
 _egogestar_pretrain: &egogestar_pretrain

@@ -89,7 +89,7 @@ d3d_cosine_mini: {<<: [*cosine, *student_mini], description: "D3D with a cosine 
 # From no paper: AdamW's usual decay and betas, a rate of 1e-3 at 384 clips, 2.5 % of warm-up.
 _adamw: &adamw
   optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, clip_gradient_norm: 1.0}
-  schedule: &warm {name: cosine, base_rate: 0.001, milestones: [], warmup_steps: 3500}
+  schedule: &warm {name: cosine, lr: 0.001, milestones: [], warmup_steps: 3500}
 _adamw_2000: &adamw_2000 {<<: *adamw, schedule: {<<: *warm, warmup_steps: 2000}}
 
 d3d_adamw_k400:

@@ -34,7 +34,7 @@ _ava: &ava
   model: &slow {name: modist_r50, options: {dilated_res5: true}}
   recipe: ava
   # The boxes of PySlowFast's configuration, whose schedule this is.
-  objective: {name: detection, endpoint: res5, training_boxes: {proposals: persons, minimum_score: 0.9}}
+  objective: {name: detection, endpoint: res5, training_boxes: {proposals: persons, min_score: 0.9}}
   protocols: [ava_boxes_slowfast]
 
 modist_ava:

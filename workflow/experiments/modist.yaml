@@ -380,12 +380,12 @@ supervised_ssv2_linear:
 
 # Table 6: the full protocol on a share of UCF101's training videos; the steps shrink with the share, to 3,000 at least.
 _ucf101: &ucf101 {<<: *full, dataset: ucf101}
-_1: &percent_1 {<<: *ucf101, train_share: 0.01, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
-_5: &percent_5 {<<: *ucf101, train_share: 0.05, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
-_20: &percent_20 {<<: *ucf101, train_share: 0.2, recipe_changes: {steps: 5960, schedule: {warmup_steps: 1013}}}
-_40: &percent_40 {<<: *ucf101, train_share: 0.4, recipe_changes: {steps: 11920, schedule: {warmup_steps: 2026}}}
-_60: &percent_60 {<<: *ucf101, train_share: 0.6, recipe_changes: {steps: 17880, schedule: {warmup_steps: 3040}}}
-_80: &percent_80 {<<: *ucf101, train_share: 0.8, recipe_changes: {steps: 23840, schedule: {warmup_steps: 4053}}}
+_1: &percent_1 {<<: *ucf101, train_fraction: 0.01, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
+_5: &percent_5 {<<: *ucf101, train_fraction: 0.05, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
+_20: &percent_20 {<<: *ucf101, train_fraction: 0.2, recipe_changes: {steps: 5960, schedule: {warmup_steps: 1013}}}
+_40: &percent_40 {<<: *ucf101, train_fraction: 0.4, recipe_changes: {steps: 11920, schedule: {warmup_steps: 2026}}}
+_60: &percent_60 {<<: *ucf101, train_fraction: 0.6, recipe_changes: {steps: 17880, schedule: {warmup_steps: 3040}}}
+_80: &percent_80 {<<: *ucf101, train_fraction: 0.8, recipe_changes: {steps: 23840, schedule: {warmup_steps: 4053}}}
 
 modist_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from modist_k400", start: modist_k400}
 rgb_only_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from rgb_only_k400", start: rgb_only_k400}

@@ -13,7 +13,7 @@ public_r3d_18:
   description: torchvision's R3D-18, published with 63.2 %
   model: {name: torchvision/r3d_18}
   start: torchvision/r3d_18
-  recipe_changes: &resnet {sampling: {num_frames: 16, frames_per_second: 15.0, resize: [128, 171], short_side: null, crop: 112}}
+  recipe_changes: &resnet {sampling: {num_frames: 16, fps: 15.0, resize: [128, 171], short_side: null, crop: 112}}
 
 public_mc3_18:
   <<: *public
@@ -34,7 +34,7 @@ public_s3d:
   description: torchvision's S3D, published with 68.4 %
   model: {name: torchvision/s3d}
   start: torchvision/s3d
-  recipe_changes: {sampling: {num_frames: 128, frames_per_second: 15.0, resize: [256, 256], short_side: null, crop: 224}}
+  recipe_changes: {sampling: {num_frames: 128, fps: 15.0, resize: [256, 256], short_side: null, crop: 224}}
   protocols: [one_clip]
 
 public_mvit_v2_s:
@@ -42,12 +42,12 @@ public_mvit_v2_s:
   description: torchvision's MViTv2-S, published with 80.8 %
   model: {name: torchvision/mvit_v2_s}
   start: torchvision/mvit_v2_s
-  recipe_changes: {sampling: {num_frames: 16, frames_per_second: 7.5, short_side: [256, 256], crop: 224}}
+  recipe_changes: {sampling: {num_frames: 16, fps: 7.5, short_side: [256, 256], crop: 224}}
 
 public_swin3d_t:
   <<: *public
   description: torchvision's Video Swin-T, published with 77.7 %
   model: {name: torchvision/swin3d_t}
   start: torchvision/swin3d_t
-  recipe_changes: {sampling: {num_frames: 32, frames_per_second: 15.0, short_side: [256, 256], crop: 224}}
+  recipe_changes: {sampling: {num_frames: 32, fps: 15.0, short_side: [256, 256], crop: 224}}
   protocols: [twelve_clips]

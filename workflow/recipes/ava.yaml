@@ -7,14 +7,14 @@ source: >-
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-7, weight_decay_norm: 0.0}
 schedule:
   name: step
-  base_rate: 0.1
+  lr: 0.1
   milestones: [30200, 45300]   # after 10 and 15 epochs
   factor: 0.1
   warmup_steps: 15100          # 5 epochs
-  warmup_start_rate: 0.000125
+  warmup_start_lr: 0.000125
 steps: 60400                   # 20 epochs
 global_batch: 64
 batch_norm_batch: 8            # 8 GPUs × 8 clips
-sampling: {num_frames: 8, stride: 8, frames_per_second: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
+sampling: {num_frames: 8, stride: 8, fps: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
-schedule: {name: cosine, base_rate: 0.001, warmup_steps: 40}
+schedule: {name: cosine, lr: 0.001, warmup_steps: 40}
 steps: 400
 global_batch: 16
 batch_norm_momentum: 0.1

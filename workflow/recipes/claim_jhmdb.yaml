@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
 optimizer: {name: adamw, weight_decay: 0.05}
-schedule: {name: cosine, base_rate: 0.003, warmup_steps: 40}
+schedule: {name: cosine, lr: 0.003, warmup_steps: 40}
 # The search's 400 steps on two thirds of the list are as many epochs.
 steps: 600
 global_batch: 16

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen on the baseline alone, on a fold of the training list of the first split (docs/claim_trainings.md)."
 optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0}
-schedule: {name: cosine, base_rate: 0.0005, warmup_steps: 30}
+schedule: {name: cosine, lr: 0.0005, warmup_steps: 30}
 steps: 360
 global_batch: 16
 batch_norm_momentum: 0.1

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for two CPU cores, on a fold of the gestures' first training list: the best for MoDist and for RGB-only (docs/claim_modist.md)."
 optimizer: {name: adamw, weight_decay: 1.0e-5}
-schedule: {name: cosine, base_rate: 0.003, warmup_steps: 40}
+schedule: {name: cosine, lr: 0.003, warmup_steps: 40}
 steps: 300
 global_batch: 16
 synchronize_batch_norm: true

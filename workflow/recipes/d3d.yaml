@@ -8,7 +8,7 @@ optimizer:
   weight_decay: 1.0e-7   # released code (tensorflow/models, research/slim/nets/s3dg.py)
 schedule:
   name: step
-  base_rate: 0.1         # S3D-G section 3.2
+  lr: 0.1         # S3D-G section 3.2
   # The papers print none for 140k steps; these are S3D-G's 60k and 70k of 80k, in proportion.
   milestones: [105000, 122500]
   factor: 0.1

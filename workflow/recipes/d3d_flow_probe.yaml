@@ -6,7 +6,7 @@ schedule:
   name: step
   # The paper prints no rate. S3D-G's, which belongs to its 336 clips, in proportion: 0.0036 for these 12. With 0.1 itself
   # a decoder diverges within 22 steps (docs/probes.md).
-  base_rate: 0.1
+  lr: 0.1
   per_clips: 336
   # The papers print none for 100k steps; these are S3D-G's 60k and 70k of 80k, in proportion.
   milestones: [75000, 87500]

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
-schedule: {name: cosine, base_rate: 0.001, warmup_steps: 20}
+schedule: {name: cosine, lr: 0.001, warmup_steps: 20}
 steps: 120
 global_batch: 24
 batch_norm_momentum: 0.1

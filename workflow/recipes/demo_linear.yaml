@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores: a linear classifier on frozen features."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0}
-schedule: {name: cosine, base_rate: 0.1}
+schedule: {name: cosine, lr: 0.1}
 steps: 300
 global_batch: 32
 sampling: {num_frames: 8, stride: 2, crop: 56, short_side: [64, 64]}

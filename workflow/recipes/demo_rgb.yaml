@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 source: "Chosen for the generated set on two CPU cores, on the baseline alone and on other generated videos (docs/claim_trainings.md)."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
-schedule: {name: cosine, base_rate: 0.002, warmup_steps: 40}
+schedule: {name: cosine, lr: 0.002, warmup_steps: 40}
 steps: 300
 global_batch: 24
 batch_norm_momentum: 0.1

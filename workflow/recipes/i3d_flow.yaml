@@ -5,7 +5,7 @@ source: "I3D (Carreira and Zisserman 2017); every number from its release: googl
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
-  base_rate: 0.1
+  lr: 0.1
   # 0.1 until 97k, 0.01 until 104.5k, 0.001 until 115k; 0.1 until 140k, 0.01 until 150k, 0.001 until 155k.
   milestones: [97000, 104500, 140000, 150000]
   restarts: [115000]

@@ -4,7 +4,7 @@ source: "I3D (Carreira and Zisserman 2017); every number from its release: googl
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
-  base_rate: 0.1
+  lr: 0.1
   milestones: [97000, 108000]   # 0.01 until 108k, 0.001 until 115k
   factor: 0.1
 steps: 115000

@@ -4,7 +4,7 @@ source: "S3D-G (Xie et al. 2018), section 3.2"
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
-  base_rate: 0.1
+  lr: 0.1
   milestones: [60000, 70000]   # 0.01 at 60k, 0.001 at 70k
   factor: 0.1
 steps: 80000

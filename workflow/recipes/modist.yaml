@@ -5,7 +5,7 @@ source: "MoDist, section 4.1; rate, batch, warm-up and decay of CVRL (Qian et al
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
 schedule:
   name: cosine
-  base_rate: 0.32        # at a batch of 1,024
+  lr: 0.32        # at a batch of 1,024
   warmup_steps: 1170     # 5 epochs
 steps: 140400            # 600 epochs
 global_batch: 1024       # divides the banks' 65,536 rows
@@ -14,7 +14,7 @@ synchronize_batch_norm: true   # so that batch statistics do not tell a query it
 sampling:
   num_frames: 8
   stride: 8
-  frames_per_second: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
+  fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
   past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]

@@ -8,7 +8,7 @@ optimizer:
   nesterov: true         # defaults.py, SOLVER.NESTEROV
   weight_decay: 1.0e-4
   weight_decay_norm: 0.0 # defaults.py, BN.WEIGHT_DECAY
-schedule: {name: cosine, base_rate: 0.01, warmup_steps: 5066, warmup_start_rate: 0.001}
+schedule: {name: cosine, lr: 0.01, warmup_steps: 5066, warmup_start_lr: 0.001}
 steps: 29800
 global_batch: 64
 batch_norm_batch: 8      # 8 GPUs × 8 clips
@@ -16,7 +16,7 @@ reestimate_batch_norm: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
 sampling:
   num_frames: 32
   stride: 8
-  frames_per_second: 30  # defaults.py, DATA.TARGET_FPS
+  fps: 30  # defaults.py, DATA.TARGET_FPS
   past_end: clamp        # slowfast/datasets/decoder.py
   crop: 224
   short_side: [256, 256]

@@ -3,14 +3,14 @@
 # authors' release the rest: 4 × 50 epochs of 9,537 training videos, 37.25 steps each.
 source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its release, MaCLR: configs/UCF101/SLOW_32x8_R50_CLSONLY.yaml and slowfast/config/defaults.py"
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nesterov: defaults.py, SOLVER.NESTEROV
-schedule: {name: cosine, base_rate: 32.0}
+schedule: {name: cosine, lr: 32.0}
 steps: 7450
 global_batch: 256
 batch_norm_batch: 16     # decides only the memory, because the trunk's statistics are fixed
 sampling:
   num_frames: 32
   stride: 8
-  frames_per_second: 30  # defaults.py, DATA.TARGET_FPS
+  fps: 30  # defaults.py, DATA.TARGET_FPS
   past_end: clamp        # slowfast/datasets/decoder.py
   crop: 224
   short_side: [256, 256]

@@ -4,7 +4,7 @@ source: "MoDist, sections 4.1 and 4.2 (Table 3); rate, batch, warm-up and decay 
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-6}
 schedule:
   name: cosine
-  base_rate: 0.32
+  lr: 0.32
   warmup_steps: 295      # 5 epochs
 steps: 5900              # 100 epochs
 global_batch: 1024
@@ -13,7 +13,7 @@ synchronize_batch_norm: true
 sampling:
   num_frames: 8
   stride: 8
-  frames_per_second: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
+  fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
   past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]

@@ -11,11 +11,11 @@ optimizer:
   weight_decay_norm: 0.0         # BN.WEIGHT_DECAY
 schedule:
   name: step
-  base_rate: 0.03
+  lr: 0.03
   milestones: [147798, 190026]   # epochs 14 and 18
   factor: 0.1
   warmup_steps: 2006             # 0.19 epochs
-  warmup_start_rate: 0.0001
+  warmup_start_lr: 0.0001
 steps: 232254                    # 22 epochs
 global_batch: 16
 batch_norm_batch: 8              # BN.NORM_TYPE sync_batchnorm over NUM_SYNC_DEVICES 4, of 2 clips each

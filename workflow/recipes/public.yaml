@@ -2,7 +2,7 @@
 # A public network as it is. Its experiment says how its publisher takes clips.
 source: "Nothing is trained."
 optimizer: {name: sgd}
-schedule: {name: cosine, base_rate: 1.0}
+schedule: {name: cosine, lr: 1.0}
 steps: 0
 global_batch: 1
 sampling: {num_frames: 16}

@@ -4,7 +4,7 @@ source: "R(2+1)D (Tran et al. 2018), section 4.4: 0.001, divided by 10 every 4 e
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
 schedule:
   name: step
-  base_rate: 0.001       # ten times less than 0.01, which is of a GPU's 32 clips
+  lr: 0.001       # ten times less than 0.01, which is of a GPU's 32 clips
   per_clips: 32
   milestones: [1952, 3904, 5856]   # epochs 4, 8, 12
   factor: 0.1

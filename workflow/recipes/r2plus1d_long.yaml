@@ -6,7 +6,7 @@ source: "R(2+1)D (Tran et al. 2018), section 4.3, Table 3: length by its hours; 
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # as r2plus1d
 schedule:
   name: step
-  base_rate: 0.001       # section 4.4's for fine-tuning, of a GPU's 32 clips
+  lr: 0.001       # section 4.4's for fine-tuning, of a GPU's 32 clips
   per_clips: 32
   milestones: [846, 1692, 2538]    # section 4.4: epochs 4, 8, 12 of 15, in proportion
   factor: 0.1

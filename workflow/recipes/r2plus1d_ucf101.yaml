@@ -5,7 +5,7 @@ source: "R(2+1)D (Tran et al. 2018), section 4.4; every number from facebookrese
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.005}   # Nesterov: tools/train_net.py
 schedule:
   name: step
-  base_rate: 0.0001      # of a GPU's 4 clips: train_net.py multiplies it by the 8 GPUs
+  lr: 0.0001      # of a GPU's 4 clips: train_net.py multiplies it by the 8 GPUs
   per_clips: 4
   milestones: [6250, 12500, 18750]   # epochs 2, 4, 6 (step_epoch 2)
   factor: 0.1

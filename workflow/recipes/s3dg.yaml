@@ -8,7 +8,7 @@ optimizer:
   weight_decay: 1.0e-7   # released code (tensorflow/models, research/slim/nets/s3dg.py)
 schedule:
   name: step
-  base_rate: 0.1         # section 3.2
+  lr: 0.1         # section 3.2
   milestones: [97000, 108000]   # taken from I3D
   factor: 0.1
 steps: 115000            # taken from I3D

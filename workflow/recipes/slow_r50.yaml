@@ -4,14 +4,14 @@ source: "facebookresearch/SlowFast, configs/Kinetics/SLOW_8x8_R50.yaml"
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4, weight_decay_norm: 0.0}
 schedule:
   name: cosine
-  base_rate: 0.1         # at a batch of 64
+  lr: 0.1         # at a batch of 64
   warmup_steps: 127500   # 34 epochs
-  warmup_start_rate: 0.01
+  warmup_start_lr: 0.01
 steps: 735000            # 196 epochs
 global_batch: 64
 batch_norm_batch: 8      # 8 GPUs × 8 clips
 reestimate_batch_norm: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
 # TARGET_FPS: slowfast/config/defaults.py; the last frame again past the end: slowfast/datasets/decoder.py.
-sampling: {num_frames: 8, stride: 8, frames_per_second: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
+sampling: {num_frames: 8, stride: 8, fps: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

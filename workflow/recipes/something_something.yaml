@@ -4,7 +4,7 @@ source: "S3D-G (Xie et al. 2018), section 3.2: 16 GPUs, a rate of 0.1 for 10k st
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 schedule:
   name: step
-  base_rate: 0.1
+  lr: 0.1
 steps: 10000
 global_batch: 96         # 16 GPUs × 6 clips
 batch_norm_batch: 6

@@ -32,7 +32,7 @@ from pipeline_lib.flow.raft.weights import load_weights
 # The encoders halve the sides three times, and the coarsest of four correlation levels needs two values a side: below
 # 128 px torchvision refuses (older versions gave NaN, pytorch/vision#7338).
 STRIDE = 8
-MINIMUM_SIDE = 128
+MIN_SIDE = 128
 
 
 def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
@@ -42,8 +42,8 @@ def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
         The padded frames, and the rows and columns that were added at the top and on the left.
     """
     height, width = frames.shape[-2:]
-    rows = max(MINIMUM_SIDE, -(-height // STRIDE) * STRIDE) - height
-    columns = max(MINIMUM_SIDE, -(-width // STRIDE) * STRIDE) - width
+    rows = max(MIN_SIDE, -(-height // STRIDE) * STRIDE) - height
+    columns = max(MIN_SIDE, -(-width // STRIDE) * STRIDE) - width
     top, left = rows // 2, columns // 2
     if rows == 0 and columns == 0:
         return frames, (0, 0)
@@ -207,7 +207,7 @@ class RAFTMethod:
         if self._device.type == "cpu":
             return 1
         # The correlation volume grows with the square of the frame's area.
-        area = max(height, MINIMUM_SIDE) * max(width, MINIMUM_SIDE) / (340 * 256)
+        area = max(height, MIN_SIDE) * max(width, MIN_SIDE) / (340 * 256)
         return max(1, min(64, round(32 / max(area, area**2))))
 
     def pairs_per_call(self, height: int, width: int) -> int:

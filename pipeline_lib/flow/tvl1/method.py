@@ -16,7 +16,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.flow.methods import pair_indices
 from pipeline_lib.flow.quantization import Quantization
 from pipeline_lib.flow.tvl1.cpu import TVL1
-from pipeline_lib.flow.tvl1.parameters import MINIMUM_SIDE, level_sizes
+from pipeline_lib.flow.tvl1.parameters import MIN_SIDE, level_sizes
 from pipeline_lib.flow.tvl1.torch_solver import pyramid, tvl1_from_pyramids
 
 
@@ -51,7 +51,7 @@ class TVL1OnCPU:
         self._local = threading.local()
         # The first time, compiling the loops takes as long as thousands of small pairs, and the first pairs' time tells
         # the user how long a shard will take.
-        self.motion(np.zeros((2, MINIMUM_SIDE, MINIMUM_SIDE), np.uint8), gap=1)
+        self.motion(np.zeros((2, MIN_SIDE, MIN_SIDE), np.uint8), gap=1)
 
     def pairs_per_call(self, height: int, width: int) -> int:
         """64 pairs of any size, because each pair is computed alone."""

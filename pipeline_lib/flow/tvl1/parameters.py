@@ -9,7 +9,7 @@ from pipeline_lib.configuration.motions import TVL1Parameters
 
 _Array = TypeVar("_Array", np.ndarray, torch.Tensor)
 
-MINIMUM_SIDE = 16
+MIN_SIDE = 16
 """OpenCV makes no pyramid level with a side below this; smaller frames are refused."""
 
 FLT_EPSILON = 1.1920929e-07
@@ -57,15 +57,15 @@ def level_sizes(height: int, width: int, parameters: TVL1Parameters) -> list[tup
     """(H, W) of the pyramid's levels, the finest first, as ``cv::resize(src, dst, Size(), 0.8, 0.8)`` rounds them.
 
     Raises:
-        ValueError: a side is below ``MINIMUM_SIDE``.
+        ValueError: a side is below ``MIN_SIDE``.
     """
-    if min(height, width) < MINIMUM_SIDE:
-        raise ValueError(f"frames of {width}×{height} px; TV-L1 needs at least {MINIMUM_SIDE} px a side")
+    if min(height, width) < MIN_SIDE:
+        raise ValueError(f"frames of {width}×{height} px; TV-L1 needs at least {MIN_SIDE} px a side")
     sizes = [(height, width)]
     while len(sizes) < parameters.num_scales:
         # Python's round is half to even, as OpenCV's saturate_cast<int> is.
         height, width = round(height * parameters.scale_step), round(width * parameters.scale_step)
-        if min(height, width) < MINIMUM_SIDE:
+        if min(height, width) < MIN_SIDE:
             break
         sizes.append((height, width))
     return sizes

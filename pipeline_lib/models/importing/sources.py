@@ -56,10 +56,10 @@ class Source:
 
 # torchvision's presets (VideoClassification) resize before the crop; the documents of its weights say the rate and the
 # length of the clips that their accuracies were estimated with.
-_RESNET_CLIP = {"num_frames": 16, "frames_per_second": 15.0, "resize": (128, 171), "crop": 112}
-_S3D_CLIP = {"num_frames": 128, "frames_per_second": 15.0, "resize": (256, 256), "crop": 224}
-_MVIT_CLIP = {"num_frames": 16, "frames_per_second": 7.5, "short_side": (256, 256), "crop": 224}
-_SWIN_CLIP = {"num_frames": 32, "frames_per_second": 15.0, "short_side": (256, 256), "crop": 224}
+_RESNET_CLIP = {"num_frames": 16, "fps": 15.0, "resize": (128, 171), "crop": 112}
+_S3D_CLIP = {"num_frames": 128, "fps": 15.0, "resize": (256, 256), "crop": 224}
+_MVIT_CLIP = {"num_frames": 16, "fps": 7.5, "short_side": (256, 256), "crop": 224}
+_SWIN_CLIP = {"num_frames": 32, "fps": 15.0, "short_side": (256, 256), "crop": 224}
 # As the notebook beside D3D's weights takes them: 64 frames in a row, the central square resized.
 _D3D_CLIP = {"num_frames": 64, "short_side": (224, 224), "crop": 224}
 

@@ -122,7 +122,7 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
         if len(broken):
             raise UserError(
                 f"the scores of {scores.videos[broken[0]].id} are not finite numbers: the network's activations "
-                "overflow. Train it with a lower recipe.schedule.base_rate, or evaluate other weights."
+                "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
             )
         total = np.zeros((rows.stop - rows.start, len(scores.classes)))
         np.add.at(total, clips.video - rows.start, softmax(clips.logits))

@@ -27,9 +27,9 @@ from pipeline_lib.text_table import text_table
 DATA_FILES = ("classes.html.j2", "confusion.html.j2")
 """Parts of the page, beside this module; the fingerprint covers them."""
 
-MAXIMUM_CONFUSION_CLASSES = 24
+MAX_CONFUSION_CLASSES = 24
 NUM_CONFUSED_PAIRS = 15
-MAXIMUM_CLASS_ROWS = 40
+MAX_CLASS_ROWS = 40
 
 
 class ClassificationPresentation:
@@ -161,14 +161,14 @@ def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
             {"name": name, "num_videos": count, "shares": [other.get(name, (None,))[0] for other in by_class]}
             for name, (_, count) in by_class[0].items()
         ]
-        omitted = max(0, len(rows) - MAXIMUM_CLASS_ROWS)
+        omitted = max(0, len(rows) - MAX_CLASS_ROWS)
         if omitted:
 
             def spread(row: dict[str, Any]) -> float:
                 known = [share for share in row["shares"] if share is not None]
                 return float((max(known) if len(row["shares"]) > 1 else 1.0) - min(known))
 
-            kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAXIMUM_CLASS_ROWS]
+            kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
             rows = sorted(kept, key=lambda row: str(row["name"]))
         names = [result.name for result in chosen]
         tables.append({"dataset": dataset, "protocol": protocol, "names": names, "rows": rows, "omitted": omitted})
@@ -189,7 +189,7 @@ def _confusion(result: Result) -> dict[str, Any]:
         "pairs": [],
     }
     totals = matrix.sum(axis=1)
-    if len(classes) <= MAXIMUM_CONFUSION_CLASSES:
+    if len(classes) <= MAX_CONFUSION_CLASSES:
         for label, name in enumerate(classes):
             counts = matrix[label].tolist()
             cells = [{"count": count, "share": count / max(int(totals[label]), 1)} for count in counts]

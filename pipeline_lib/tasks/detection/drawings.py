@@ -11,7 +11,7 @@ from pipeline_lib.tasks.detection.comparison import ClassDifference, class_diffe
 from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, TaskResults, runs_by_split
 
-MAXIMUM_BARS = 30
+MAX_BARS = 30
 
 
 def _differences(first: Result, second: Result) -> list[ClassDifference]:
@@ -41,8 +41,8 @@ def action_differences(shown: TaskResults) -> Sequence[Drawn]:
         rows = _differences(first, second)
         if not any(row.difference for row in rows):
             continue
-        half = MAXIMUM_BARS // 2
-        rows = rows if len(rows) <= MAXIMUM_BARS else rows[:half] + rows[-half:]
+        half = MAX_BARS // 2
+        rows = rows if len(rows) <= MAX_BARS else rows[:half] + rows[-half:]
         values = [100 * row.difference for row in rows]
         with mpl.rc_context(STYLE):
             figure = Figure(figsize=(7.8, 0.8 + 0.27 * len(rows)), layout="constrained")

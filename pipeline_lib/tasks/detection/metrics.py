@@ -15,7 +15,7 @@ from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.detection.average_precision import (
     VARIANTS,
     MatchedDetections,
-    covered_share,
+    covered_fraction,
     false_positives_on_empty,
     judge,
     mean_average_precision,
@@ -137,7 +137,7 @@ class Evaluation:
             if not np.isfinite(own.scores).all():
                 raise UserError(
                     f"the scores of {self.file.videos[row].id} are not finite numbers: the network's activations "
-                    "overflow. Train it with a lower recipe.schedule.base_rate, or evaluate other weights."
+                    "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
                 )
             found = Boxes(
                 np.repeat(own.keyframe + np.int32(first), num_classes),
@@ -174,7 +174,7 @@ class Evaluation:
     @property
     def recall(self) -> float:
         """Share of the people whom a judged box overlaps by at least one half."""
-        return covered_share(self.people, self.proposals, self.statuses)
+        return covered_fraction(self.people, self.proposals, self.statuses)
 
     @property
     def class_shares(self) -> np.ndarray:
@@ -207,7 +207,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         **_interval(evaluation, judged),
         "proposal_recall": evaluation.recall,
         **({"video_map": mean_average_precision(tubes["0.5"])} if tubes else {}),
-        "class_share": float(shares[shares > 0].mean()) if (shares > 0).any() else 0.0,
+        "class_fraction": float(shares[shares > 0].mean()) if (shares > 0).any() else 0.0,
     }
     return {
         "manifest": judged_manifest(file.record),

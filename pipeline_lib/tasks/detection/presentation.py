@@ -21,7 +21,7 @@ from pipeline_lib.text_table import text_table
 DATA_FILES = ("classes.html.j2", "keyframes.html.j2")
 """Parts of the page, beside this module; the fingerprint covers them."""
 
-MAXIMUM_CLASS_ROWS = 40
+MAX_CLASS_ROWS = 40
 
 
 class DetectionPresentation:
@@ -31,7 +31,7 @@ class DetectionPresentation:
         Column("frame_map", "Frame-mAP", ("frame_map_interval_low", "frame_map_interval_high")),
         Column("video_map", "Video-mAP"),
         Column("proposal_recall", "Recall of boxes", printed=False),
-        Column("class_share", "Guess", printed=False),
+        Column("class_fraction", "Guess", printed=False),
     )
     drawings = DRAWINGS
 
@@ -44,7 +44,7 @@ class DetectionPresentation:
             "video_map": "Video-mAP is the same of tubes, the boxes of one action linked from frame to frame.",
             "proposal_recall": "The recall of boxes is the share of the people whom a judged box covers: no network "
             "finds the others.",
-            "class_share": "“Guess” is the mean share of the people who do what a class says: where every box is "
+            "class_fraction": "“Guess” is the mean share of the people who do what a class says: where every box is "
             "somebody's, a guess reaches it.",
         }
         told = " ".join(sentences[column.name] for column in columns)
@@ -166,7 +166,7 @@ def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
             known = [value for value in row["precisions"] if value is not None]
             return (max(known) if len(row["precisions"]) > 1 else 1.0) - min(known) if known else 0.0
 
-        kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAXIMUM_CLASS_ROWS]
+        kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
         tables.append(
             {
                 "dataset": dataset,

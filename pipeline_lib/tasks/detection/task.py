@@ -60,7 +60,7 @@ def judged_boxes(index: ClipIndex, row: int, protocol: Protocol, found: Found | 
         empty = np.zeros(0, np.int32)
         return Scored(empty, np.zeros((0, 4)), np.zeros(0), np.zeros((0, num_classes), np.float32))
     numbers = judged_keyframes(index, row, protocol)
-    given = [keyframes_of(index).candidates(number, protocol.minimum_score) for number in numbers]
+    given = [keyframes_of(index).candidates(number, protocol.min_score) for number in numbers]
     # Keyframes without a candidate have no clip.
     clips = np.array([place for place, own in enumerate(given) if len(own.scores)], np.int32)
     owner, own = np.repeat(clips, found.counts), own_boxes(found.rows, num_classes)

@@ -71,7 +71,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         found |= {"end_point_error_interval_low": low, "end_point_error_interval_high": high}
     found |= {
         "end_point_error_mean_flow": float(scores.of_videos("mean").mean()),
-        "moving_share": scores.mean("moving"),
+        "moving_fraction": scores.mean("moving"),
     }
     # Where nothing moves there is no error, which is not an error of 0.
     if scores.of("moving").any():

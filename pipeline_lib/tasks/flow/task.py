@@ -58,7 +58,7 @@ class VideoFlowPart(FlowPart):
     def finish(self, index: ClipIndex, _subset: str, record: Record) -> None:
         """Write the file."""
         pictured = index.first(NUM_PICTURED)
-        rates = (rate or DEFAULT_RATE for rate in pictured.frames_per_second.tolist())
+        rates = (rate or DEFAULT_RATE for rate in pictured.fps.tolist())
         self.write(index.ids, record, dict(zip(pictured.ids, rates, strict=True)))
 
 

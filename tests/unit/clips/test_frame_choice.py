@@ -76,7 +76,7 @@ def test_frames_lie_at_the_rounded_times_that_the_paper_prints(numerator, denomi
 
 
 def test_a_stride_in_seconds_needs_the_video_s_rate():
-    with pytest.raises(UserError, match=r"video v: .*sampling\.frames_per_second: 30` .*null"):
+    with pytest.raises(UserError, match=r"video v: .*sampling\.fps: 30` .*null"):
         stored_stride(8, 30.0, video(rate=0.0))
     assert stored_stride(8, None, video(rate=0.0)) == 8.0
 
@@ -205,7 +205,7 @@ def test_a_clip_of_all_frames_is_padded_to_and_capped_at_what_the_protocol_says(
 
 
 def test_a_clip_of_all_frames_takes_the_recipe_s_rate_to_the_last_frame_that_fits():
-    sampling = Sampling(num_frames=4, stride=2, frames_per_second=30.0)
+    sampling = Sampling(num_frames=4, stride=2, fps=30.0)
     (request,) = video_requests(Protocol(num_clips="all_frames"), sampling, video(100, 25.0))
     expected = [rounded(Fraction(50, 30) * k) for k in range(100)]
     assert request.indices(100).tolist() == [frame for frame in expected if frame < 100]

@@ -105,7 +105,7 @@ def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
     same = [np.array_equal(moved.people(sample).corners, plain.people(sample).corners) for sample in range(8)]
     assert not any(same) and np.array_equal(moved.people(5).corners, clips(jitter=BoxJitter()).people(5).corners)
     with pytest.raises(UserError, match="has a score of 0\\.99 or more"):
-        clips(proposals="found", minimum_score=0.99)
+        clips(proposals="found", min_score=0.99)
 
 
 def test_whole_frames_are_judged_at_all_keyframes_but_the_excluded_ones(index: ClipIndex) -> None:

@@ -12,7 +12,7 @@ from packed_set import MODIST_COLORS, PackedSet, make_packed_set, measure_streng
 
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.dataset import ClipReader
-from pipeline_lib.clips.index import ClipIndex, build_index, kept_share
+from pipeline_lib.clips.index import ClipIndex, build_index, kept_fraction
 from pipeline_lib.clips.motion_strength import Strengths, strong_starts
 from pipeline_lib.clips.sampling import frame_indices, latest_start
 from pipeline_lib.clips.views import MotionViews, PairedClips, StartCounts
@@ -39,7 +39,7 @@ def paired(
     threshold: float = 0.0,
     jitter: bool = True,
     seed: int = 0,
-    threshold_of: Literal["frame", "clip_share"] = "frame",
+    threshold_of: Literal["frame", "clip_fraction"] = "frame",
 ) -> PairedClips:
     views = MotionViews(3, 2, threshold, jitter, threshold_of)
     return PairedClips(ClipReader(index, ["rgb", "flow"]), SAMPLING, seed, True, views)
@@ -77,7 +77,7 @@ def test_strong_starts_are_those_whose_clip_moves_enough(
 def test_the_threshold_is_compared_in_the_unit_of_the_motion_with_every_frame(index: ClipIndex) -> None:
     # A share of 0.05 of the bound of 4 px is a mean of 0.2 px: above a γ of 0.1 px, and below 0.1 of the bound.
     still = with_burst(index, 6, 10, share=0.05)
-    every, share = paired(still, threshold=0.1), paired(still, threshold=0.1, threshold_of="clip_share")
+    every, share = paired(still, threshold=0.1), paired(still, threshold=0.1, threshold_of="clip_fraction")
     for video in range(len(still)):
         # Frames 6 … 10 alone move: of three frames 2 apart, all lie there only from frame 6 on.
         assert every.motion_starts(video).starts.tolist() == [6]
@@ -86,7 +86,7 @@ def test_the_threshold_is_compared_in_the_unit_of_the_motion_with_every_frame(in
         strongest = share.motion_starts(video).starts
         assert len(strongest) == 2 and 6 in strongest
     # One moving frame of three lifts the mean over a clip, but not every frame of it.
-    mean = paired(still, threshold=0.01, threshold_of="clip_share").motion_starts(0).starts
+    mean = paired(still, threshold=0.01, threshold_of="clip_fraction").motion_starts(0).starts
     assert mean.tolist() == [2, 3, 4, 5, 6, *range(7, min(11, int(still.video_frames[0]) - 4))]
     starts = sum(int(still.video_frames[video]) - 4 for video in range(len(still)))
     assert every.start_counts() == StartCounts(len(still), 0, len(still), starts, len(still))
@@ -114,7 +114,7 @@ def test_the_motion_views_are_two_clips_whenever_the_video_has_two_starts(index:
 
 def test_visual_and_motion_clips_span_the_same_time_at_any_rate(index: ClipIndex) -> None:
     # The set has 25 frames a second; visual clips of 4 at a stride of 4, motion clips of 7 at 2, counted in 1/50 s.
-    sampling = Sampling(num_frames=4, stride=4, crop=32, short_side=(36, 40), frames_per_second=50.0)
+    sampling = Sampling(num_frames=4, stride=4, crop=32, short_side=(36, 40), fps=50.0)
     views = MotionViews(num_frames=7, stride=2, threshold=0.0, jitter=True)
     clips = PairedClips(ClipReader(index, ["rgb", "flow"]), sampling, 0, True, views)
     visual, motion = clips.requests(0)
@@ -156,7 +156,7 @@ def with_burst(index: ClipIndex, first: int, last: int, share: float = 0.5) -> C
 
 def test_motion_clips_come_from_where_there_is_motion(index):
     burst = with_burst(index, 6, 10)
-    clips = paired(burst, threshold=0.2, threshold_of="clip_share")
+    clips = paired(burst, threshold=0.2, threshold_of="clip_fraction")
     free, starts = paired(burst), set()
     for sample in range(64):
         for request in clips.requests(sample)[1]:
@@ -232,7 +232,7 @@ def test_smaller_shares_lie_within_larger_ones_and_no_class_is_empty(
 ) -> None:
     ids = [f"v{number}" for number in range(num_videos)]
     labels = [(number % num_classes,) for number in range(num_videos)]
-    kept = [kept_share(ids, labels, share) for share in sorted(shares)]
+    kept = [kept_fraction(ids, labels, share) for share in sorted(shares)]
     for smaller, larger in zip(kept[:-1], kept[1:], strict=True):
         assert smaller <= larger
     for share, chosen in zip(sorted(shares), kept, strict=True):

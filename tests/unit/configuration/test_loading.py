@@ -61,13 +61,13 @@ def test_numbers_and_paths_are_read_as_people_write_them(
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "my.yaml").write_text(
         "output: ~/results\ndatasets:\n  mine: {format: folder, videos: [~/videos]}\n"
-        "recipes:\n  demo_rgb: {schedule: {base_rate: 1e-3}, optimizer: {weight_decay: 1E2}}\n"
+        "recipes:\n  demo_rgb: {schedule: {lr: 1e-3}, optimizer: {weight_decay: 1E2}}\n"
     )
     plan = load_plan(repository, [tmp_path / "my.yaml"])
     assert plan.layout.root == tmp_path / "results"
     assert plan.configuration.datasets["mine"].videos == [str(tmp_path / "videos")]
     recipe = plan.configuration.recipes["demo_rgb"]
-    assert (recipe.schedule.base_rate, recipe.optimizer.weight_decay) == (0.001, 100.0)
+    assert (recipe.schedule.lr, recipe.optimizer.weight_decay) == (0.001, 100.0)
 
 
 def test_lists_of_the_pipeline_are_found_from_another_folder(
@@ -85,5 +85,5 @@ def test_lists_of_the_pipeline_are_found_from_another_folder(
 def test_no_data_set_may_lose_half_of_a_shard(repository: Path, probe: str) -> None:
     mine = {"format": "folder", "videos": ["videos"], "probe": probe}
     datasets = load_plan(repository, [], {"datasets": {"mine": mine}}).configuration.datasets
-    assert datasets["mine"].maximum_loss_share == 0.05
-    assert max(dataset.maximum_loss_share for dataset in datasets.values()) <= 0.1
+    assert datasets["mine"].max_failed_fraction == 0.05
+    assert max(dataset.max_failed_fraction for dataset in datasets.values()) <= 0.1

@@ -71,9 +71,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     ),
     (
         {"datasets": {"images": {"format": "rawframes"}}}
-        | one("baseline_demo", dataset="images", recipe_changes={"sampling": {"frames_per_second": 30.0}}),
+        | one("baseline_demo", dataset="images", recipe_changes={"sampling": {"fps": 30.0}}),
         "experiments.baseline_demo.dataset",
-        ("30 frames a second", "datasets.images.frames_per_second"),
+        ("30 frames a second", "datasets.images.fps"),
     ),
     (
         {"recipes": {"s3dg": {"schedule": {"name": "cosine"}}}},
@@ -517,7 +517,7 @@ def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any)
     specification = plan.runs("d3d_demo_transfer")[0].training
     # A specification holds every option of the family.
     assert specification.model.options == resolve("s3dg_slim")[1] | {"temporal_start": "random"} | options
-    assert specification.model.options["minimum_depth"] == 16
+    assert specification.model.options["min_depth"] == 16
 
 
 def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:

@@ -115,7 +115,7 @@ def test_files_of_others_give_the_same_boxes(layout: Layout, tmp_path: Path) -> 
     (tmp_path / "dense.pkl").write_bytes(pickle.dumps(dense))
     tables = []
     for name in ("found.csv", "dense.pkl"):
-        settings = BoxFile(source="file", path=str(tmp_path / name), minimum_score=0.5)
+        settings = BoxFile(source="file", path=str(tmp_path / name), min_score=0.5)
         table, recall = proposed(layout, settings, name.partition(".")[0])
         assert len(table) == (people["score"] >= 0.5).sum() and recall == pytest.approx(len(table) / len(people))
         tables.append(table)
@@ -163,7 +163,7 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
         weights=str(tmp_path / "random.pth"),
         categories=list(range(91)),
         short_side=32,
-        minimum_score=0.0,
+        min_score=0.0,
     )
     table, _ = proposed(layout, settings, "seen")
     keyframes = read_table(layout.keyframes("films")).to_pandas()
@@ -197,7 +197,7 @@ def test_a_detector_of_the_hub_finds_the_people_of_real_films(media: Path, tmp_p
         dataset="films", frame_format="small", frames=FrameFormat(short_side=240), on_decode_error="reject"
     )
     extract_frames(frames, layout.shard_list("films", "000"), layout.frames("films", "small", "000"), 1, 0.0)
-    settings = HubDetector(source="hub", model="facebook/detr-resnet-50", short_side=320, minimum_score=0.7)
+    settings = HubDetector(source="hub", model="facebook/detr-resnet-50", short_side=320, min_score=0.7)
     table, recall = proposed(layout, settings, "people")
     assert recall >= 0.75 and len(table) < 2 * len(people)
     with pytest.raises(UserError, match=r"does not know 'wizard'; its `categories` are .*person"):

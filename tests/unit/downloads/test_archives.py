@@ -31,8 +31,8 @@ def archive(folder: Path, *members: tuple, mode: str = "w") -> Path:
     return path
 
 
-def session(folder: Path, minimum_free_gigabytes: float = 0.0) -> Session:
-    values = {"kind": "archives", "urls": "list.txt", "minimum_free_gigabytes": minimum_free_gigabytes}
+def session(folder: Path, min_free_gigabytes: float = 0.0) -> Session:
+    values = {"kind": "archives", "urls": "list.txt", "min_free_gigabytes": min_free_gigabytes}
     return Session(Download.model_validate(values | {"destination": str(folder / "out")}), threading.Event())
 
 

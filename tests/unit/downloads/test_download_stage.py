@@ -268,8 +268,8 @@ def test_a_full_disk_stops_cleanly_and_is_no_failure_of_the_videos(tmp_path):
     with loopback_server({f"/{name}.mp4": Resource(CONTENT) for name in "abc"}) as server:
         urls = url_list(tmp_path, server, "/a.mp4", "/b.mp4", "/c.mp4")
         reserve = shutil.disk_usage(tmp_path).total / 1e9
-        with pytest.raises(UserError, match=r"are free.*minimum_free_gigabytes.*goes on from here"):
-            fetch(tmp_path, settings(tmp_path, urls=urls, minimum_free_gigabytes=reserve))
+        with pytest.raises(UserError, match=r"are free.*min_free_gigabytes.*goes on from here"):
+            fetch(tmp_path, settings(tmp_path, urls=urls, min_free_gigabytes=reserve))
         assert server.sent == {} or sum(server.sent.values()) <= 2 * len(CONTENT)
         assert not list((tmp_path / "videos").glob("*.mp4"))
         assert fetch(tmp_path, settings(tmp_path, urls=urls))["done"] == 3

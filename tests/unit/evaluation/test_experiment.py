@@ -88,7 +88,7 @@ def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> 
 
 
 def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
-    experiment, network = trained(tmp_path / "output", "baseline", sampling={"frames_per_second": 10.0})
+    experiment, network = trained(tmp_path / "output", "baseline", sampling={"fps": 10.0})
 
     def expected(frames: list[int]) -> torch.Tensor:
         top, left = round((HEIGHT - 32) / 2), round((WIDTH - 32) / 2)
@@ -98,12 +98,12 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
 
     # Eight frames a tenth of a second apart: every second frame of 20 a second, every frame of an array of no rate.
     for rate, frames in ((20.0, [*range(2, 18, 2)]), (None, [*range(6, 14)])):
-        found = experiment.features(FRAMES, "logits", frames_per_second=rate)
+        found = experiment.features(FRAMES, "logits", fps=rate)
         tolerance = 0.1 * float(found.abs().max())
         torch.testing.assert_close(found, expected(frames), atol=tolerance, rtol=0)
     _write_frames(FRAMES, 20.0, tmp_path / "x.mkv")
     from_file = experiment.predict(tmp_path / "x.mkv", num_clips=2)
-    from_frames = experiment.predict(FRAMES, num_clips=2, frames_per_second=20.0)
+    from_frames = experiment.predict(FRAMES, num_clips=2, fps=20.0)
     np.testing.assert_array_equal(from_frames.probabilities, from_file.probabilities)
 
 
@@ -152,9 +152,9 @@ def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
 
 def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
-    slow = dataclasses.replace(experiment, frame_format=FrameFormat(short_side=HEIGHT, frames_per_second=5.0))
+    slow = dataclasses.replace(experiment, frame_format=FrameFormat(short_side=HEIGHT, fps=5.0))
     # Eight frames at 5 a second are the first sixteen at 10, every second of them.
-    first = next(slow.stream(FRAMES, frames_per_second=10.0))
+    first = next(slow.stream(FRAMES, fps=10.0))
     expected = next(experiment.stream(FRAMES[0::2]))
     assert first.last_frame in (14, 15)
     np.testing.assert_allclose(first.probabilities, expected.probabilities, atol=0.05)
@@ -166,7 +166,7 @@ def test_a_stream_that_cannot_be_judged_is_refused(tmp_path: Path) -> None:
         ({"every": 0}, "every is 0"),
         ({"window": 0}, "window is 0"),
         ({"num_clips": 0}, "num_clips is 0"),
-        ({"frames_per_second": 0}, "frames_per_second is 0"),
+        ({"fps": 0}, "fps is 0"),
     ):
         with pytest.raises(UserError, match=message):
             experiment.stream(FRAMES, **words)
@@ -196,17 +196,17 @@ def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path)
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
     _write_frames(FRAMES, 10.0, tmp_path / "x.mkv")
     alone = weights.rename(tmp_path / "mine.safetensors")
-    with pytest.raises(UserError, match="frames_per_second="):
+    with pytest.raises(UserError, match="fps="):
         load(alone, root=tmp_path / "elsewhere")
     # A training's file says it itself.
     tensors, metadata = load_weights(alone)
-    stored = FrameFormat(short_side=HEIGHT, frames_per_second=5.0)
+    stored = FrameFormat(short_side=HEIGHT, fps=5.0)
     told = metadata | {"input": {"frame_format": stored.model_dump(mode="json")}}
     save_weights(tmp_path / "told.safetensors", tensors, told)
     assert load(tmp_path / "told.safetensors", tmp_path / "elsewhere", device="cpu").frame_format == stored
     rates = {None: len(FRAMES), 5.0: len(FRAMES) // 2}
     for rate, num_frames in rates.items():
-        found = load(alone, tmp_path / "elsewhere", device="cpu", short_side=HEIGHT, frames_per_second=rate)
+        found = load(alone, tmp_path / "elsewhere", device="cpu", short_side=HEIGHT, fps=rate)
         assert found.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
 
 
@@ -215,8 +215,8 @@ def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
     for words in ({"num_clips": 0}, {"num_clips": "all"}, {"num_crops": 2}):
         with pytest.raises(UserError, match="give at least 1 clip or 'all_frames', and 1 or 3 crops"):
             experiment.predict(FRAMES, **words)
-    with pytest.raises(UserError, match="frames_per_second is 0"):
-        experiment.predict(FRAMES, frames_per_second=0)
+    with pytest.raises(UserError, match="fps is 0"):
+        experiment.predict(FRAMES, fps=0)
     with pytest.raises(UserError, match="this is a list"):
         experiment.predict(list(FRAMES))
     with pytest.raises(UserError, match=r"uint8 \(T, H, W, 3\); these are float64"):

@@ -214,7 +214,7 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
 def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> None:
     specification = training_specification("baseline")
     sampling = specification.recipe.sampling.model_copy(
-        update={"short_side": None, "resize": (36, 44), "stride": 2, "frames_per_second": 20.0, "past_end": "clamp"}
+        update={"short_side": None, "resize": (36, 44), "stride": 2, "fps": 20.0, "past_end": "clamp"}
     )
     recipe = specification.recipe.model_copy(update={"sampling": sampling})
     specification = specification.model_copy(update={"recipe": recipe})

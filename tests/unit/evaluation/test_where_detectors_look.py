@@ -23,7 +23,7 @@ from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.evaluation.runner import evaluate
 from pipeline_lib.training.run import train
 
-RECIPE = {"steps": 36, "global_batch": 6, "schedule": {"base_rate": 0.1, "milestones": [30]}}
+RECIPE = {"steps": 36, "global_batch": 6, "schedule": {"lr": 0.1, "milestones": [30]}}
 SIDE, LEFT = 16, {"red": 4, "blue": 40}
 
 
@@ -59,7 +59,7 @@ def frames_with_boxes(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[box
     """Which of a film's five seconds, 25 frames each, show a box."""
     monkeypatch.setattr(boxed_film, "_frame", lambda _, frame: frame)
     monkeypatch.setattr(boxed_film, "draw", lambda frame, judged, *_: (frame, len(judged.placed.corners)))
-    index = SimpleNamespace(video_frames=[125], frames_per_second=[25.0])
+    index = SimpleNamespace(video_frames=[125], fps=[25.0])
     return lambda judged: [frame for frame, count in boxed_film._pictures(index, judged, ["run", "sit"], 1) if count]
 
 
@@ -140,7 +140,7 @@ def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
 ) -> None:
     out = tmp_path / "shown.mp4"
     boxes = ("--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1")
-    assert predict(packed, film, *boxes, "--frames-per-second", "50") == 0
+    assert predict(packed, film, *boxes, "--fps", "50") == 0
     with out.with_suffix(".csv").open(newline="") as file:
         assert {row["second"] for row in csv.DictReader(file)} == {"0.120", "0.320"}
 

@@ -30,7 +30,7 @@ def test_colors_tell_directions_apart() -> None:
     assert len(color_wheel()) == 55
 
 
-def test_beyond_the_maximum_is_darkened() -> None:
+def test_beyond_the_max_is_darkened() -> None:
     flow = np.array([[[5.0, 20.0]], [[0.0, 0.0]]], np.float32)
     at_most, beyond = flow_to_rgb(flow, 5.0)[0].astype(int)
     assert beyond[0] < at_most[0]

@@ -148,7 +148,7 @@ def test_a_part_goes_to_the_list_of_its_whole_file(tmp_path: Path) -> None:
 def test_a_class_with_a_comma_needs_quotation_marks(tmp_path: Path) -> None:
     """Without them two classes would become one: `open (e.g.`."""
     path = tmp_path / "list.csv"
-    dataset = Dataset(format="table", annotations={"train": str(path)}, validation_share=0.0)
+    dataset = Dataset(format="table", annotations={"train": str(path)}, validation_fraction=0.0)
     path.write_text("path,label\n1.mp4,run,\n2.mp4,open (e.g., a door)\n3.mp4,open (e.g., a window)\n")
     with pytest.raises(UserError, match=r"list\.csv:3: more cells than columns, from ' a door\)' on\. .*quotation"):
         read_listing(dataset)
@@ -173,7 +173,7 @@ def test_folder_with_and_without_lists(tmp_path: Path) -> None:
     for name in ("run/1.mp4", "run/2.mkv", "run/._1.mp4", "run/notes.txt", "jump/3.webm", "jump/4.avi"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
-    listing = read_listing(Dataset(format="folder", videos=[str(tmp_path)], validation_share=0.5))
+    listing = read_listing(Dataset(format="folder", videos=[str(tmp_path)], validation_fraction=0.5))
     assert {(video.id, video.labels[0]) for video in listing.videos} == {
         ("run/1", "run"),
         ("run/2", "run"),
@@ -246,17 +246,17 @@ def test_duplicates_and_unknown_labels_are_rows_with_a_reason() -> None:
 def test_parts_of_a_file_are_videos_of_their_own(tmp_path: Path) -> None:
     path = tmp_path / "list.csv"
     path.write_text("path,label,start,end\na/1.mp4,run,0,2.5\na/1.mp4,jump,2.5,4\nb/2.mp4,run,,\n")
-    listing = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_share=0.0))
+    listing = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_fraction=0.0))
     assert listing.videos == [
         ListedVideo("a/1_0.00_2.50", ("run",), ("train",), ("a/1.mp4",), 0.0, 2.5, "a/1", trim=True),
         ListedVideo("a/1_2.50_4.00", ("jump",), ("train",), ("a/1.mp4",), 2.5, 4.0, "a/1", trim=True),
         ListedVideo("b/2", ("run",), ("train",), ("b/2.mp4",)),
     ]
     # Drawn lists keep the parts of one file on one side.
-    halves = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_share=0.5)).videos
+    halves = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_fraction=0.5)).videos
     assert len({video.subsets for video in halves if video.id.startswith("a/")}) == 1
     path.write_text("path,label,start,end\na.mp4,run,1:02:03.5,62:10\na.mp4,run,0:07,8\n")
-    films = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_share=0.0)).videos
+    films = read_listing(Dataset(format="table", annotations={"train": str(path)}, validation_fraction=0.0)).videos
     assert [(film.start, film.end) for film in films] == [(3723.5, 3730.0), (7.0, 8.0)]
     for interval, told in (
         ("zero,3", "start is 'zero'"),

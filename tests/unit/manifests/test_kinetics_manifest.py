@@ -78,7 +78,7 @@ def test_rows_of_accepted_videos(built: Path) -> None:
         30.0,
         40.0,
     )
-    assert (drum["num_frames"], drum["frames_per_second"], drum["height"], drum["width"]) == (37, 30.0, 360, 204)
+    assert (drum["num_frames"], drum["fps"], drum["height"], drum["width"]) == (37, 30.0, 360, 204)
     assert (
         len({rows[f"aBsEiLiNg01_0000{a}_0000{b}"]["path"] for a, b in (("00", "10"), ("10", "20"), ("20", "30"))}) == 3
     )
@@ -156,7 +156,7 @@ def test_a_list_without_any_video_is_no_small_share(sample: Path, tmp_path: Path
     only_train = [str(sample / "videos" / "train")]
     with pytest.raises(UserError, match=r"no video of the list `validation` was found .*disk not mounted"):
         build_manifest(_specification(sample, videos=only_train), tmp_path / "m", 2)
-    meant = _specification(sample, videos=only_train, maximum_reject_share=1.0)
+    meant = _specification(sample, videos=only_train, max_reject_fraction=1.0)
     assert build_manifest(meant, tmp_path / "m", 2)["status"]["accepted"] > 0
 
 
@@ -172,7 +172,7 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_films(media: Path, t
     listed = [f"air drumming,{source},{start},{start + 10},train" for source, start in rows]
     (tmp_path / "list.csv").write_text("\n".join(["label,youtube_id,time_start,time_end,split", *listed]))
     lists = {"train": str(tmp_path / "list.csv"), "validation": str(tmp_path / "list.csv")}
-    specification = _specification(tmp_path, annotations=lists, num_shards=1, maximum_reject_share=0.9)
+    specification = _specification(tmp_path, annotations=lists, num_shards=1, max_reject_fraction=0.9)
     build_manifest(specification, tmp_path / "manifest", 1)
     found = {row["id"]: row for row in pq.read_table(tmp_path / "manifest" / "manifest.parquet").to_pylist()}
     assert found["-CutAlready_000060_000070"]["reason"].startswith("duplicate video: its file is already")
@@ -186,8 +186,8 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_films(media: Path, t
 
 
 def test_too_many_unusable_videos_fail_with_the_counts(sample: Path, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"8 of 20 .* unusable \(40%; .*maximum_reject_share allows 20%") as caught:
-        build_manifest(_specification(sample, maximum_reject_share=0.2), tmp_path / "m", 2)
+    with pytest.raises(UserError, match=r"8 of 20 .* unusable \(40%; .*max_reject_fraction allows 20%") as caught:
+        build_manifest(_specification(sample, max_reject_fraction=0.2), tmp_path / "m", 2)
     assert "2 × missing" in str(caught.value) and "1 × damaged packet" in str(caught.value)
     assert not (tmp_path / "m" / "manifest.parquet").exists()
 

@@ -1,4 +1,4 @@
-"""``maximum_seconds``: of a long video only its middle is used."""
+"""``max_seconds``: of a long video only its middle is used."""
 
 import subprocess
 from pathlib import Path
@@ -27,9 +27,7 @@ def test_of_a_long_video_the_middle_is_stored(tmp_path: Path, probe: str) -> Non
         subprocess.run([ffmpeg_executable(), "-v", "error", *source, str(folder / f"{name}.mp4")], check=True)
     stored = {}
     for longest in (None, 4.0):
-        dataset = Dataset(
-            format="folder", videos=[str(folder.parent)], num_shards=1, probe=probe, maximum_seconds=longest
-        )
+        dataset = Dataset(format="folder", videos=[str(folder.parent)], num_shards=1, probe=probe, max_seconds=longest)
         manifest = tmp_path / f"{longest}"
         summary = build_manifest(ManifestSpecification(name="d", dataset=dataset), manifest, 1)
         assert summary["mean_seconds"] == (12 + 3 if longest is None else 4 + 3) / 2
@@ -50,8 +48,8 @@ def test_a_film_that_was_cut_before_is_as_long_as_its_file() -> None:
 
 def test_it_is_refused_where_it_cannot_hold() -> None:
     with pytest.raises(ValidationError, match="nobody knows how long a video is"):
-        Dataset(format="folder", probe="none", maximum_seconds=60)
+        Dataset(format="folder", probe="none", max_seconds=60)
     with pytest.raises(ValidationError, match="keyframes may lie outside"):
-        Dataset(format="ava", maximum_seconds=60)
+        Dataset(format="ava", max_seconds=60)
     with pytest.raises(ValidationError, match="folders of images are used whole"):
-        Dataset(format="rawframes", maximum_seconds=60)
+        Dataset(format="rawframes", max_seconds=60)

@@ -55,7 +55,7 @@ def test_something_v1_goes_from_folders_of_frames_to_a_shard(tmp_path: Path) -> 
     assert rows["1"]["labels"] == ["Pushing something from left to right"]
     frames = FramesSpecification(dataset="s", frame_format="f", frames=FrameFormat(), on_decode_error="reject")
     extract_frames(frames, output / "shards/000.json", tmp_path / "000.h5", 2)
-    stored = [(v.id, v.num_frames, v.height, v.width, v.frames_per_second) for v in Shard(tmp_path / "000.h5").videos]
+    stored = [(v.id, v.num_frames, v.height, v.width, v.fps) for v in Shard(tmp_path / "000.h5").videos]
     assert stored == [("1", 20, 60, 100, 12.0), ("2", 24, 60, 100, 12.0)]
 
 
@@ -189,7 +189,7 @@ def test_a_film_that_is_cut_already_is_not_cut_again(tmp_path: Path, probe: str)
     film = ["-f", "lavfi", "-i", "testsrc=s=48x32:r=1:d=901", "-c:v", "mpeg4", str(tmp_path / "-film000001.mkv")]
     subprocess.run([ffmpeg_executable(), "-v", "error", *film], check=True)
     dataset = _ava(tmp_path, "-film000001,0902,0.1,0.1,0.2,0.2,12,0\n")
-    dataset = dataset.model_copy(update={"probe": probe, "num_shards": 1, "maximum_reject_share": 1.0})
+    dataset = dataset.model_copy(update={"probe": probe, "num_shards": 1, "max_reject_fraction": 1.0})
     build_manifest(ManifestSpecification(name="ava", dataset=dataset), tmp_path / "m", 1)
     (video,) = read_shard_list(tmp_path / "m/shards/000.json")
     assert "start" not in video and video["seconds"] == 901.0

@@ -46,7 +46,7 @@ def _cut_without_decoding(path: Path) -> None:
 
 
 def _dataset(folder: Path, **changes: Any) -> Dataset:
-    settings = {"format": "folder", "videos": [str(folder)], "num_shards": 1, "maximum_reject_share": 1.0}
+    settings = {"format": "folder", "videos": [str(folder)], "num_shards": 1, "max_reject_fraction": 1.0}
     return Dataset(**(settings | changes))
 
 
@@ -133,7 +133,7 @@ def test_a_film_that_was_cut_without_decoding_is_no_still_picture(tmp_path: Path
     frames = FramesSpecification(
         dataset="few",
         frame_format="f",
-        frames=FrameFormat(short_side=48, frames_per_second=25.0),
+        frames=FrameFormat(short_side=48, fps=25.0),
         on_decode_error="reject",
     )
     extract_frames(frames, tmp_path / "manifest/shards/000.json", tmp_path / "000.h5", 1)
@@ -176,7 +176,7 @@ def test_braces_in_a_lists_name_are_one_message(tmp_path: Path, repository: Path
         shutil.copyfile(tmp_path / "{v}/list.csv", tmp_path / "list.csv")
         (tmp_path / "my.yaml").write_text(
             f"output: '{tmp_path}/{output}'\ndatasets:\n  few: {{format: table, videos: ['{tmp_path}/{{v}}'], "
-            f"annotations: {{train: '{tmp_path}/{name}'}}, num_shards: 1, validation_share: 0.0}}\n"
+            f"annotations: {{train: '{tmp_path}/{name}'}}, num_shards: 1, validation_fraction: 0.0}}\n"
         )
         command = [warm.python(), "-m", "snakemake", "-n", "-s", str(repository / "Snakefile"), "--cores", "1"]
         target = f"{tmp_path}/{output}/manifests/few/summary.json"

@@ -233,8 +233,8 @@ def test_parts_that_are_too_short_or_lie_past_the_end(tmp_path: Path) -> None:
         annotations={"train": str(tmp_path / "list.csv")},
         videos=[str(tmp_path / "videos")],
         num_shards=1,
-        maximum_reject_share=1.0,
-        validation_share=0.0,
+        max_reject_fraction=1.0,
+        validation_fraction=0.0,
     )
     assert {id: row["reason"] for id, row in _rows(dataset, tmp_path / "manifest").items()} == parts
     # Where no frame is counted, the part's own length is all that is known.

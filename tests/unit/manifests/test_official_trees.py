@@ -22,7 +22,7 @@ def _found(tmp_path: Path, files: dict[str, str], **settings: Any) -> dict[str, 
         path.touch()
         # What macOS leaves beside each file.
         (path.parent / f"._{path.name}").touch()
-    dataset = Dataset(probe="none", num_shards=1, maximum_reject_share=1.0, **settings)
+    dataset = Dataset(probe="none", num_shards=1, max_reject_fraction=1.0, **settings)
     build_manifest(ManifestSpecification(name="mine", dataset=dataset), tmp_path / "manifest", 1)
     rows = pq.read_table(tmp_path / "manifest/manifest.parquet").to_pylist()
     assert {row["status"] for row in rows} == {"accepted", "missing"}

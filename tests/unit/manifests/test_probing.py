@@ -30,7 +30,7 @@ def test_rotation_is_applied_to_the_size(media: Path) -> None:
 @pytest.mark.media
 def test_a_container_without_frame_count(media: Path) -> None:
     probe = probe_file(media / "clips/flipping_a_pancake.mkv", decode=True)
-    assert (probe.num_frames, probe.frames_per_second, probe.problem) == (310, 30.0, "")
+    assert (probe.num_frames, probe.fps, probe.problem) == (310, 30.0, "")
 
 
 @pytest.mark.parametrize("ending", ["mp4", "mkv", "webm", "avi"])
@@ -39,7 +39,7 @@ def test_whole_files_and_files_cut_short(tmp_path: Path, ending: str) -> None:
     # An MP4 with its index in front still opens when its end is missing.
     path = _make(tmp_path / f"a.{ending}", *codec, "-g", "5", "-movflags", "+faststart", seconds=4)
     whole = probe_file(path, decode=True)
-    assert (whole.num_frames, whole.frames_per_second, whole.height, whole.width) == (100, 25.0, 48, 64)
+    assert (whole.num_frames, whole.fps, whole.height, whole.width) == (100, 25.0, 48, 64)
     assert whole.problem == ""
     content = path.read_bytes()
     path.write_bytes(content[: len(content) * 6 // 10])

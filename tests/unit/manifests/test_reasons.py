@@ -92,9 +92,9 @@ def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> No
         annotations={"train": str(tmp_path / "list.csv"), "labels": str(tmp_path / "classes.txt")},
         videos=[str(videos)],
         num_shards=1,
-        validation_share=0.0,
+        validation_fraction=0.0,
         probe_seconds=5.0,
-        maximum_reject_share=1.0,
+        max_reject_fraction=1.0,
     )
     output = tmp_path / "manifests/mine"
     summary = build_manifest(ManifestSpecification(name="mine", dataset=dataset), output, 2)

@@ -69,7 +69,7 @@ def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, 
     assert (len(video.frames), video.height, video.width) == shape
     with av.open(str(media / file)) as container:
         stream = container.streams.video[0]
-        assert video.frames_per_second == float(stream.average_rate)
+        assert video.fps == float(stream.average_rate)
         expected = []
         for frame in container.decode(stream):
             turned = np.rot90(
@@ -143,9 +143,9 @@ def test_odd_sizes(tmp_path: Path, size: str, side: int, expected: tuple[int, in
 def test_resampling_and_native_rate(tmp_path: Path) -> None:
     path = _make(tmp_path / "a.mp4", "-c:v", "mpeg4", rate="30", seconds=2)
     native = extract_video({"id": "v", "path": str(path)}, _specification())
-    assert (len(native.frames), native.frames_per_second) == (60, 30.0)
-    resampled = extract_video({"id": "v", "path": str(path)}, _specification(frames_per_second=12.5))
-    assert (len(resampled.frames), resampled.frames_per_second) == (25, 12.5)
+    assert (len(native.frames), native.fps) == (60, 30.0)
+    resampled = extract_video({"id": "v", "path": str(path)}, _specification(fps=12.5))
+    assert (len(resampled.frames), resampled.fps) == (25, 12.5)
     first, last = _decode(native.frames)[[0, 58]].astype(int), _decode(resampled.frames)[[0, 24]].astype(int)
     assert np.abs(first - last).mean() < 3
 
@@ -348,7 +348,7 @@ def test_a_disk_that_is_away_is_no_verdict_on_the_last_video(tmp_path: Path) -> 
     videos = _list(tmp_path / "v.json", [disk / "a.mp4"])
     for _ in range(2):
         with pytest.raises(UserError, match="its folder is gone or empty"):
-            extract_frames(_specification(), videos, output, 1, maximum_loss_share=0.5)
+            extract_frames(_specification(), videos, output, 1, max_failed_fraction=0.5)
         assert not output.exists()
         if disk.exists():
             disk.rmdir()
@@ -363,12 +363,12 @@ def test_a_shard_with_too_many_unusable_videos_fails_with_the_counts(tmp_path: P
     bad.write_bytes(b"no video")
     videos = _list(tmp_path / "v.json", [good, bad, gone])
     with pytest.raises(
-        UserError, match=r"2 of 3 videos cannot be used \(67%; datasets.d.maximum_loss_share allows 50%"
+        UserError, match=r"2 of 3 videos cannot be used \(67%; datasets.d.max_failed_fraction allows 50%"
     ):
-        extract_frames(_specification(), videos, tmp_path / "s.h5", 2, maximum_loss_share=0.5)
+        extract_frames(_specification(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
     assert not (tmp_path / "s.h5").exists()
     _make(gone)
-    extract_frames(_specification(), videos, tmp_path / "s.h5", 2, maximum_loss_share=0.5)
+    extract_frames(_specification(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
     shard = Shard(tmp_path / "s.h5")
     assert [video.id for video in shard.videos] == ["00", "02"] and list(shard.rejected) == ["01"]
     sidecar = json.loads((tmp_path / "s.h5.run.json").read_text())

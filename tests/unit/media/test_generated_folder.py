@@ -55,7 +55,7 @@ def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
         scene = draw_scene(SMALL, "train", index)
         with av.open(str(folder / f"train/train_{index:06d}.mp4")) as container:
             stream = container.streams.video[0]
-            assert stream.codec_context.name == "h264" and stream.average_rate == scene.frames_per_second
+            assert stream.codec_context.name == "h264" and stream.average_rate == scene.fps
             decoded = list(container.decode(stream))
         pictures = np.stack([frame.to_ndarray(format="rgb24") for frame in decoded])
         # PyAV gives the angle of the display matrix counter-clockwise: −90 is a clockwise quarter turn.
@@ -67,7 +67,7 @@ def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
         assert pictures.shape == expected.shape == (6, scene.height, scene.width, 3)
         assert np.abs(pictures.astype(int) - expected).mean() < 8  # 4:2:0 chroma of saturated colors
         sizes.add((scene.height, scene.width))
-        rates.add(scene.frames_per_second)
+        rates.add(scene.fps)
     assert num_rotated > 0 and len(rates) >= 4
     assert any(height > width for height, width in sizes) and any(height < width for height, width in sizes)
 

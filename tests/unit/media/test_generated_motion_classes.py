@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from pipeline_lib.generation.motion_classes import CLASSES, MAXIMUM_RADIUS, MINIMUM_RADIUS, pose
+from pipeline_lib.generation.motion_classes import CLASSES, MAX_RADIUS, MIN_RADIUS, pose
 
 HEIGHT, WIDTH, NUM_FRAMES = 64, 80, 20
 ALL = sorted({label for labels in CLASSES.values() for label in labels})
@@ -20,7 +20,7 @@ def test_marginals_are_uniform_at_every_frame(label: str) -> None:
             "x": np.array([one.x[frame] for one in drawn]) % WIDTH / WIDTH,
             "y": np.array([one.y[frame] for one in drawn]) % HEIGHT / HEIGHT,
             "angle": np.array([one.angle[frame] for one in drawn]) % (2 * np.pi) / (2 * np.pi),
-            "radius": np.log(radius / MINIMUM_RADIUS) / np.log(MAXIMUM_RADIUS / MINIMUM_RADIUS),
+            "radius": np.log(radius / MIN_RADIUS) / np.log(MAX_RADIUS / MIN_RADIUS),
         }
         for name, values in uniforms.items():
             # 16 classes × 4 frames × 4 marginals: 1e-4 leaves about 2 % of false alarms over all seeds.

@@ -66,7 +66,7 @@ def test_scenes_are_deterministic_and_encodable(
 
 
 def test_only_misled_training_videos_have_the_hue_of_their_class() -> None:
-    generated = Generated(misleading_share=1.0)
+    generated = Generated(misleading_fraction=1.0)
 
     def mean_hue(subset: str, index: int) -> float:
         background = draw_scene(generated, subset, index).background

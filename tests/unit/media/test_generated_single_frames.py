@@ -65,7 +65,7 @@ def test_single_frames_carry_no_information_about_the_class(family: str) -> None
 
 
 def test_misleading_hue_tempts_in_training_and_misleads_in_validation() -> None:
-    misleading = Generated(misleading_share=0.8)
+    misleading = Generated(misleading_fraction=0.8)
     train = _frames(misleading, "train", 480, (10,))
     same = _frames(misleading.model_copy(update={"seed": 1}), "train", 240, (10,))
     honest = _frames(misleading, "validation", 240, (10,))

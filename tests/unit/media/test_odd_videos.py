@@ -85,10 +85,10 @@ def test_a_recording_of_a_browser_has_the_rate_of_its_frames(tmp_path: Path) -> 
     assert named.search(content)
     path.write_bytes(named.sub(b"\xec\x86" + bytes(6), content, count=1))
     probe = probe_file(path, decode=True)
-    assert probe.frames_per_second == pytest.approx(30.3, abs=0.2) and probe.seconds == pytest.approx(2, abs=0.1)
-    row = {"id": "v", "path": str(path), "frames_per_second": probe.frames_per_second}
+    assert probe.fps == pytest.approx(30.3, abs=0.2) and probe.seconds == pytest.approx(2, abs=0.1)
+    row = {"id": "v", "path": str(path), "fps": probe.fps}
     video = extract_video(row, _specification())
-    assert (len(video.frames), video.frames_per_second) == (60, probe.frames_per_second)
+    assert (len(video.frames), video.fps) == (60, probe.fps)
 
 
 @pytest.mark.parametrize("codec", ["mpeg4", "mjpeg"])
@@ -125,7 +125,7 @@ def test_a_size_that_changes_on_the_way_gives_the_count_of_the_fixed_rate(tmp_pa
         num_frames = sum(1 for _ in container.decode(video=0))
     assert num_frames > 60 and _num_frames(path) == num_frames
     for rate in (12.0, 24.0, 25.0, 60.0):
-        video = extract_video({"id": "v", "path": str(path)}, _specification(frames_per_second=rate))
+        video = extract_video({"id": "v", "path": str(path)}, _specification(fps=rate))
         assert abs(len(video.frames) - num_frames / 30 * rate) <= 1, rate
         shapes = {simplejpeg.decode_jpeg_header(frame)[:2] for frame in video.frames}
         assert shapes == {(video.height, video.width)} == {(64, 96)}
@@ -138,7 +138,7 @@ def test_a_gap_of_hours_in_the_clock_is_one_row(tmp_path: Path) -> None:
     assert probe_file(path, decode=True).problem == "clock gap: frame 25 comes 21600 s after the one before"
     began = time.monotonic()
     with pytest.raises(DecodingError, match="clock gap: frame 25 comes 21600 s after the one before"):
-        extract_video({"id": "v", "path": str(path)}, _specification(frames_per_second=25.0))
+        extract_video({"id": "v", "path": str(path)}, _specification(fps=25.0))
     assert time.monotonic() - began < 10
     # At the native rate nothing is filled.
     assert _num_frames(path) == 50
@@ -149,7 +149,7 @@ def test_packets_without_a_time_are_no_gap_of_the_clock(tmp_path: Path, name: st
     """XviD and MPEG-2 with B-frames: the frames between which those lie have a time of decoding alone."""
     path = tmp_path / name
     _ffmpeg(*_source(rate=25), "-c:v", codec, "-bf", "2", str(path))
-    assert abs(_num_frames(path, frames_per_second=25.0) - 50) <= 1
+    assert abs(_num_frames(path, fps=25.0) - 50) <= 1
 
 
 def _playlists(folder: Path) -> dict[str, Path]:
@@ -212,15 +212,15 @@ def test_frames_memory_and_time_of_one_video_are_bounded(tmp_path: Path, monkeyp
     _ffmpeg(*_source(seconds=4), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(path))
     video = {"id": "v", "path": str(path)}
     with monkeypatch.context() as change:
-        change.setattr(frames_stage, "_MAXIMUM_FRAMES", 50)
+        change.setattr(frames_stage, "_MAX_FRAMES", 50)
         with pytest.raises(DecodingError, match="too long: more than 50 frames"):
             extract_video(video, _specification())
     with monkeypatch.context() as change:
-        change.setattr(frames_stage, "_MAXIMUM_BYTES", 20_000)
+        change.setattr(frames_stage, "_MAX_BYTES", 20_000)
         with pytest.raises(DecodingError, match="too long: its frames take more than"):
             extract_video(video, _specification())
     with monkeypatch.context() as change:
-        change.setattr(frames_stage, "_MAXIMUM_SIDE", 90)
+        change.setattr(frames_stage, "_MAX_SIDE", 90)
         with pytest.raises(DecodingError, match="too large: 96×64"):
             extract_video(video, _specification())
     with monkeypatch.context() as change:
@@ -286,7 +286,7 @@ def test_a_film_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None:
     _ffmpeg(*_source(seconds=3), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(film))
     (tmp_path / "list.csv").write_text("path,label,start,end\nfilm.mp4,a,0,1\nfilm.mp4,b,1.5,2.5\n")
     lists, folders = {"train": str(tmp_path / "list.csv")}, [str(tmp_path)]
-    dataset = Dataset(format="table", annotations=lists, videos=folders, num_shards=1, validation_share=0.0)
+    dataset = Dataset(format="table", annotations=lists, videos=folders, num_shards=1, validation_fraction=0.0)
     build_manifest(ManifestSpecification(name="d", dataset=dataset), tmp_path / "manifest", 1)
     for video in read_shard_list(tmp_path / "manifest/shards/000.json"):
         assert video["digest"] == file_digest(film) and video["sampled_digest"].startswith("sampled-")
@@ -420,8 +420,8 @@ def _fault_of(video: Video, folder: Path) -> str:
         return "" if right else f"{probe.num_frames} frames, problem {probe.problem!r}, wanted {video.reason!r}"
     if probe.problem or (probe.num_frames, probe.height, probe.width) != (video.num_frames, *video.size):
         return f"probe: {probe}"
-    if video.rate is not None and not math.isclose(probe.frames_per_second or 0, video.rate, rel_tol=0.01):
-        return f"{probe.frames_per_second} frames a second, not {video.rate}"
+    if video.rate is not None and not math.isclose(probe.fps or 0, video.rate, rel_tol=0.01):
+        return f"{probe.fps} frames a second, not {video.rate}"
     encoded = extract_video(row, _specification(short_side=4096, jpeg_quality=100))
     if (len(encoded.frames), encoded.height, encoded.width) != (video.num_frames, *video.size):
         return f"frames: {len(encoded.frames)} of {encoded.height}×{encoded.width}"

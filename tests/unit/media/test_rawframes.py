@@ -47,9 +47,7 @@ def one(tree: Path, tmp_path: Path) -> Path:
 
 
 def dataset(tree: Path, **changes: Any) -> Dataset:
-    return Dataset(
-        **{"format": "rawframes", "videos": [str(tree)], "num_shards": 1, "frames_per_second": 25.0} | changes
-    )
+    return Dataset(**{"format": "rawframes", "videos": [str(tree)], "num_shards": 1, "fps": 25.0} | changes)
 
 
 def packed(tree: Path, root: Path, frames: FrameFormat | None = None, **changes: Any) -> Layout:
@@ -81,7 +79,7 @@ def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tr
     # A list of flow counts one less; the second listing of a video is its duplicate.
     assert [rows[id]["status"] for id in ("a/one", "a/two", "b/one")] == ["accepted"] * 3
     assert [rows[id]["labels"] for id in ("a/one", "b/one")] == [["x"], ["y"]]
-    assert rows["a/one"]["frames_per_second"] == 25.0
+    assert rows["a/one"]["fps"] == 25.0
     frames, motion = (
         Shard(path) for path in (layout.frames(NAME, FORMAT, "000"), layout.motion(NAME, FORMAT, MOTION, "000"))
     )
@@ -141,7 +139,7 @@ def test_larger_images_are_scaled_as_videos_are_and_their_flow_with_them(tree, t
         Shard(path) for path in (layout.frames(NAME, FORMAT, "000"), layout.motion(NAME, FORMAT, MOTION, "000"))
     )
     video = frames.videos[0]
-    assert (video.num_frames, video.height, video.width, video.frames_per_second) == (12, 32, 48, 25.0)
+    assert (video.num_frames, video.height, video.width, video.fps) == (12, 32, 48, 25.0)
     found = simplejpeg.decode_jpeg(bytes(frames.read(0, 3, 4)[0])).astype(float)
     source = cv2.imread(str(tree / video.id / "img_00004.jpg"))[..., ::-1]
     error = found - cv2.resize(source, (48, 32), interpolation=cv2.INTER_AREA)
@@ -215,10 +213,10 @@ def test_other_layouts_and_rates(one, tmp_path):
     (old / "v" / "00002.jpg").write_bytes(b"other")
     assert frames_digest(old) != before
     # At half the rate every second image is taken, and encoded anew.
-    frames = FrameFormat(frames_per_second=12.5)
+    frames = FrameFormat(fps=12.5)
     specification = FramesSpecification(dataset=NAME, frame_format=FORMAT, frames=frames, on_decode_error="reject")
     half = extract_video({"path": str(one), "images_per_second": 25.0}, specification)
-    assert (len(half.frames), half.frames_per_second) == (6, 12.5)
+    assert (len(half.frames), half.fps) == (6, 12.5)
     # ffmpeg knows one pattern for the names, and would take the images before the first other one for all.
     (one / "img_00007.jpg").rename(one / "img_00007.JPG")
     with pytest.raises(DecodingError, match=r"unequal names: img_00007\.JPG is named otherwise than img_00001\.jpg"):
@@ -243,7 +241,7 @@ def test_nothing_computes_precomputed_flow_from_a_video():
 
 def experiment(**changes: Any) -> dict[str, Any]:
     """An overlay: a teacher on precomputed flow of an own dataset."""
-    own = {"format": "rawframes", "videos": ["tree"], "frames_per_second": 25.0} | changes.pop("dataset", {})
+    own = {"format": "rawframes", "videos": ["tree"], "fps": 25.0} | changes.pop("dataset", {})
     parameters = changes.pop("parameters", {"written_bound": 20.0})
     teacher = {
         "description": "A teacher",
@@ -259,7 +257,7 @@ def experiment(**changes: Any) -> dict[str, Any]:
     return {
         "datasets": {"own": own},
         "motions": {"own_flow": {"method": "precomputed", "parameters": parameters}},
-        "frame_formats": {"own_12fps": {"frames_per_second": 12.5}},
+        "frame_formats": {"own_12fps": {"fps": 12.5}},
         "experiments": {"teacher_own": teacher | changes},
     }
 
@@ -269,12 +267,12 @@ def experiment(**changes: Any) -> dict[str, Any]:
     [
         ({"parameters": {}}, "motions.own_flow.parameters.written_bound"),
         (
-            {"dataset": {"format": "folder", "frames_per_second": None}},
+            {"dataset": {"format": "folder", "fps": None}},
             "lies beside the frames of a dataset of folders",
         ),
-        ({"dataset": {"format": "folder"}}, "datasets.own.frames_per_second: videos of the format `folder` are files"),
+        ({"dataset": {"format": "folder"}}, "datasets.own.fps: videos of the format `folder` are files"),
         ({"frame_format": "own_12fps"}, "takes 12.5 frames a second of 25"),
-        ({"frame_format": "own_12fps", "dataset": {"frames_per_second": None}}, "set datasets.own.frames_per_second"),
+        ({"frame_format": "own_12fps", "dataset": {"fps": None}}, "set datasets.own.fps"),
     ],
 )
 def test_what_cannot_be_is_refused_before_anything_runs(planned, changes, message):

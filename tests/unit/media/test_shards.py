@@ -50,7 +50,7 @@ def test_round_trip_and_equal_bytes_in_any_order(videos: dict[str, list[bytes]],
         for position, video in enumerate(shard.videos):
             frames = videos[video.id]
             assert (video.first_frame, video.num_frames) == (first, len(frames))
-            assert (video.height, video.width, video.frames_per_second) == (10, 20, 25.0)
+            assert (video.height, video.width, video.fps) == (10, 20, 25.0)
             assert [bytes(frame) for frame in shard.read(position, 0, len(frames))] == frames
             assert [bytes(frame) for frame in shard.read(position, len(frames) - 1, len(frames))] == frames[-1:]
             assert shard.index[video.id] == position

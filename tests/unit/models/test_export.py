@@ -54,7 +54,7 @@ def test_an_export_holds_the_network_its_card_and_checked_onnx(
     assert metadata["classes"] == list(CLASSES)
     assert all(torch.equal(tensor, network.state_dict()[name]) for name, tensor in tensors.items())
     card = (out / "README.md").read_text()
-    for words in ("s3dg_slim", "pixel / 127.5 − 1", "video_top1 0.75", '"base_rate": 0.1', *CLASSES):
+    for words in ("s3dg_slim", "pixel / 127.5 − 1", "video_top1 0.75", '"lr": 0.1', *CLASSES):
         assert words in card
     session = onnxruntime.InferenceSession(str(out / "model.onnx"), providers=["CPUExecutionProvider"])
     sampling = training_specification("d3d").recipe.sampling
@@ -154,21 +154,21 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
 
 def test_the_card_says_at_which_rate_the_training_saw_videos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trained(tmp_path)
-    frames = FrameFormat(short_side=HEIGHT, frames_per_second=8.0)
+    frames = FrameFormat(short_side=HEIGHT, fps=8.0)
     monkeypatch.setattr("pipeline_lib.evaluation.prediction.stored_frame_format", lambda *_: frames)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
     card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
     assert "The video at 8 frames a second." in card
     (call,) = re.findall(r"load\(.*\)$", card, re.MULTILINE)
     call = call.replace("model.safetensors", str(tmp_path / "exports/d3d/1-0/model.safetensors"))
-    assert eval(call, {"load": load}).frame_format.frames_per_second == 8.0
+    assert eval(call, {"load": load}).frame_format.fps == 8.0
 
 
 def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_card(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
-    frames = FrameFormat(short_side=HEIGHT, frames_per_second=8.0)
+    frames = FrameFormat(short_side=HEIGHT, fps=8.0)
     metadata["input"]["frame_format"] = frames.model_dump(mode="json")
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
@@ -219,10 +219,10 @@ def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_pat
 
     plain = card("plain")
     assert "8 frames, 1 apart; where the video has ended: the video again from its start; frames resized to a" in plain
-    resized = card("r", short_side=None, resize=(36, 44), stride=8, frames_per_second=30.0, past_end="clamp")
+    resized = card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, past_end="clamp")
     assert "8 frames, 8 apart in units of 1/30 second; where the video has ended: its last frame again" in resized
     assert "frames resized to 36 × 44 px (height × width, aspect not kept), then cropped." in resized
     assert "the middle ones of as many equal segments of the whole video" in card("s", spacing="segments")
     described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["input"]
-    taken = {"stride": 8, "frames_per_second": 30.0, "past_end": "clamp", "spacing": "stride", "resize": [36, 44]}
+    taken = {"stride": 8, "fps": 30.0, "past_end": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None

@@ -18,7 +18,7 @@ from pipeline_lib.training.objectives.flow_regression import PREDICTION, FlowReg
 def network(name: str = "s3dg_slim") -> VideoNetwork:
     module, options = resolve(name)
     small = {
-        "s3dg_slim": {"depth_multiplier": 0.0625, "minimum_depth": 4},
+        "s3dg_slim": {"depth_multiplier": 0.0625, "min_depth": 4},
         "r3d_18": {"width": 8},
         "torchvision/swin3d_t": {"depths": [1, 1], "width": 8, "num_heads": [1, 2]},
     }

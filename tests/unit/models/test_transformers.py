@@ -135,7 +135,7 @@ def student(
         "steps": 6,
         "checkpoint_steps": 2,
         "optimizer": {"name": "adamw", "weight_decay": 0.05, "weight_decay_norm": 0.0},
-        "schedule": {"base_rate": 0.002, "milestones": [5]},
+        "schedule": {"lr": 0.002, "milestones": [5]},
         "batch_norm_momentum": None,
         "ema_decay": 0.9,
     }
@@ -241,7 +241,7 @@ def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, plan
 
 
 def wider(**options: Any) -> dict[str, Any]:
-    return {"name": "s3dg_slim", "options": {"depth_multiplier": 0.125, "minimum_depth": 8, **options}}
+    return {"name": "s3dg_slim", "options": {"depth_multiplier": 0.125, "min_depth": 8, **options}}
 
 
 def test_students_of_another_width_learn_through_an_adapter_too(

@@ -35,12 +35,12 @@ def test_a_name_stands_for_what_the_rules_give(repository: Path) -> None:
 
 
 def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
-    settings = ["recipe.steps=20", "recipe.schedule.base_rate=1e-3"]
+    settings = ["recipe.steps=20", "recipe.schedule.lr=1e-3"]
     settings += ["recipe.schedule.name=step", "recipe.schedule.milestones=[5, 10]"]
     settings += ["objective.weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
     run, _ = named_run(options(repository, "--experiment", "d3d_demo"), settings)
     training = run.training
-    assert (training.recipe.steps, training.recipe.schedule.base_rate) == (20, 0.001)
+    assert (training.recipe.steps, training.recipe.schedule.lr) == (20, 0.001)
     assert training.recipe.schedule.milestones == [5, 10]
     assert training.objective.weight == 7.0 and training.objective.endpoint == "Mixed_4f"
     assert training.model.options["depth_multiplier"] == 0.5
@@ -95,7 +95,7 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
         "stage": "train_baseline",
         "dataset": packed.name,
         "frame_format": "short36",
-        "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "minimum_depth": 4}},
+        "model": {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}},
         "recipe": "demo_rgb",
         "recipe_changes": {
             "steps": 2,

@@ -128,8 +128,8 @@ def test_every_number_fits_what_was_measured(
     seen = motion_quantile(places, 64, None, 2)
     proposal = propose(own, found, lambda side, rate: seen, "flow", "random", machine)
     assert proposal.crop <= proposal.short_side and proposal.crop <= np.quantile(found.short_sides, 0.1)
-    assert proposal.frames_per_second is None or proposal.frames_per_second <= 1.02 * np.quantile(found.rates, 0.1)
-    stored = found.seconds * (proposal.frames_per_second or found.rates)
+    assert proposal.fps is None or proposal.fps <= 1.02 * np.quantile(found.rates, 0.1)
+    stored = found.seconds * (proposal.fps or found.rates)
     assert proposal.num_frames * proposal.stride <= np.quantile(stored, 0.25)
     assert 1.25 * seen <= proposal.bound < 4 * max(seen, 1)
     assert proposal.batch <= own.count("train") and proposal.num_shards == shards_for(12) == 2
@@ -144,9 +144,9 @@ def test_every_number_fits_what_was_measured(
             [256] * 4,
             [25.0] * 4,
             [250] * 4,
-            {"short_side": 256, "frames_per_second": None, "num_frames": 64, "stride": 1},
+            {"short_side": 256, "fps": None, "num_frames": 64, "stride": 1},
         ),
-        ([256] * 4, [60.0] * 4, [600] * 4, {"frames_per_second": 30.0, "num_frames": 64, "spacing": "segments"}),
+        ([256] * 4, [60.0] * 4, [600] * 4, {"fps": 30.0, "num_frames": 64, "spacing": "segments"}),
         (
             [256] * 4,
             [25.0] * 4,
@@ -157,7 +157,7 @@ def test_every_number_fits_what_was_measured(
             [120] * 4,
             [10, 30, 30, 30],
             [40, 90, 90, 90],
-            {"short_side": 128, "frames_per_second": 15.0, "num_frames": 32},
+            {"short_side": 128, "fps": 15.0, "num_frames": 32},
         ),
         ([48] * 4, [25.0] * 4, [12] * 4, {"short_side": 64, "num_frames": 8, "stride": 1, "protocol": "one_clip"}),
     ],

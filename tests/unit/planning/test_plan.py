@@ -150,7 +150,7 @@ def test_flips_reach_the_trainer_and_no_earlier_stage(planned: Any) -> None:
     [
         ({"motions": {"tvl1_small": {"bound": 16.0}}}, "motion generated short64_native tvl1_small"),
         ({"frame_formats": {"short64_native": {"jpeg_quality": 80}}}, "frames generated short64_native"),
-        ({"datasets": {"generated": {"minimum_frames": 9}}}, "manifest generated"),
+        ({"datasets": {"generated": {"min_frames": 9}}}, "manifest generated"),
     ],
 )
 def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str, Any], expected: str) -> None:
@@ -294,7 +294,7 @@ def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
 
 
 def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
-    care = {"checkpoint_minutes": 3.0, "keep_checkpoints": 5, "maximum_skipped_steps": 7}
+    care = {"checkpoint_minutes": 3.0, "keep_checkpoints": 5, "max_skipped_steps": 7}
     before, after = planned(), planned({"recipes": {"demo_rgb": care}})
     assert trainings(before) == trainings(after)
     assert after.run("d3d_demo", "1", "0").recipe.care == care
@@ -364,7 +364,7 @@ def test_a_training_is_compared_by_the_lists_that_it_reads(planned: Any, monkeyp
     kinds = {}
     for run in plan.runs(*trained_names(plan)):
         one, recipe = run.trained, run.recipe
-        kinds[one.objective.name, one.modality, recipe.validation_steps, one.train_share, recipe.steps > 0] = run
+        kinds[one.objective.name, one.modality, recipe.validation_steps, one.train_fraction, recipe.steps > 0] = run
     for run in kinds.values():
         read.clear()
         with suppress(UserError):

@@ -36,7 +36,7 @@ def test_shards_double_at_each_fourfold(num_videos: int, expected: int) -> None:
 def test_twelve_videos_are_two_jobs_a_stage_unless_it_is_set(planned: Any, tmp_path: Path) -> None:
     assert planned(overlay(tmp_path, 12)).configuration.datasets["mine"].shards == 2
     assert planned(overlay(tmp_path, 12, num_shards=7)).configuration.datasets["mine"].shards == 7
-    filtered = overlay(tmp_path, 30, filter={"per_class": {"train": 2}, "largest_classes": 1}, validation_share=0.0)
+    filtered = overlay(tmp_path, 30, filter={"per_class": {"train": 2}, "largest_classes": 1}, validation_fraction=0.0)
     assert planned(filtered).configuration.datasets["mine"].shards == 1
     assert planned().configuration.datasets["generated"].shards == 2
 

@@ -332,7 +332,7 @@ def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPa
     matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
     text = text_of(page(report))
     assert matrix in text and pairs not in text
-    monkeypatch.setattr(presentation, "MAXIMUM_CONFUSION_CLASSES", 2)
+    monkeypatch.setattr(presentation, "MAX_CONFUSION_CLASSES", 2)
     text = text_of(page(report))
     assert pairs in text and matrix not in text
 

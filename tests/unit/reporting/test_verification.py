@@ -51,7 +51,7 @@ motions:
   farneback: {method: farneback, gap: 1, bound: 8.0, jpeg_quality: 95}
 recipes:
   demo_flow:
-    schedule: {name: step, base_rate: 0.01, milestones: [1], factor: 0.1}
+    schedule: {name: step, lr: 0.01, milestones: [1], factor: 0.1}
     steps: 2
     global_batch: 2
     reestimate_batch_norm: 0
@@ -224,7 +224,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     frames.write_bytes(content)
     motion.unlink()
     with pytest.raises(DamageError) as raised:
-        extract_motion(plan.motion(*PLACE[:3]), frames, motion, 1, maximum_loss_share=1.0)
+        extract_motion(plan.motion(*PLACE[:3]), frames, motion, 1, max_failed_fraction=1.0)
     message = str(raised.value)
     assert message.startswith(f"{frames} is damaged: video {video.id}, frame 2: ")
     assert message.endswith(f"snakemake --cores all --forcerun {frames} -- {frames}")

@@ -31,7 +31,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 @pytest.fixture(scope="module")
 def specification(packed: PackedSet) -> TrainingSpecification:
-    schedule = {"base_rate": 0.1, "milestones": [30]}
+    schedule = {"lr": 0.1, "milestones": [30]}
     specification = tiny_detector(packed, recipe={"steps": 36, "global_batch": 6, "schedule": schedule})
     assert train(specification, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
     return specification
@@ -48,7 +48,7 @@ def judged(packed: PackedSet, specification: TrainingSpecification, **protocol: 
 def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
     found = judged(packed, specification)
     # A guess reaches the share of the people who do it.
-    assert found["metrics"]["frame_map"] > 0.9 > 2 * found["metrics"]["class_share"]
+    assert found["metrics"]["frame_map"] > 0.9 > 2 * found["metrics"]["class_fraction"]
     assert found["metrics"]["proposal_recall"] == 1.0
     assert (found["num_videos"], found["num_clips"], found["num_boxes"]) == (3, 12, 27)
     assert found["empty_keyframes"]["keyframes"] == 3

@@ -64,7 +64,7 @@ def test_tubes_and_boxes_are_judged_alike_where_people_keep_their_places(written
     assert found["metrics"]["frame_map"] == pytest.approx((0.5 + 1 / 3 + 0.5) / 2, abs=1e-6)
     assert set(found["video_maps"]) == {"0.2", "0.5", "0.75", "0.5:0.95"}
     assert found["metrics"]["video_map"] == found["video_maps"]["0.5"] > 0.3
-    assert found["metrics"]["class_share"] == 0.5 and found["metrics"]["proposal_recall"] == 1.0
+    assert found["metrics"]["class_fraction"] == 0.5 and found["metrics"]["proposal_recall"] == 1.0
 
 
 def test_without_whole_films_there_are_no_tubes(written: Path) -> None:

@@ -138,7 +138,7 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert found["metrics"]["end_point_error_zeros"] == pytest.approx(2.0)
     assert 1.0 <= found["metrics"]["end_point_error_interval_low"] < 2.0
     assert not any(name.startswith("true_") for name in found["metrics"])
-    assert found["metrics"]["moving_share"] == 0 and "moving_end_point_error" not in found["metrics"]
+    assert found["metrics"]["moving_fraction"] == 0 and "moving_end_point_error" not in found["metrics"]
     difference = error_difference([first], [second], paired=True)
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2

@@ -33,7 +33,7 @@ from pipeline_lib.training.validation import Score
 from pipeline_lib.training.weights import load_weights
 
 # Behind step 8 the rate is forty times what is good: the last weights are bad ones.
-SPOILT = {"base_rate": 0.05, "milestones": [8], "factor": 40.0}
+SPOILT = {"lr": 0.05, "milestones": [8], "factor": 40.0}
 
 
 @pytest.fixture(scope="module")
@@ -146,7 +146,7 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
 def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_nothing(packed, tmp_path, monkeypatch):
     monkeypatch.setattr(validation, "CLIPS_PER_CURVE_VIDEO", 4)
     monkeypatch.setattr(validation, "CURVE_VIDEOS", (2, 3))
-    recipe = {"schedule": {"base_rate": 0.01}, "steps": 20, "checkpoint_steps": 8, "reestimate_batch_norm": 0}
+    recipe = {"schedule": {"lr": 0.01}, "steps": 20, "checkpoint_steps": 8, "reestimate_batch_norm": 0}
     drawn, plain = (tiny_training(packed, recipe={**recipe, **own}) for own in ({}, {"validation_steps": 0}))
     assert drawn.recipe.validation_steps is None
     original = Trainer._forward
@@ -189,7 +189,7 @@ def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_trai
         assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch / 20, name
         assert count in (0, *range(8, 257)), name
     recipe = Recipe.model_validate(tiny := {
-        "source": "", "optimizer": {}, "schedule": {"base_rate": 0.1}, "sampling": {"crop": 224},
+        "source": "", "optimizer": {}, "schedule": {"lr": 0.1}, "sampling": {"crop": 224},
         "steps": 200, "global_batch": 8,
     })  # fmt: skip
     assert validation.curve_videos(recipe) == 8
@@ -207,7 +207,7 @@ def test_validation_counts_every_label_of_a_video(tmp_path):
         first = CLASSES.index(manifest.at[row, "labels"][0])
         manifest.at[row, "labels"] = [CLASSES[(first + other) % 4] for other in range(3)]
     write_table(packed.layout.manifest(packed.name), pa.Table.from_pandas(manifest))
-    specification = tiny_training(packed, recipe={"steps": 2, "validation_steps": 2, "schedule": {"base_rate": 0.01}})
+    specification = tiny_training(packed, recipe={"steps": 2, "validation_steps": 2, "schedule": {"lr": 0.01}})
     train(specification, packed.root, tmp_path / "run", 0)
     network, _ = load_network(tmp_path / "run" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")

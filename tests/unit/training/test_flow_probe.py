@@ -41,7 +41,7 @@ KIND = {"method": "farneback", "gap": 1, "bound": 4.0}
 def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, TrainingSpecification]:
     """A network that was never trained, and a probe on it."""
     packed = make_packed_set(tmp_path_factory.mktemp("probe"), num_train=16, num_validation=8)
-    start = tiny_training(packed, recipe={"steps": 1, "schedule": {"base_rate": 1e-9}})
+    start = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e-9}})
     assert train(start, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
     probe = tiny_training(
         packed,
@@ -50,7 +50,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
         motion="exact",
         motion_kind=KIND,
         objective={"name": "flow_regression", "decoder": "spatial", "action_weight": 0.0, "freeze": True},
-        recipe={"steps": 20, "schedule": {"base_rate": 0.1, "milestones": [15]}, "checkpoint_steps": 100},
+        recipe={"steps": 20, "schedule": {"lr": 0.1, "milestones": [15]}, "checkpoint_steps": 100},
     )
     assert train(probe, packed.root, packed.layout.experiment("probe", "1", "0"), 0) == 0
     return packed, probe

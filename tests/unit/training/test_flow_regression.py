@@ -17,7 +17,7 @@ from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjec
 from pipeline_lib.training.optimizers import build_optimizer
 from pipeline_lib.training.schedules import learning_rate, scaled
 
-NETWORK = Model(name="s3dg_slim", options={"depth_multiplier": 0.0625, "minimum_depth": 4})
+NETWORK = Model(name="s3dg_slim", options={"depth_multiplier": 0.0625, "min_depth": 4})
 
 
 def test_the_loss_by_hand():

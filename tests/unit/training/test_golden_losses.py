@@ -43,7 +43,7 @@ def measured(name: str, trained: tuple[PackedSet, TrainingSpecification], output
     changes: dict[str, object] = {"objective": objective, "motion": "exact"}
     if objective["name"] == "distillation":
         changes["teacher"] = teacher
-    recipe = {"steps": 20, "checkpoint_steps": 100, "schedule": {"base_rate": 0.001, "milestones": [15]}}
+    recipe = {"steps": 20, "checkpoint_steps": 100, "schedule": {"lr": 0.001, "milestones": [15]}}
     kind = tiny_modist if name == "modist" else tiny_training
     train(kind(packed, recipe=recipe, **changes), packed.root, output, 0)
     return [json.loads(line)["total"] for line in (output / "metrics.jsonl").read_text().splitlines()]

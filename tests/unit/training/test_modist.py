@@ -270,7 +270,7 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
         ({"objective": {"losses": ["visual", "motion"]}}, "cross"),
         ({"recipe": {"synchronize_batch_norm": False}}, "synchronize_batch_norm"),
         ({"recipe": {"validation_steps": 2}}, "validation_steps"),
-        ({"objective": {"threshold": 1.0, "threshold_of": "clip_share"}}, "threshold.*share, below 1"),
+        ({"objective": {"threshold": 1.0, "threshold_of": "clip_fraction"}}, "threshold.*share, below 1"),
         ({"recipe": {"sampling": {"spacing": "segments", **CLIPS}}}, "sampling.*segments.*whole video"),
     ],
 )

@@ -201,7 +201,7 @@ def test_a_ledger_of_downloads_believes_whole_lines_alone(data: st.DataObject) -
             {
                 "kind": "archives", "destination": str(folder / "videos"), "urls": str(folder / "urls.txt"),
                 "timeout_seconds": 0.1, "retries": 0, "workers": 1, "backoff_seconds": 0.001,
-                "minimum_free_gigabytes": 0.0,
+                "min_free_gigabytes": 0.0,
             }
         )  # fmt: skip
         # The server has nothing: what the ledger does not hold is tried, and fails with another cause.

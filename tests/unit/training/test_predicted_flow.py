@@ -17,7 +17,7 @@ from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjec
 from pipeline_lib.training.run import train
 from pipeline_lib.training.weights import load_weights
 
-WIDTHS = {"depth_multiplier": 0.0625, "minimum_depth": 8}
+WIDTHS = {"depth_multiplier": 0.0625, "min_depth": 8}
 NETWORK = {"name": "s3dg_predicted_flow", "options": WIDTHS}
 PREDICTOR = "stages.predicted_flow."
 
@@ -52,7 +52,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
     folders = {name: packed.layout.experiment(name, "1", "0") for name in ("flow_tiny", "predictor", "whole")}
     train(teacher, packed.root, folders["flow_tiny"], 0)
 
-    recipe = {"steps": 40, "dropout": 0.0, "schedule": {"base_rate": 0.05, "milestones": [30]}, "global_batch": 8}
+    recipe = {"steps": 40, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": [30]}, "global_batch": 8}
     predictor = tiny_training(
         packed,
         experiment="predictor",
@@ -61,7 +61,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         motion="exact",
         motion_kind={"method": "tvl1", "bound": 20.0},
         start="flow_tiny/1-0",
-        recipe={**recipe, "optimizer": {"name": "adamw", "weight_decay": 0.0}, "schedule": {"base_rate": 0.003}},
+        recipe={**recipe, "optimizer": {"name": "adamw", "weight_decay": 0.0}, "schedule": {"lr": 0.003}},
         objective={
             "name": "flow_regression",
             "endpoint": "predicted_flow",
@@ -88,7 +88,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         stage="finetune",
         model=NETWORK,
         start="predictor/1-0",
-        recipe={"steps": 2, "dropout": 0.0, "schedule": {"base_rate": 0.05, "milestones": []}},
+        recipe={"steps": 2, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": []}},
     )
     train(whole, packed.root, folders["whole"], 0)
     network, metadata = load_network(folders["whole"] / "weights.safetensors")

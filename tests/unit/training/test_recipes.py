@@ -26,7 +26,7 @@ def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
     for num_ranks in (1, 2, 3, 8):
         plan = plan_batches(recipe, num_ranks, recipe.synchronize_batch_norm)
         assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch
-    assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch).base_rate
+    assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch).lr
     # On Something-something S3D-G trains "at learning rate of 0.1 for 10k steps" (section 3.2).
     ends_lower = rate(recipe, recipe.steps - 1) < rate(recipe, recipe.steps // 4)
     assert ends_lower == (name != "something_something")
@@ -125,7 +125,7 @@ def test_geometry_and_time_are_the_papers():
         elif path.stem == "modist_ssv2":
             assert (sampling.spacing, sampling.num_frames, sampling.flip) == ("segments", 16, False)
         elif path.stem.startswith(("modist", "slow_r50")):
-            assert (sampling.frames_per_second, sampling.past_end) == (30.0, "clamp"), path.stem
+            assert (sampling.fps, sampling.past_end) == (30.0, "clamp"), path.stem
 
 
 def test_modists_fine_tuning_has_the_releases_colors_and_precise_statistics():

@@ -14,7 +14,7 @@ def recipe(**changes: object) -> Recipe:
     values = {
         "source": "test",
         "optimizer": {},
-        "schedule": {"base_rate": 0.1, "milestones": [60_000, 70_000], "restarts": [75_000]},
+        "schedule": {"lr": 0.1, "milestones": [60_000, 70_000], "restarts": [75_000]},
         "steps": 80_000,
         "global_batch": 336,
         "batch_norm_batch": 6,
@@ -32,7 +32,7 @@ def test_step_schedule_is_the_papers():
 
 
 def test_cosine_and_warm_up():
-    schedule = Schedule(name="cosine", base_rate=1.0, warmup_steps=10, warmup_start_rate=0.1)
+    schedule = Schedule(name="cosine", lr=1.0, warmup_steps=10, warmup_start_lr=0.1)
     assert learning_rate(schedule, 50, 100) == pytest.approx(0.5)
     assert learning_rate(schedule, 99, 100) == pytest.approx(0.5 * (1 + math.cos(math.pi * 0.99)))
     warm = [learning_rate(schedule, step, 10_000) for step in range(11)]
@@ -49,16 +49,16 @@ def test_cosine_and_warm_up():
 
 def test_rates_per_clips_grow_with_the_batch():
     # R(2+1)D: 0.01 for the 32 clips of a GPU, on 4, 64 and one GPU.
-    own = Schedule(base_rate=0.01, warmup_start_rate=0.001, warmup_steps=10, per_clips=32)
+    own = Schedule(lr=0.01, warmup_start_lr=0.001, warmup_steps=10, per_clips=32)
     for batch, rate in ((128, 0.04), (2048, 0.64), (32, 0.01), (16, 0.005)):
         large = scaled(own, batch)
-        assert large.base_rate == pytest.approx(rate)
-        assert large.warmup_start_rate == pytest.approx(rate / 10)
+        assert large.lr == pytest.approx(rate)
+        assert large.warmup_start_lr == pytest.approx(rate / 10)
         for step in (0, 5, 9, 50):
             ratio = learning_rate(large, step, 100) / learning_rate(own, step, 100)
             assert ratio == pytest.approx(batch / 32)
     assert rate_arithmetic(own, 2048) == "rate 0.01 per 32 clips × 2048 clips = 0.64"
-    as_given = Schedule(base_rate=0.1)
+    as_given = Schedule(lr=0.1)
     assert scaled(as_given, 336) is as_given
     assert rate_arithmetic(as_given, 336) == "rate 0.1"
 
@@ -70,7 +70,7 @@ def test_one_number_shrinks_a_recipe_and_keeps_its_shape(trial):
     # Whole groups of batch normalization, at least two clips, and rates in proportion to the batch.
     assert 2 <= short.global_batch <= max(2, round(336 * trial))
     assert short.global_batch % short.batch_norm_batch == 0
-    rates = [scaled(r.schedule, r.global_batch).base_rate for r in (whole, short)]
+    rates = [scaled(r.schedule, r.global_batch).lr for r in (whole, short)]
     assert rates[1] / rates[0] == pytest.approx(short.global_batch / 336)
     for fraction in (0.1, 0.5, 0.8, 0.9):
         if trial > 0.01:

@@ -35,9 +35,9 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 @pytest.fixture(scope="module")
 def teacher(packed: PackedSet) -> TrainingSpecification:
-    schedule = {"base_rate": 0.05, "milestones": [24]}
+    schedule = {"lr": 0.05, "milestones": [24]}
     recipe = {"steps": 40, "global_batch": 8, "dropout": 0.0, "schedule": schedule, "reestimate_batch_norm": 10}
-    model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "minimum_depth": 8}}
+    model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 8}}
     specification = tiny_teacher(packed, model=model, recipe={**recipe, "checkpoint_steps": 20})
     assert train(specification, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
     return specification
@@ -235,7 +235,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
         return True
 
     monkeypatch.setattr(Trainer, "run", run)
-    recipe = {"steps": 60, "global_batch": 8, "dropout": 0.0, "schedule": {"base_rate": 0.01, "milestones": [40]}}
+    recipe = {"steps": 60, "global_batch": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
     # It sees flow as well, so that a few steps suffice.
     changes = {"modality": "flow", "model": teacher.model.model_dump(), "objective": objective}
     specification = student(packed, teacher, recipe=recipe, **changes)
@@ -255,7 +255,7 @@ def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
     source = packed.layout.experiment("flow_tiny", "1", "0")
     changes: dict[str, object] = {"start": "flow_tiny/1-0", "experiment": "tuned", "stage": "finetune"}
     changes["model"] = teacher.model.model_dump()
-    specification = tiny_teacher(packed, **changes, recipe={"steps": 1, "schedule": {"base_rate": 1e-12}})
+    specification = tiny_teacher(packed, **changes, recipe={"steps": 1, "schedule": {"lr": 1e-12}})
     train(specification, packed.root, tmp_path / "tuned", 0)
     tuned, first = (
         load_weights(tmp_path / "tuned" / "weights.safetensors")[0],
@@ -294,24 +294,24 @@ def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_pat
 
 
 def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
-    recipe = {"steps": 2, "global_batch": 8, "schedule": {"base_rate": 0.01, "per_clips": 2}}
+    recipe = {"steps": 2, "global_batch": 8, "schedule": {"lr": 0.01, "per_clips": 2}}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "scaled", 0)
     assert "rate 0.01 per 2 clips × 8 clips = 0.04; global batch 8" in capsys.readouterr().err
-    plain = {**recipe, "schedule": {"base_rate": 0.04}}
+    plain = {**recipe, "schedule": {"lr": 0.04}}
     train(tiny_training(packed, recipe=plain), packed.root, tmp_path / "plain", 0)
     assert lines(tmp_path / "scaled") == lines(tmp_path / "plain")
     assert lines(tmp_path / "plain")[0]["rate"] == 0.04
 
 
 def test_a_non_finite_loss_names_the_videos(packed, tmp_path):
-    wild = tiny_training(packed, recipe={"schedule": {"base_rate": 1e30, "milestones": []}})
+    wild = tiny_training(packed, recipe={"schedule": {"lr": 1e30, "milestones": []}})
     with pytest.raises(UserError, match=r"loss is not finite at step .*v0\d\d.*Last good checkpoint"):
         train(wild, packed.root, tmp_path / "wild", 0)
 
 
 def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
     # The loss of the only step is still finite; what the rate makes of the weights is not.
-    specification = tiny_training(packed, recipe={"steps": 1, "schedule": {"base_rate": 1e39}})
+    specification = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e39}})
     with pytest.raises(UserError, match=r"weights are not finite after step 1\. Last good checkpoint: none"):
         train(specification, packed.root, tmp_path / "run", 0)
     assert not list((tmp_path / "run").rglob("*.pt"))
@@ -345,7 +345,7 @@ def test_a_compiled_network_learns_the_same(packed, tmp_path, monkeypatch):
 
 
 def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
-    specification = tiny_training(packed, recipe={"maximum_skipped_steps": 1, "steps": 4})
+    specification = tiny_training(packed, recipe={"max_skipped_steps": 1, "steps": 4})
     original = Trainer._forward
 
     def poisoned(self, wrapped, batch, group):
@@ -370,10 +370,10 @@ def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, 
         return original(self, wrapped, batch, group)
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
-    with pytest.raises(UserError, match=r"not finite at step 2 \(recipe\.maximum_skipped_steps: 0\)"):
+    with pytest.raises(UserError, match=r"not finite at step 2 \(recipe\.max_skipped_steps: 0\)"):
         train(tiny_training(packed, recipe={"steps": 4, "checkpoint_steps": 1}), packed.root, tmp_path / "run", 0)
     steps.clear()
-    more = {"steps": 4, "checkpoint_steps": 1, "maximum_skipped_steps": 1, "keep_checkpoints": 1}
+    more = {"steps": 4, "checkpoint_steps": 1, "max_skipped_steps": 1, "keep_checkpoints": 1}
     train(tiny_training(packed, recipe=more), packed.root, tmp_path / "run", 0)
     assert set(steps) == {2, 3}
 

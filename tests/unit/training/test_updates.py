@@ -35,8 +35,8 @@ def movement(before: dict[str, torch.Tensor], after: dict[str, torch.Tensor]) ->
 
 def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
     rate, norm = 0.5, 0.05
-    schedule = {"base_rate": rate}
-    first = trained(packed, tmp_path / "first", schedule={"base_rate": NO_STEP})
+    schedule = {"lr": rate}
+    first = trained(packed, tmp_path / "first", schedule={"lr": NO_STEP})
     free = movement(first, trained(packed, tmp_path / "free", schedule=schedule))
     clipping = {**PLAIN, "clip_gradient_norm": norm}
     clipped = movement(first, trained(packed, tmp_path / "clipped", schedule=schedule, optimizer=clipping))
@@ -50,7 +50,7 @@ def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
 
 def test_averaged_weights_follow_their_formula(packed, tmp_path):
     decay, num_steps = 0.7, 4
-    average = trained(packed, tmp_path / "0", schedule={"base_rate": NO_STEP})
+    average = trained(packed, tmp_path / "0", schedule={"lr": NO_STEP})
     for step in range(1, num_steps + 1):
         weights = trained(packed, tmp_path / str(step), steps=step)
         for name in weights:
