@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from pipeline_lib.evaluation.experiment import load as load
 
 __all__ = ["load"]
+__version__ = "0.1.0"
 
 # Libraries read these variables when they are imported.
 prepare_caches()

@@ -1,152 +1,93 @@
-"""Score files and metrics, of networks and of ensembles."""
+"""Evaluation of networks and ensembles, and the report."""
+
+EVALUATION = ("{experiment}", "{split}", "{seed}", "{protocol}")
+EVALUATION_LOG = ("{experiment}", "{split}-{seed}", "{protocol}")
+
+SCORES = Artifact(LAYOUT.scores(*EVALUATION), "evaluate", *EVALUATION_LOG)
+RETRIEVAL = Artifact(LAYOUT.retrieval(*EVALUATION), "retrieve", *EVALUATION_LOG)
+FEATURES = Artifact(LAYOUT.features(*EVALUATION), "features", *EVALUATION_LOG)
+GRADCAM = Artifact(LAYOUT.gradcam(*EVALUATION), "explain", *EVALUATION_LOG)
+REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
 
 
 rule evaluate_run:
     input:
-        summary=manifest_summary,
-        table=ancient(manifest_table),
-        shards=lambda wildcards: run(wildcards).evaluation_shards,
-        proposals=lambda wildcards: run(wildcards).proposals(wildcards.protocol),
-        weights=LAYOUT.weights("{experiment}", "{split}", "{seed}"),
+        SCORES.inputs,
     output:
-        scores=LAYOUT.scores("{experiment}", "{split}", "{seed}", "{protocol}"),
-        metrics=LAYOUT.metrics("{experiment}", "{split}", "{seed}", "{protocol}"),
+        SCORES.token,
     log:
-        LAYOUT.log("evaluate", "{experiment}", "{split}-{seed}", "{protocol}"),
+        SCORES.log,
     wildcard_constraints:
         experiment=none_of(PLAN.names_of_stage("ensemble")),
-    # Before frames, which could take the cores that a free GPU needs.
+    # Before frames, which could take the cores that an idle GPU needs.
     priority: 1
     conda:
         "../envs/training.yaml"
-    threads: gpu_threads(1, 1)
+    threads: gpu_threads(1)
     resources:
         launcher=launcher(1),
-        local_gpus=int(CARDS > 0),
+        gpu_permille=gpu_permille(1),
     params:
-        specification=lambda wildcards: run(wildcards).evaluation(wildcards.protocol).model_dump_json(),
-        code=lambda wildcards: code_fingerprint(
-            code.evaluation_modules(run(wildcards).trained.model.name, run(wildcards).task)
-        ),
-        root=output_root,
-        folder=str(LAYOUT.evaluation("{experiment}", "{split}", "{seed}", "{protocol}")),
+        arguments=SCORES.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib evaluate --specification {params.specification:q}"
-        " --root {params.root:q} --output {params.folder:q} &> {log:q}"
+        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
-rule retrieve:
+use rule evaluate_run as retrieve with:
     input:
-        summary=manifest_summary,
-        table=ancient(manifest_table),
-        shards=lambda wildcards: run(wildcards).evaluation_shards,
-        weights=LAYOUT.weights("{experiment}", "{split}", "{seed}"),
+        RETRIEVAL.inputs,
     output:
-        LAYOUT.retrieval("{experiment}", "{split}", "{seed}", "{protocol}"),
+        RETRIEVAL.token,
     log:
-        LAYOUT.log("retrieve", "{experiment}", "{split}-{seed}", "{protocol}"),
-    wildcard_constraints:
-        experiment=none_of(PLAN.names_of_stage("ensemble")),
-    # Before frames, which could take the cores that a free GPU needs.
-    priority: 1
-    conda:
-        "../envs/training.yaml"
-    threads: gpu_threads(1, 1)
-    resources:
-        launcher=launcher(1),
-        local_gpus=int(CARDS > 0),
+        RETRIEVAL.log,
     params:
-        specification=lambda wildcards: run(wildcards).evaluation(wildcards.protocol).model_dump_json(),
-        code=lambda wildcards: code_fingerprint(
-            code.retrieval_modules(run(wildcards).trained.model.name, run(wildcards).task)
-        ),
-        root=output_root,
-    shell:
-        "exec {resources.launcher} -m pipeline_lib retrieve --specification {params.specification:q}"
-        " --root {params.root:q} --output {output:q} &> {log:q}"
+        arguments=RETRIEVAL.arguments,
 
 
-rule features:
+use rule evaluate_run as features with:
     input:
-        summary=manifest_summary,
-        table=ancient(manifest_table),
-        shards=lambda wildcards: run(wildcards).evaluation_shards,
-        weights=LAYOUT.weights("{experiment}", "{split}", "{seed}"),
+        FEATURES.inputs,
     output:
-        LAYOUT.features("{experiment}", "{split}", "{seed}", "{protocol}"),
+        FEATURES.token,
     log:
-        LAYOUT.log("features", "{experiment}", "{split}-{seed}", "{protocol}"),
-    wildcard_constraints:
-        experiment=none_of(PLAN.names_of_stage("ensemble")),
-    # Before frames, which could take the cores that a free GPU needs.
-    priority: 1
-    conda:
-        "../envs/training.yaml"
-    threads: gpu_threads(1, 1)
-    resources:
-        launcher=launcher(1),
-        local_gpus=int(CARDS > 0),
+        FEATURES.log,
     params:
-        specification=lambda wildcards: run(wildcards).stored_features(wildcards.protocol).model_dump_json(),
-        code=lambda wildcards: code_fingerprint(
-            code.features_modules(run(wildcards).trained.model.name, run(wildcards).task)
-        ),
-        root=output_root,
-    shell:
-        "exec {resources.launcher} -m pipeline_lib features --specification {params.specification:q}"
-        " --root {params.root:q} --output {output:q} &> {log:q}"
+        arguments=FEATURES.arguments,
 
 
-rule explain:
+use rule evaluate_run as explain with:
     input:
-        summary=manifest_summary,
-        table=ancient(manifest_table),
-        shards=lambda wildcards: run(wildcards).evaluation_shards,
-        weights=LAYOUT.weights("{experiment}", "{split}", "{seed}"),
+        GRADCAM.inputs,
     output:
-        LAYOUT.gradcam("{experiment}", "{split}", "{seed}", "{protocol}"),
+        GRADCAM.token,
     log:
-        LAYOUT.log("explain", "{experiment}", "{split}-{seed}", "{protocol}"),
-    wildcard_constraints:
-        experiment=none_of(PLAN.names_of_stage("ensemble")),
-    # Before frames, which could take the cores that a free GPU needs.
-    priority: 1
-    conda:
-        "../envs/training.yaml"
-    threads: gpu_threads(1, 1)
-    resources:
-        launcher=launcher(1),
-        local_gpus=int(CARDS > 0),
+        GRADCAM.log,
     params:
-        specification=lambda wildcards: run(wildcards).evaluation(wildcards.protocol).model_dump_json(),
-        code=lambda wildcards: code_fingerprint(
-            code.gradcam_modules(run(wildcards).trained.model.name, run(wildcards).task)
-        ),
-        root=output_root,
-    shell:
-        "exec {resources.launcher} -m pipeline_lib explain --specification {params.specification:q}"
-        " --root {params.root:q} --output {output:q} &> {log:q}"
+        arguments=GRADCAM.arguments,
 
 
-rule ensemble:
-    input:
-        summary=ancient(manifest_summary),
-        scores=lambda wildcards: [member.scores(wildcards.protocol) for member in run(wildcards).members],
-    output:
-        scores=LAYOUT.scores("{experiment}", "{split}", "{seed}", "{protocol}"),
-        metrics=LAYOUT.metrics("{experiment}", "{split}", "{seed}", "{protocol}"),
-    log:
-        LAYOUT.log("ensemble", "{experiment}", "{split}-{seed}", "{protocol}"),
+use rule evaluate_run as ensemble with:
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("ensemble")),
+    threads: CORES_PER_THREAD
+    resources:
+        launcher="python",
+        gpu_permille=0,
+
+
+rule write_report:
+    input:
+        REPORT.inputs,
+    output:
+        REPORT.token,
+    log:
+        REPORT.log,
+    wildcard_constraints:
+        target=r"[\w+]+",
     conda:
-        "../envs/training.yaml"
-    threads: 1
+        "../envs/report.yaml"
+    threads: CORES_PER_THREAD
     params:
-        specification=lambda wildcards: run(wildcards).ensemble(wildcards.protocol).model_dump_json(),
-        code=lambda wildcards: code_fingerprint(code.ensemble_modules(run(wildcards).task)),
-        root=output_root,
-        folder=str(LAYOUT.evaluation("{experiment}", "{split}", "{seed}", "{protocol}")),
+        arguments=REPORT.arguments,
     shell:
-        "exec python -m pipeline_lib ensemble --specification {params.specification:q}"
-        " --root {params.root:q} --output {params.folder:q} &> {log:q}"
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"

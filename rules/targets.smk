@@ -1,16 +1,70 @@
-"""What a user asks for by name; `demo` is the default. A target makes its report and everything that the report shows."""
+"""What a user asks for, by name or by path. A target makes its report and everything that the report shows."""
+
+STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
+
+
+def target(name, paths=lambda name: [LAYOUT.report(name)]):
+    def checked_paths(wildcards):
+        check_data(f"The target {name}", PLAN.datasets_behind(name), CONFIG.datasets)
+        return paths(name)
+
+    return request(checked_paths)
+
+
+def requested_file(wildcards):
+    # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..` that would be somebody's real file.
+    if ".." in LAYOUT.root.parts:
+        raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
+    return [LAYOUT.root / wildcards.file]
+
+
+@one_message()
+def unknown_target(wildcards):
+    raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, TARGETS)}")
+
+
+rule restore:
+    output:
+        STORED.token,
+    log:
+        STORED.log,
+    wildcard_constraints:
+        token=r"restore-[^/]+",
+    localrule: True
+    conda:
+        "../envs/media.yaml"
+    params:
+        arguments=STORED.arguments,
+    shell:
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+# Snakemake leaves an `update` output in place, so this rule only stands for the job that writes the file.
+rule file:
+    input:
+        request(requested_file),
+    output:
+        update(LAYOUT.root / "{file}"),
+    wildcard_constraints:
+        file=r"(media|manifests|frames|motion|proposals|experiments|evaluations|report)/.+",
+    message:
+        "{output} is up to date. To recompute it, delete it or force its rule by name."
+
+
+if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):
+    sys.exit("error: Storage providers are not supported: set `output` to a folder on a local or shared file system.")
 
 
 rule download:
     """optional: fetch the videos that `downloads` in the configuration names"""
     input:
-        downloads,
+        one_message()(lambda wildcards: PLAN.downloads()),
 
 
 rule evaluate:
     """scores and metrics of what `select` in the configuration names"""
     input:
-        selected_results,
+        target(PLAN.selected, PLAN.results),
 
 
 rule report:
@@ -19,30 +73,19 @@ rule report:
         target(PLAN.selected),
 
 
-# Every target of workflow/targets.yaml, every table of a paper and every experiment becomes a rule with its name and
-# description. The list of targets has those that people ask for: `python -m pipeline_lib experiments` lists the hundreds of
-# experiments. Snakemake has no way to tell them apart, and lists what has a rule.
-_asked = CONFIGURATION.tables | PLAN.targets | CONFIGURATION.experiments
-if {"--list-target-rules", "--lt"} & set(sys.argv):
-    _asked = PLAN.targets
-for _name, _entry in _asked.items():
-    # Who has this workflow as a module may take other names, or not all rules.
-    _given = workflow.modifier.avail_rulename(_name)
-    if _given and not workflow.is_rule(_given):
+# Every target of workflow/targets.yaml, every table of a paper and every experiment is a rule.
+TARGETS = list(CONFIG.tables | PLAN.targets | CONFIG.experiments)
+for _name in TARGETS:
 
-        rule:
-            name:
-                _name
-            input:
-                target(_name),
-
-        workflow.get_rule(_given).docstring = _entry.description
+    rule:
+        name:
+            _name
+        input:
+            target(_name),
 
 
-# Of a misspelled target Snakemake says only that no rule produces it.
-if workflow.is_main_process:
-    _targets = [rule.name for rule in workflow.rules]
-    for _word in sys.argv[1:]:
-        _near = get_close_matches(_word, _targets, 1, 0.8) if _word.isidentifier() else []
-        if _near and _word not in _targets:
-            print(f"{_word}: there is no such target. Did you mean `{_near[0]}`?", file=sys.stderr)
+rule misspelled_target:
+    input:
+        unknown_target,
+    output:
+        "{name,[A-Za-z_]\\w*}",

@@ -1,41 +1,46 @@
-"""Every training. They share one trainer, but each stage has a rule, because users force and configure rules by name."""
+"""Training. There is one trainer, but each stage has a rule, because users force and configure rules by name."""
+
+WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
+TRAINING_GPUS = CONFIG.hardware.gpus_per_training
+
+
+rule import_weights:
+    output:
+        LAYOUT.imported("{source}"),
+    log:
+        LAYOUT.log("weights", "{source}"),
+    wildcard_constraints:
+        source=r"(torchvision|timm|slim|pyslowfast|maclr|kylemin)/\w+",
+    # Compute nodes are often offline.
+    localrule: True
+    conda:
+        "../envs/training.yaml"
+    shell:
+        "exec python -m pipeline_lib weights import {wildcards.source:q} --root {LAYOUT.root:q} --out {output:q} &> {log:q}"
 
 
 rule train_teacher:
     input:
-        summary=manifest_summary,
-        table=ancient(manifest_table),
-        shards=lambda wildcards: run(wildcards).training_shards,
-        weights=source_weights,
+        WEIGHTS.inputs,
     output:
-        # Snakemake deletes other outputs before their job. A training that finds its weights, made from the same content, ends
-        # at once: so one lost shard of frames is made again without months of training behind it.
-        update(LAYOUT.weights("{experiment}", "{split}", "{seed}")),
+        WEIGHTS.token,
     log:
-        LAYOUT.log("train", "{experiment}", "{split}-{seed}"),
+        WEIGHTS.log,
     wildcard_constraints:
         experiment=one_of(PLAN.names_of_stage("train_teacher")),
-    # Students wait for teachers, so teachers go first. Every long training goes before fine-tuning and evaluations, which fill
-    # the gaps: one that began last would run alone.
+    # Students wait for teachers. Long trainings go before fine-tuning and evaluation, which fill the gaps.
     priority: 10
     conda:
         "../envs/training.yaml"
-    threads: gpu_threads(CONFIGURATION.hardware.gpus_per_training, CONFIGURATION.hardware.num_threads)
+    threads: gpu_threads(TRAINING_GPUS, CONFIG.hardware.num_threads * CORES_PER_THREAD)
     resources:
-        # What starts the processes; a profile sets torchrun here (docs/cluster.md). A change of resources reruns nothing.
-        launcher=launcher(CONFIGURATION.hardware.gpus_per_training),
-        local_gpus=CONFIGURATION.hardware.gpus_per_training if CARDS else 0,
-        activation_checkpointing=CONFIGURATION.hardware.activation_checkpointing,
-        care=lambda wildcards: json.dumps(run(wildcards).recipe.care),
+        # A cluster's profile sets torchrun here (docs/cluster.md).
+        launcher=lambda wildcards: launcher(TRAINING_GPUS),
+        gpu_permille=gpu_permille(TRAINING_GPUS),
     params:
-        specification=lambda wildcards: run(wildcards).training.model_dump_json(),
-        code=lambda wildcards: code_fingerprint(code.training_modules(run(wildcards).training)),
-        root=output_root,
-        folder=str(LAYOUT.experiment("{experiment}", "{split}", "{seed}")),
+        arguments=WEIGHTS.arguments,
     shell:
-        "exec {resources.launcher} -m pipeline_lib train --specification {params.specification:q}"
-        " --root {params.root:q} --output {params.folder:q}"
-        " --activation-checkpointing {resources.activation_checkpointing} --care {resources.care:q} &> {log:q}"
+        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
 
 
 use rule train_teacher as train_baseline with:

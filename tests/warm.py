@@ -20,7 +20,7 @@ IMPORTS = (
     *("snakemake.cli", "smart_open", "pipeline_lib.planning.plan", "pipeline_lib.manifests.build"),
     *("pipeline_lib.media.frames_stage", "pipeline_lib.generation.stage", "pipeline_lib.flow.motion_stage"),
     *("pipeline_lib.training.run", "pipeline_lib.evaluation.runner", "pipeline_lib.evaluation.ensemble"),
-    *("pipeline_lib.reporting.report", "pipeline_lib.planning.current"),
+    *("pipeline_lib.reporting.report", "pipeline_lib.planning.reruns"),
     # What these import only when they need it.
     *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard"),
 )

@@ -1,181 +1,181 @@
-"""The fingerprint of the code that a stage runs.
+"""Identify the code that a stage runs, so that a local edit reruns the stage and an upstream refactoring does not.
 
-Snakemake's own triggers do not see an edit to a module behind ``python -m``. Each rule therefore carries the
-hash of the syntax trees, docstrings stripped, of its stage's modules and of everything that these import inside
-``pipeline_lib``: an edit to the code reruns the stage, an edit to a comment or a docstring reruns nothing.
+``stages.lock`` holds a version for each stage and the hash of each source as it was shipped. A stage's code identity is
+its version plus the hashes of those of its sources that differ from the lock. ``make lock`` refreshes the hashes.
 
-A module that reads files of the package (a page, a style sheet) names those beside it in a constant
-``DATA_FILES = ("page.html.j2", ...)``: their bytes count as its code.
+A stage's sources are its entry modules, everything they import inside the package, and the files that a module lists in
+``DATA_FILES``. Hashes cover syntax trees without docstrings, and are the same under every Python version.
 """
 
 import ast
 import hashlib
 import json
 import os
-import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
+from pipeline_lib.artifacts.atomic import write_json
+from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.sealing import is_sealed, sealed
-from pipeline_lib.caches import private_folder
+from pipeline_lib.caches import PACKAGE, private_folder
 
-PACKAGE = "pipeline_lib"
 SHAPES_NO_ARTIFACT = True
 
-PACKAGE_FOLDER = Path(__file__).resolve().parent.parent
+LOCK = PACKAGE / "stages.lock"
 
-# A module with this mark (or a package with it in ``__init__``) is left out of every closure, with all that only it
-# imports, because it changes no artifact: it talks to people or checks configurations. The values of a configuration
-# reach a stage as parameters, which rerun it.
+# A module that assigns this name (or a package, in ``__init__``) cannot change a result and is no source of any stage.
 MARK = "SHAPES_NO_ARTIFACT"
+
+# Every stage imports these, so each top-level definition counts as a source of its own (``module:name``). Otherwise an
+# edit to an objective's config would extract all frames again.
+_BY_DEFINITION = ("pipeline_lib.configuration.", "pipeline_lib.models.options")
+_HASH_LENGTH = 16
 
 
 def module_file(module: str) -> Path | None:
-    """The source file of a module of the package; None if ``module`` is not one."""
-    if module != PACKAGE and not module.startswith(PACKAGE + "."):
-        return None
-    base = PACKAGE_FOLDER.joinpath(*module.split(".")[1:])
-    for candidate in (base.with_suffix(".py"), base / "__init__.py"):
-        if candidate.is_file():
-            return candidate
-    return None
+    """Return the source file of a module of this package, or None for any other name."""
+    package, *parts = module.split(".")
+    base = PACKAGE.joinpath(*parts)
+    candidates = (base.with_suffix(".py"), base / "__init__.py") if package == PACKAGE.name else ()
+    return next((path for path in candidates if path.is_file()), None)
 
 
-def _marks(tree: ast.Module) -> bool:
-    names = [target for node in tree.body if isinstance(node, ast.Assign) for target in node.targets]
-    return any(isinstance(name, ast.Name) and name.id == MARK for name in names)
+def _is_inert(node: Any) -> bool:
+    is_docstring = isinstance(node, ast.Expr) and isinstance(getattr(node.value, "value", None), str)
+    return isinstance(node, ast.Pass) or (is_docstring and isinstance(node.value, ast.Constant))
 
 
-def strip_docstrings(tree: ast.Module) -> ast.Module:
-    """Remove the docstrings of a module, its classes and its functions, in place."""
+def _canonical(node: Any) -> Any:
+    """Convert a syntax tree to plain data. ``ast.dump`` would not do: new Python versions add empty fields to it."""
+    if isinstance(node, list):
+        return [_canonical(child) for child in node if not _is_inert(child)]
+    if isinstance(node, ast.JoinedStr):
+        # Python 3.12 ends format specifications with an empty string.
+        return ["JoinedStr", _canonical([part for part in node.values if getattr(part, "value", None) != ""])]
+    if not isinstance(node, ast.AST):
+        return ascii(node)
+    fields = {name: _canonical(value) for name, value in ast.iter_fields(node) if value is not None}
+    return [type(node).__name__, {name: value for name, value in fields.items() if value != []}]
+
+
+def _imports(tree: ast.AST, path: Path) -> Iterator[tuple[str, str]]:
+    """Yield each name that is imported from this package, with its origin as ``module`` or ``module:name``."""
     for node in ast.walk(tree):
-        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            body = node.body
-            first = body[0] if body else None
-            if (
-                isinstance(first, ast.Expr)
-                and isinstance(first.value, ast.Constant)
-                and isinstance(first.value.value, str)
-            ):
-                node.body = body[1:] or [ast.Pass()]
-    return tree
+        if isinstance(node, ast.ImportFrom) and node.level:
+            raise ValueError(f"{path}:{node.lineno}: relative imports are not tracked; write the full module name")
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}:" if isinstance(node, ast.ImportFrom) else ""
+            origins = ((alias.asname or alias.name, prefix + alias.name) for alias in node.names)
+            yield from ((name, origin) for name, origin in origins if origin.startswith(PACKAGE.name))
 
 
-class _Parsed(NamedTuple):
-    """A file's syntax tree as a hash, the package's modules that it imports, whether it is marked, its data files."""
-
-    hash: str
-    imported: frozenset[str]
-    marked: bool
-    data_files: tuple[Path, ...]
+def _defined_name(statement: ast.stmt) -> str:
+    target = statement.targets[0] if isinstance(statement, ast.Assign) else getattr(statement, "target", statement)
+    return str(getattr(target, "id", getattr(target, "name", "")))
 
 
-def _facts(path: Path, source: bytes) -> dict[str, Any]:
-    """What a source says, as plain data: the fields of ``_Parsed``, with all names that may be modules."""
+def _analyze(module: str, path: Path, source: bytes) -> dict[str, Any]:
+    """Split a module into sources, each with its hash and what it uses. The name "" stands for the rest of the file."""
     tree = ast.parse(source, filename=str(path))
-    imported: set[str] = set()
-    data_files: list[str] = []
-    for statement in tree.body:
-        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "DATA_FILES":
-            data_files = list(ast.literal_eval(statement.value))
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            imported.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level == 0 and node.module:
-            imported.add(node.module)
-            imported.update(f"{node.module}.{alias.name}" for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.level > 0:
-            raise ValueError(
-                f"{path}:{node.lineno}: relative import; write the full name, or the fingerprint misses it"
-            )
-    marked = _marks(tree)
-    text = ast.dump(strip_docstrings(tree), include_attributes=False)
-    inside = sorted(name for name in imported if name.split(".")[0] == PACKAGE)
-    return {
-        "hash": hashlib.sha256(text.encode()).hexdigest(),
-        "imported": inside,
-        "marked": marked,
-        "data_files": data_files,
-    }
+    imports = list(_imports(tree, path))
+    statements = {_defined_name(statement): statement for statement in tree.body}
+    sources = {"": [digest(_canonical(tree)), sorted({origin for _, origin in imports})]}
+    if module.startswith(_BY_DEFINITION):
+        origins = dict(imports) | {name: f"{module}:{name}" for name in statements if name}
+        body = [statement for statement in tree.body if not isinstance(statement, ast.Import | ast.ImportFrom)]
+        for name in {"", *statements}:
+            nodes = [statement for statement in body if _defined_name(statement) == name]
+            names = {child.id for node in nodes for child in ast.walk(node) if isinstance(child, ast.Name)}
+            used = sorted(origins[used] for used in names & origins.keys())
+            sources[name] = [digest([_canonical(nodes), used]), used]
+    files = statements.get("DATA_FILES")
+    data_files = list(ast.literal_eval(files.value)) if isinstance(files, ast.Assign) else []
+    return {"sources": sources, "imports": dict(imports), "marked": MARK in statements, "data_files": data_files}
 
 
 @cache
-def _kept_facts() -> tuple[Path | None, bytes]:
-    """Where facts are kept, and what they depend on beside the source: this module and the interpreter."""
+def _analysis(module: str, path: Path, source: bytes) -> dict[str, Any]:
+    """Cache ``_analyze`` on disk: Snakemake and every job need hundreds of modules, which take seconds to parse."""
     folder = private_folder()
-    return folder and folder / "sources", Path(__file__).read_bytes() + sys.version.encode()
+    if folder is None:
+        return _analyze(module, path, source)
+    cached = folder / "sources" / hashlib.sha256(Path(__file__).read_bytes() + module.encode() + source).hexdigest()
+    with suppress(OSError, ValueError):
+        analysis: dict[str, Any] = json.loads(cached.read_bytes())
+        if is_sealed(analysis):
+            return analysis
+    analysis = _analyze(module, path, source)
+    with suppress(OSError):
+        cached.parent.mkdir(exist_ok=True)
+        temporary = cached.with_suffix(f".{os.getpid()}")
+        temporary.write_text(json.dumps(sealed(analysis)), encoding="utf-8")
+        temporary.replace(cached)
+    return analysis
 
 
-@cache
-def _parsed(path: Path, _mtime_ns: int, _size: int) -> _Parsed:
-    source = path.read_bytes()
-    folder, reader = _kept_facts()
-    kept = None if folder is None else folder / hashlib.sha256(reader + source).hexdigest()
-    facts = None
-    # Snakemake and every stage ask for some hundred sources when they start, which takes seconds of parsing.
-    if kept is not None:
-        with suppress(OSError, ValueError):
-            found = json.loads(kept.read_bytes())
-            facts = found if is_sealed(found) else None
-    if facts is None:
-        facts = _facts(path, source)
-        if kept is not None:
-            with suppress(OSError):
-                kept.parent.mkdir(exist_ok=True)
-                unfinished = kept.with_suffix(f".{os.getpid()}")
-                unfinished.write_text(json.dumps(sealed(facts)), encoding="utf-8")
-                unfinished.replace(kept)
-    known = frozenset(name for name in facts["imported"] if module_file(name) is not None)
-    return _Parsed(facts["hash"], known, facts["marked"], tuple(path.parent / name for name in facts["data_files"]))
-
-
-def _closure(modules: Iterable[str]) -> dict[str, _Parsed]:
-    """What the sources of a closure say, by module in alphabetical order."""
-
-    # Each file is looked at once, because Snakemake asks for dozens of closures when it starts.
-    @cache
-    def parse(module: str) -> _Parsed | None:
-        path = module_file(module)
-        return None if path is None else _parsed(path, (status := path.stat()).st_mtime_ns, status.st_size)
-
-    @cache
-    def shapes_artifacts(module: str) -> bool:
-        parsed, package = parse(module), module.rpartition(".")[0]
-        return not (parsed is not None and parsed.marked) and (not package or shapes_artifacts(package))
-
-    found: dict[str, _Parsed] = {}
-    waiting = list(modules)
-    while waiting:
-        module = waiting.pop()
-        if module in found or not shapes_artifacts(module):
-            continue
-        parsed = parse(module)
-        if parsed is None:
-            raise ValueError(f"{module} is not a module of {PACKAGE}")
-        found[module] = parsed
-        waiting.extend(parsed.imported)
-    return dict(sorted(found.items()))
-
-
-def closure(modules: Iterable[str]) -> list[str]:
-    """The modules and everything that they import inside the package, sorted.
-
-    Args:
-        modules: full names (``pipeline_lib.flow.motion_stage``).
+def source_hashes(modules: Iterable[str]) -> dict[str, str]:
+    """Return the hash of every source that ``modules`` depend on, by name.
 
     Raises:
         ValueError: a name is not a module of the package, or a file uses a relative import.
     """
-    return list(_closure(modules))
+
+    @cache
+    def analyze(module: str) -> dict[str, Any] | None:
+        path, package = module_file(module), module.rpartition(".")[0]
+        if path is None:
+            raise ValueError(f"{module} is not a module of {PACKAGE.name}")
+        analysis = _analysis(module, path, path.read_bytes())
+        return None if analysis["marked"] or (package and analyze(package) is None) else analysis
+
+    hashes: dict[str, str] = {}
+    queue, visited = list(modules), set()
+    while queue:
+        if (origin := queue.pop()) in visited:
+            continue
+        visited.add(origin)
+        module, _, name = origin.partition(":")
+        if (analysis := analyze(module)) is None:
+            continue
+        sources = analysis["sources"]
+        if name and name not in sources:
+            if module_file(f"{module}.{name}"):
+                queue.append(f"{module}.{name}")
+            else:
+                queue.append(analysis["imports"].get(name, module) if len(sources) > 1 else module)
+            continue
+        for key in {"", name} if name else sources:
+            hashes[f"{module}:{key}" if key else module] = sources[key][0]
+            queue += sources[key][1]
+        for file in analysis["data_files"]:
+            hashes[f"{module}:{file}"] = file_digest(PACKAGE.joinpath(*module.split(".")[1:]).with_name(file))
+    return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
-def code_fingerprint(modules: Iterable[str]) -> str:
-    """SHA-256 (64 hexadecimal digits) over the syntax trees of the closure of ``modules``, and their data files."""
-    lines = []
-    for module, parsed in _closure(modules).items():
-        lines.append(f"{module} {parsed.hash}")
-        lines += [f"{module} {file.name} {hashlib.sha256(file.read_bytes()).hexdigest()}" for file in parsed.data_files]
-    return hashlib.sha256("\n".join(lines).encode()).hexdigest()
+def read_lock() -> dict[str, dict[str, Any]]:
+    """Read ``stages.lock``: ``versions`` by stage or entry module, and the hashes of the shipped ``sources``."""
+    lock: dict[str, dict[str, Any]] = json.loads(LOCK.read_text(encoding="utf-8"))
+    return lock
+
+
+def code_identity(stage: str, modules: Iterable[str]) -> dict[str, Any]:
+    """Return a stage's ``version`` and its ``edits``, the hashes of the sources that differ from the lock.
+
+    An entry module can have a version of its own, which is added: a fix to one objective then keeps the others' runs.
+    """
+    lock, modules = read_lock(), tuple(modules)
+    edits = {name: value for name, value in source_hashes(modules).items() if lock["sources"].get(name) != value}
+    return {"version": sum(lock["versions"].get(name, 0) for name in {stage, *modules}), "edits": edits}
+
+
+def package_hashes() -> dict[str, str]:
+    """Return the hashes that the lock should hold for the package as it is now."""
+    paths = (path.relative_to(PACKAGE.parent).with_suffix("") for path in PACKAGE.rglob("*.py"))
+    return source_hashes(".".join(path.parts).removesuffix(".__init__") for path in paths)
+
+
+if __name__ == "__main__":
+    write_json(LOCK, read_lock() | {"sources": package_hashes()})

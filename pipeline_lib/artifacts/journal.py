@@ -17,6 +17,7 @@ from typing import IO, Any, ClassVar, NamedTuple, Self
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
 from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.store import claim
 
 SHAPES_NO_ARTIFACT = True
 
@@ -71,7 +72,7 @@ class Journal:
     """The items of an artifact in the making. Use under ``artifact_lock(final)``.
 
     The digest of the first line covers that of the work's origin (specification, code, inputs), and the digest of each
-    further line covers the line before it. So a line of another origin is not accepted, and the work starts again.
+    further line covers the line before it. A journal of another origin is kept in the store.
 
     Args:
         final: the finished artifact; the journal lies beside it in ``.{name}.part``.
@@ -89,7 +90,7 @@ class Journal:
         self.folder = part_folder(final)
         self.blob = self.folder / "blob"
         self._lines = self.folder / "journal"
-        self.folder.mkdir(parents=True, exist_ok=True)
+        claim(self.folder, origin)
         for path in (self.blob, self._lines):
             path.touch()
         self.num_bytes, self.num_reserved = 0, num_reserved

@@ -93,18 +93,6 @@ class Layout:
         carrier = self.root.joinpath(*parts[:depth], name)
         return carrier if path.absolute() != carrier.absolute() and parts[-1] not in _RECORDED else None
 
-    def target(self, path: Path) -> Path | None:
-        """What Snakemake makes an artifact again with, and all that belongs to it; None if no rule makes it."""
-        parts = Path(self.key(path) or "").parts
-        room = parts[0] if parts else ""
-        if room == "media" and len(parts) > 1:
-            return self.media_list(parts[1], "train")
-        if room not in _DEPTHS or room == "trials" or parts[:2] == ("imported", "downloads"):
-            return None
-        if path.name.endswith(".run.json"):
-            path = path.with_name(path.name.removesuffix(".run.json"))
-        return self.carrier(path) or path
-
     def key(self, path: Path) -> str | None:
         """How records name an artifact: its path below the root, the same on every machine; None if it lies outside."""
         try:
@@ -124,17 +112,9 @@ class Layout:
         """What a generated dataset's videos were made from, and which files they are."""
         return self.media_folder(dataset) / GENERATED
 
-    def flag(self, what: str, dataset: str) -> Path:
-        """An empty file whose time says that the generated videos, or the manifest, of a dataset are made again."""
-        return self.root / ".planned" / f"{dataset}.{what}"
-
-    def chosen_shards(self, dataset: str) -> Path:
-        """How many shards a dataset has had since its manifest was first made, where the configuration sets none."""
-        return self.root / ".planned" / f"{dataset}.shards"
-
-    def accepted(self) -> Path:
-        """What a user has said to be equivalent to what the configuration asks for."""
-        return self.root / ".planned" / "accepted.json"
+    def token(self, artifact: str, name: str) -> Path:
+        """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""
+        return self.root / ".jobs" / artifact / name
 
     def download_summary(self, download: str) -> Path:
         """Counts and failures of an optional download."""
@@ -263,5 +243,5 @@ class Layout:
         return self.root / "report" / f"{name}.html"
 
     def log(self, *parts: str) -> Path:
-        """A rule's log file."""
+        """Return a job's log file."""
         return self.root / "logs" / Path(*parts[:-1]) / f"{parts[-1]}.log"

@@ -8,20 +8,22 @@ made again with equal content, nothing that depends on it runs again.
 import hashlib
 import platform
 import re
+import subprocess
 import sys
 from collections.abc import Iterable, Mapping
+from functools import cache
 from importlib import metadata
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from pipeline_lib import __version__
 from pipeline_lib.artifacts.digest import digest, file_digest
-from pipeline_lib.artifacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed, unreadable, unsealed
+from pipeline_lib.caches import PACKAGE
 from pipeline_lib.plain_data import parse_json
 
 SHAPES_NO_ARTIFACT = True
-
-LIBRARY_VERSION = "0.1.0"
 
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
 MAX_HEADER_BYTES = 100_000_000
@@ -48,10 +50,21 @@ def torch_versions(device: str) -> dict[str, str]:
     """
     # The caller has imported torch; stages that do not compute need no torch.
     torch = sys.modules["torch"]
-    versions = {"torch": str(torch.__version__)}
+    versions = {"torch": str(torch.__version__), "device": device}
     if device == "cuda":
         versions |= {"cuda": str(torch.version.cuda), "cudnn": str(torch.backends.cudnn.version())}
     return versions
+
+
+@cache
+def project_commit() -> str | None:
+    """Return the git commit of this package; None if it does not run from a clone."""
+    # An explicit folder, because git would otherwise report a user's repository that contains the environment.
+    command = ["git", f"--git-dir={PACKAGE.parent / '.git'}", "rev-parse", "--verify", "--quiet", "HEAD"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout.strip()
+    except (OSError, subprocess.SubprocessError):
+        return None
 
 
 def make_record(
@@ -62,32 +75,35 @@ def make_record(
     versions: Mapping[str, str],
     beside: Mapping[str, str] | None = None,
 ) -> Record:
-    """What determines an artifact's bytes, as plain data: no host, no time, no path of this machine.
+    """Build an artifact's provenance as plain data, without a host, a time or a path of this machine.
 
     Args:
-        stage: name of the stage (``extract_frames``).
-        modules: the stage's modules; their closure is fingerprinted.
-        parameters: every parameter that the stage got.
-        inputs: path below the output root → content digest of what the stage read there. A path may be a pattern
-            (``frames/ucf101/short256/*.h5``), whose digest is that of all that it matches.
-        versions: name → version of each tool that shaped the bytes (ffmpeg, OpenCV, torch …).
-        beside: inputs that only the chain needs. The manifest is one of a training: it also changes if a video is added
-            to a list that the training does not read, and then the training must not start again.
+        stage: its name in ``stages.lock``.
+        modules: entry modules of its code.
+        parameters: the settings that affect the result.
+        inputs: path below the output root → content digest. A pattern (``frames/ucf101/short256/*.h5``) stands for
+            all files that match it.
+        versions: name → version of the libraries that did the work.
+        beside: inputs of which only a part is read, and that part is among the parameters. A training's manifest is
+            one: it also changes with a new validation video, which must not restart the training.
 
     Returns:
-        A dictionary with these parts, ``library``, ``python`` and ``digest``. The digest covers all parts except
-        ``beside``. Parts and checkpoints carry it, so that only work of equal origin is continued.
+        These parts, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
+        stage, its code, the parameters and the inputs. Results and checkpoints with the same digest are reused.
     """
-    record: Record = {
-        "stage": stage,
-        "library": LIBRARY_VERSION,
-        "python": platform.python_version(),
-        "code": code_fingerprint(modules),
-        "parameters": dict(parameters),
-        "inputs": dict(inputs),
-        "versions": dict(versions),
-    }
-    return record | {"digest": digest(record), "beside": dict(beside or {})}
+    identity = {"stage": stage, "code": code_identity(stage, modules), "parameters": dict(parameters)}
+    identity["inputs"] = dict(inputs)
+    software = {"version": __version__, "commit": project_commit(), "python": platform.python_version()}
+    return identity | software | {"digest": digest(identity), "versions": dict(versions), "beside": dict(beside or {})}
+
+
+def code_label(record: Record) -> str:
+    """Say which code made an artifact, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.flow.raft``."""
+    code, commit = record.get("code"), f" ({record['commit'][:7]})" if record.get("commit") else ""
+    if not isinstance(code, dict):
+        return "unknown"
+    edits = f", edited: {', '.join(code['edits'])}" if code["edits"] else ""
+    return f"{record['version']}{commit}, stage version {code['version']}{edits}"
 
 
 def read_metadata(path: Path) -> dict[str, Any]:

@@ -1,13 +1,12 @@
 """Seals: checksums inside the small artifacts, so that one that has changed since it was written is never believed.
 
 A disk may change bits without a word, a copy may be cut, a power cut may leave zeros. Each reader of an artifact checks
-the seal of what it reads; ``DamageError`` names the file and the command that makes it again. It says nothing about a
+the seal of what it reads; ``DamageError`` names the file and the remedy. It says nothing about a
 video, so nobody counts it as a video that cannot be used.
 """
 
 import json
 import os
-import shlex
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,7 +15,6 @@ from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.digest import digest
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.errors import UserError, error_number, machine_fault
 
 SHAPES_NO_ARTIFACT = True
@@ -38,25 +36,7 @@ class DamageError(UserError):
         self.path, self.what = Path(path), what
 
     def __str__(self) -> str:
-        return f"{self.path} is damaged: {self.what}. {remedy(self.path)}"
-
-
-def remedy(path: Path) -> str:
-    """How a damaged artifact is made again, as a sentence with the command."""
-    command = remaking(path)
-    if command is None:
-        return "Delete it and give the command that made it again."
-    return f"Make it again (with the --configfile of its run): {command}"
-
-
-def remaking(path: Path) -> str | None:
-    """The command that makes an artifact again; None if no rule does."""
-    layout = Layout.above(path)
-    target = None if layout is None else layout.target(path)
-    if target is None:
-        return None
-    name = shlex.quote(str(target))
-    return f"snakemake --cores all --forcerun {name} -- {name}"
+        return f"{self.path} is damaged: {self.what}. Delete it and run the same command again."
 
 
 def unreadable(path: Path, error: Exception, maker: str) -> UserError:

@@ -1,4 +1,4 @@
-"""The frame of every stage: one writer at a time, no work twice, a record in the artifact, a sidecar beside it."""
+"""The frame of every stage: one writer at a time, no work done twice, and no finished result overwritten."""
 
 import datetime
 import socket
@@ -9,33 +9,25 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
-from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import tell
-from pipeline_lib.artifacts.records import Record, make_record, read_record
+from pipeline_lib.artifacts.records import Record, make_record
 from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.store import sidecar_path
 from pipeline_lib.caches import user_name
 from pipeline_lib.errors import UserError
 
 SHAPES_NO_ARTIFACT = True
 
 Inputs: TypeAlias = Mapping[Path, str] | Mapping[str, str] | Mapping[Path | str, str]
-"""Paths on this machine, or the keys that records name them by → content digests."""
-
-
-def _origin(record: Record) -> str:
-    """Digest of what an artifact is made from, without the libraries' versions: newer ones make nothing again."""
-    return digest([record.get(part) for part in ("stage", "code", "parameters", "inputs")])
-
-
-def sidecar_path(artifact: Path) -> Path:
-    """Where an artifact's sidecar lies: ``{artifact}.run.json``."""
-    return artifact.with_name(artifact.name + ".run.json")
+"""Content digests by path, or by the name that the provenance uses for the input."""
 
 
 def read_sidecar(artifact: Path) -> dict[str, Any]:
-    """The sidecar of an artifact; empty if there is none, or if it is damaged, because no stage needs it."""
+    """Read an artifact's sidecar. It is empty if missing or corrupt, because no stage needs it."""
     try:
         return read_sealed_json(sidecar_path(artifact))
     except UserError:
@@ -43,28 +35,23 @@ def read_sidecar(artifact: Path) -> dict[str, Any]:
 
 
 class Stage:
-    """One run of a stage.
+    """One run of a stage. Entering it waits for any other process that makes the same artifact.
 
-    Its steps, in order::
+    Example::
 
         with Stage("extract_frames", MODULES, output) as stage:
-            if stage.is_finished(parameters, inputs, versions):
+            if stage.reuse(parameters, inputs, versions):
                 return
-            ...  # make the artifact, with stage.record in it
-            stage.finish(figures)
-
-    Entering waits for another process that makes the same artifact (``artifact_lock``).
+            ...  # write the artifact, with stage.record in it
+            stage.finish(measurements)
 
     Args:
-        name: of the stage, as in the record.
-        modules: the stage's modules; the fingerprint covers them and what they import.
-        output: the artifact that carries the record.
-        others: other files that the stage makes and without which it is not finished.
-        root: the output root; None finds it above the output.
-        exclusive: hold the lock. In a distributed training only the first process holds it.
-
-    Attributes:
-        record: what determines the artifact's bytes, after ``is_finished``.
+        name: the stage's name in ``stages.lock``.
+        modules: entry modules of its code.
+        output: the artifact that carries the provenance.
+        others: further files without which the result is incomplete.
+        root: the output root; None looks for it above ``output``.
+        exclusive: take the lock and move files. In a distributed training only the first process does.
     """
 
     record: Record
@@ -94,13 +81,9 @@ class Stage:
         self._held.close()
 
     def key(self, path: Path, name: str | None = None) -> str:
-        """How the record names an input: by its path below the output root, or, outside of it, by its name alone.
+        """Name an input by its path below the output root or, outside of it, by ``name`` or its file name.
 
-        The path of a file outside goes to the sidecar, because an artifact holds no path of this machine.
-
-        Args:
-            path: the input on this machine.
-            name: of an input that lies below no output root; by default its file's name.
+        The path of an outside file goes to the sidecar, because artifacts hold no paths of this machine.
         """
         inside = None if self._layout is None else self._layout.key(path)
         if inside is not None:
@@ -114,60 +97,51 @@ class Stage:
         return {name if isinstance(name, str) else self.key(name): value for name, value in inputs.items()}
 
     def describe(
-        self,
-        parameters: Mapping[str, Any],
-        inputs: Inputs,
-        versions: Mapping[str, str],
-        beside: Inputs | None = None,
+        self, parameters: Mapping[str, Any], inputs: Inputs, versions: Mapping[str, str], beside: Inputs | None = None
     ) -> Record:
-        """Say what determines the artifact (``make_record``); an input is given by its path here or by its key."""
+        """Set and return the artifact's provenance; see ``make_record``."""
         self.record = make_record(
-            self.name,
-            self.modules,
-            parameters,
-            self._keyed(inputs),
-            versions,
-            self._keyed(beside or {}),
+            self.name, self.modules, parameters, self._keyed(inputs), versions, self._keyed(beside or {})
         )
         return self.record
 
-    def is_finished(
-        self,
-        parameters: Mapping[str, Any],
-        inputs: Inputs,
-        versions: Mapping[str, str],
-        beside: Inputs | None = None,
+    def reuse(
+        self, parameters: Mapping[str, Any], inputs: Inputs, versions: Mapping[str, str], beside: Inputs | None = None
     ) -> bool:
-        """Describe the artifact, and say whether it exists already with the same origin."""
-        wanted = self.describe(parameters, inputs, versions, beside)
-        found = read_record(self.output) if all(path.is_file() for path in (self.output, *self.others)) else None
-        finished = found is not None and _origin(found) == _origin(wanted)
-        if finished:
-            tell(f"{self.output} is finished")
-        elif self._exclusive:
-            self.begin()
-        return finished
+        """Describe the artifact and put an earlier result with the same digest in place, setting any other aside.
+
+        Returns:
+            Whether there is such a result. If not, the caller computes it.
+        """
+        digest = self.describe(parameters, inputs, versions, beside)["digest"]
+        if not self._exclusive:
+            return False
+        if self.name not in store.UNVERSIONED:
+            store.activate(self.output, digest)
+        if store.current_digest(self.output) == digest and all(path.is_file() for path in self.others):
+            tell(f"{self.output} is up to date")
+            return True
+        self.begin()
+        return False
 
     def begin(self) -> None:
-        """Remove the earlier sidecar: a kill before ``finish`` must not leave it beside files of this run."""
+        """Remove the previous sidecar, so that a kill before ``finish`` does not leave it beside new files."""
         sidecar_path(self.output).unlink(missing_ok=True)
 
     def finish(self, figures: Mapping[str, Any] | None = None, made: Iterable[Path] = ()) -> None:
-        """Write host, user, times and ``figures`` (measurements of this run) beside the artifact; no rule reads it.
-
-        It also holds the SHA-256 of the files as they were written, for ``python -m pipeline_lib verify``.
+        """Write the sidecar: host, user, times, measurements, and the SHA-256 of each file for ``verify``.
 
         Args:
-            figures: rates, counts, what bound the stage.
-            made: files that the stage has made beside ``output`` and ``others``.
+            figures: measurements of this run, such as throughput and counts.
+            made: files that the stage wrote besides ``output`` and ``others``.
         """
         folder = self.output.parent
         files = dict.fromkeys((self.output, *self.others, *made))
         end = time.time()
         torch = sys.modules.get("torch")
-        # A card that is too old is looked at, and then the CPU computes.
-        has_computed = torch is not None and torch.cuda.max_memory_allocated() > 0
-        gpu = {"gpu": torch.cuda.get_device_name()} if torch is not None and has_computed else {}
+        # An unsupported GPU is initialized too, before the stage falls back to the CPU.
+        used_gpu = torch is not None and torch.cuda.max_memory_allocated() > 0
+        gpu = {"gpu": torch.cuda.get_device_name()} if torch is not None and used_gpu else {}
         write_sealed_json(
             sidecar_path(self.output),
             {

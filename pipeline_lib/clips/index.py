@@ -79,7 +79,7 @@ class ClipIndex:
     motion_bound: float
     """Motion values are clipped to ± this many pixels; 0 if no motion is read."""
     digest: str
-    """SHA-256 over the selected videos and the shards' contents."""
+    """SHA-256 over the selected videos, their labels and their frames."""
     motion_stored: tuple[int, int, int] = FLOW_STORED
     """Channels of a motion frame, the byte of zero, and the bytes from there to the bound."""
     inputs: dict[Path | str, str] = field(default_factory=dict)
@@ -245,14 +245,17 @@ def build_index(
         position = shard_of[str(name)]
         frames = Shard(frames_paths[position])
         flow = Shard(motion_paths[position]) if motion else None
-        origins.append(str(frames.record["content"]))
         frames_parameters = frames.record.get("parameters", {}).get("frames")
         if flow is not None:
-            origins.append(str(flow.record["content"]))
             quantization = flow.record["parameters"]["quantization"]
             bound = float(quantization["bound"])
             stored = (len(quantization["channels"]), int(quantization["zero"]), int(quantization["scale"]))
         parts.append(_rows_of_shard(position, group, frames, flow))
+        # Only the listed videos count, so that a new validation video in the same shard restarts no training.
+        shards = [frames] if flow is None else [frames, flow]
+        usable = listed["id"].iloc[parts[-1].listed]
+        digests = [[shard.video_digest(id) for shard in shards] for id in usable]
+        origins.append(digest([digests, parts[-1].fps.tolist(), bound, stored]))
         frames.close()
         if flow is not None:
             flow.close()

@@ -1,1 +1,0 @@
-SHAPES_NO_ARTIFACT = True

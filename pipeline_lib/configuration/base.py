@@ -3,15 +3,24 @@
 import ast
 import inspect
 import os
+import re
 import textwrap
+from collections.abc import Collection
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal, get_args, get_origin
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, GetJsonSchemaHandler
-from pydantic_core import CoreSchema
+from pydantic_core import CoreSchema, to_jsonable_python
 
-PathText = Annotated[str, AfterValidator(os.path.expanduser)]
+
+def _local_path(value: str) -> str:
+    if re.match(r"[A-Za-z][\w+.-]*://", value):
+        raise ValueError(f"{value!r} is a URL, but only local paths are supported; mount the storage or copy the files")
+    return os.path.expanduser(value)  # noqa: PTH111 (Path would normalize the rest of the text)
+
+
+PathText = Annotated[str, AfterValidator(_local_path)]
 """A path as people write it: ``~`` is the home folder, as in a shell."""
 
 
@@ -48,6 +57,20 @@ def _docstrings_below(model: type[Section]) -> dict[str, str]:
         if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name)
         if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant) and isinstance(below.value.value, str)
     }
+
+
+def non_default(section: BaseModel, exclude: Collection[str] = ()) -> dict[str, Any]:
+    """Dump the values that differ from their defaults, so that a key added by an update changes no job's identity.
+
+    Unlike ``model_dump(exclude_defaults=True)`` this keeps tags, such as the ``name`` of an objective.
+    """
+    values = {}
+    for name, field in type(section).model_fields.items():
+        value, is_tag = getattr(section, name), get_origin(field.annotation) is Literal
+        is_tag = is_tag and len(get_args(field.annotation)) == 1
+        if name not in exclude and not field.exclude and (is_tag or value != field.default):
+            values[name] = non_default(value) if isinstance(value, BaseModel) else to_jsonable_python(value)
+    return values
 
 
 def named_file(value: str) -> Path | None:

@@ -15,7 +15,8 @@ from pipeline_lib.plain_data import parse_yaml
 Key = tuple[str, ...]
 
 WORKFLOW_FOLDER = Path("workflow")
-COMMAND_LINE = "--config"
+COMMAND_LINE = "--config or --configfile"
+"""Snakemake merges both before the workflow sees them."""
 
 
 class _UniqueKeyLoader(yaml.CSafeLoader):

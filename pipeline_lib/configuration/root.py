@@ -27,7 +27,7 @@ SELECTED = "selected"
 
 
 class Hardware(Section):
-    """What a job may use."""
+    """What a job may use. These settings change results only by rounding, so changing them reruns nothing."""
 
     device: Literal["auto", "cpu", "cuda"] = "auto"
     deterministic: bool = False
@@ -36,13 +36,12 @@ class Hardware(Section):
     """Threads of a training on the CPU. Fixed, not taken from the machine: the order of float sums follows from it."""
     gpus_per_training: int = Field(default=1, ge=1, exclude=True)
     """GPUs of this machine that a training gets (torchrun starts a process for each); a cluster's profile has its own
-    numbers. It changes no weights but by rounding, so it is no part of a specification, and a change reruns nothing."""
+    numbers."""
     compile: bool = False
     """Compile the network with torch.compile (pays on a GPU after some thousand steps)."""
     activation_checkpointing: Literal["auto", "always", "never"] = Field(default="auto", exclude=True)
     """Compute activations again in the backward pass, so that they are not kept: the same weights with a fraction of
-    the memory, in about a third more time. ``auto`` does it where a GPU has no room for them. No part of a
-    specification either: a student that needs it keeps its teacher."""
+    the memory, in about a third more time. ``auto`` does it where a GPU has no room for them."""
     decode_on_gpu: bool = False
     """Decode stored frames on the GPU (nvJPEG) and not in the loader's processes, where a card has few cores beside it.
     Recipes with RandAugment keep the processes, and so does the CPU."""

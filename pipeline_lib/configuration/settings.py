@@ -127,13 +127,13 @@ def retype(sources: Sources, model: type[BaseModel]) -> None:
 
 
 def _retyped(value: Any, key: Key, values: Any, model: type[BaseModel]) -> Any:
+    # The schema is slow to build, so it is consulted only for values that could change.
     if isinstance(value, list):
-        holds_text = set(_item_types(model, key, values)) <= {"string"}
-        return value if holds_text else [_guessed(item) for item in value]
-    text_alone = _wants_text_alone(model, key, values)
-    if isinstance(value, int | float) and not isinstance(value, bool) and text_alone:
-        return str(value)
-    return _guessed(value) if isinstance(value, str) and not text_alone else value
+        guessed = [_guessed(item) for item in value]
+        return value if guessed == value or set(_item_types(model, key, values)) <= {"string"} else guessed
+    if isinstance(value, int | float) and not isinstance(value, bool) and len(key) == 1:
+        return str(value) if _wants_text_alone(model, key, values) else value
+    return value if _guessed(value) == value or _wants_text_alone(model, key, values) else _guessed(value)
 
 
 def _guessed(value: Any) -> Any:

@@ -1,13 +1,14 @@
 """Specifications: everything that determines a job's artifact, as the job gets it in JSON.
 
-A rule passes ``specification.model_dump_json()`` on the command line and as a parameter, so that a job needs no
-configuration file and Snakemake reruns exactly the jobs whose specification changed. Nothing that only people read
-(descriptions, the paper's numbers) is part of one.
+A rule passes ``specification.model_dump_json()`` on the command line, so that a job needs no configuration file.
+Nothing that only people read (descriptions, the paper's numbers) is part of one.
 """
+
+from typing import Any
 
 from pydantic import Field, model_validator
 
-from pipeline_lib.configuration.base import Section
+from pipeline_lib.configuration.base import Section, non_default
 from pipeline_lib.configuration.data import Dataset, FrameFormat, Generated, Motion
 from pipeline_lib.configuration.download import Download
 from pipeline_lib.configuration.experiments import Averaged, Protocol
@@ -95,6 +96,16 @@ class TrainingSpecification(Section):
     start: str
     flow_start: str | None = None
     hardware: Hardware
+
+    @property
+    def identity(self) -> dict[str, Any]:
+        """The settings that determine the weights. Changing any other neither repeats nor restarts the training."""
+        # Hardware changes only the rounding, and the motion settings count through the content of the shards.
+        values = non_default(self, {"stage", "hardware", "motion_kind", "teacher"})
+        # Checkpoints matter only where the best of them becomes the result.
+        logging = {"source", "log_steps", *["checkpoint_steps"] * (self.recipe.final_weights == "last")}
+        teacher = {} if self.teacher is None else {"teacher": self.teacher.identity}
+        return values | {"recipe": non_default(self.recipe, logging)} | teacher
 
     @property
     def subset(self) -> str:

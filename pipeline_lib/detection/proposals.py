@@ -176,7 +176,7 @@ def propose(specification: ProposalsSpecification, frames: Path, manifest: Path,
         if isinstance(settings, PersonDetector):
             detector = load_detector(settings, specification.device)
             inputs["weights"] = detector.digest
-        if stage.is_finished(parameters, inputs, distribution_versions(["numpy", "pandas", "simplejpeg"])):
+        if stage.reuse(parameters, inputs, distribution_versions(["numpy", "pandas", "simplejpeg"])):
             return {}
         keyframes, people = read_annotated(manifest, ids)
         if detector is not None:

@@ -37,7 +37,7 @@ def evaluate_ensemble(specification: EnsembleSpecification, root: Path, output: 
         # The members judge the same list of one manifest.
         counted = read_metrics(members[specification.members[-1]].with_name(METRICS))
         named = read_record(members[specification.members[0]]) or {}
-        if stage.is_finished(
+        if stage.reuse(
             {
                 "task": task,
                 "experiment": specification.experiment,

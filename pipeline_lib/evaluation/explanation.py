@@ -52,7 +52,7 @@ def explain(
         run = load_evaluator(specification, root, num_workers)
         index = run.index(specification.protocol.subset)
         parameters = run.parameters(videos=index) | {"count": NUM_VIDEOS, "moments": NUM_MOMENTS}
-        if stage.is_finished(parameters, run.inputs(index), run.versions()):
+        if stage.reuse(parameters, run.inputs(index), run.versions()):
             return read_explained(output)
         middle = specification.protocol.model_copy(
             update={"num_clips": 1, "num_crops": 1, "at_least": None, "at_most": None}

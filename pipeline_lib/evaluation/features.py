@@ -134,7 +134,7 @@ def store_features(
         index = run.index(specification.protocol.subset)
         parameters = run.parameters(videos=index) | {"endpoints": specification.endpoints}
         versions = run.versions() | distribution_versions(["pyarrow", "scikit-learn", "scipy"])
-        if stage.is_finished(parameters, run.inputs(index), versions):
+        if stage.reuse(parameters, run.inputs(index), versions):
             return widths
         with Journal(output, stage.record["digest"]) as journal:
             done = {entry.item["id"] for entry in journal.entries}

@@ -124,7 +124,7 @@ def retrieve(
         if gallery.classes != queries.classes:
             raise UserError(f"{run.summary}: train and validation differ in their classes.")
         parameters = run.parameters(gallery=gallery, queries=queries)
-        if stage.is_finished(parameters, run.inputs(gallery, queries), run.versions()):
+        if stage.reuse(parameters, run.inputs(gallery, queries), run.versions()):
             return read_metrics(output)
         with Journal(output, stage.record["digest"]) as journal:
             subsets = {"train": gallery, "validation": queries}

@@ -18,7 +18,6 @@ from pipeline_lib.configuration.specification import EvaluationSpecification
 from pipeline_lib.configuration.tasks import TASKS, judged_modalities
 from pipeline_lib.device import loader_workers
 from pipeline_lib.evaluation.code import evaluation_modules
-from pipeline_lib.evaluation.parameters import judged_parameters
 from pipeline_lib.evaluation.results import read_metrics, write_metrics
 from pipeline_lib.evaluation.trained import TrainedNetwork, load_run
 from pipeline_lib.tasks.base import Task, load_task
@@ -100,8 +99,12 @@ class Evaluator:
 
     def parameters(self, **indices: ClipIndex) -> dict[str, Any]:
         """Parameters of the evaluation for a record, with the digest of what each index selects."""
-        return judged_parameters(self.specification) | {
-            "device": self.trained.device.type,
+        training = self.specification.training
+        return {
+            "task": self.specification.task,
+            **training.model_dump(include={"experiment", "split", "seed", "dataset", "frame_format", "modality"}),
+            "protocol": self.specification.protocol.model_dump(mode="json"),
+            "sampling": training.recipe.sampling.model_dump(mode="json"),
             **{name: index.digest for name, index in indices.items()},
         }
 
@@ -189,7 +192,7 @@ def evaluate(
     with Stage("evaluate", modules, scores, [metrics], root) as stage:
         run = load_evaluator(specification, root, num_workers)
         index = run.index(subset)
-        if stage.is_finished(run.parameters(clips=index), run.inputs(index), run.versions()):
+        if stage.reuse(run.parameters(clips=index), run.inputs(index), run.versions()):
             return read_metrics(metrics)
         with run.task.open_part(scores, stage.record["digest"], run.trained.classes) as part:
             resumed = part.resumed

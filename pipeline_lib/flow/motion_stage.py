@@ -252,7 +252,6 @@ def _described(
         "quantization": method.quantization.attributes(),
         "gap": gap,
         "boundary": {"rows": abs(gap), "side": "end" if gap > 0 else "start", "rule": "nearest row repeated"},
-        "device": device.type,
     }
     if kind.training_videos_only:
         parameters["judged_only"] = digest(left_out)
@@ -315,7 +314,7 @@ def extract_motion(
     with Stage("extract_motion", motion_modules(kind), output) as stage:
         method = create_method(kind, device, num_threads)
         shard = Shard(frames)
-        if stage.is_finished(*_described(stage, kind, method, frames, device, left_out)):
+        if stage.reuse(*_described(stage, kind, method, frames, device, left_out)):
             return {}
         with ShardPart(output, stage.record["digest"]) as part, ExitStack() as parts:
             made = [_Made(kind, method, part, part.done | _unwanted(kind, left_out))]

@@ -159,7 +159,7 @@ def pack_motion(
     side = "end" if kind.gap > 0 else "start"
     with Stage("extract_motion", motion_modules(kind), output) as stage:
         shard = Shard(frames)
-        if stage.is_finished(
+        if stage.reuse(
             {
                 "motion": kind.model_dump(),
                 "method_parameters": values.model_dump(),

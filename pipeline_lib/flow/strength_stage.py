@@ -44,7 +44,7 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
     with Stage("motion_strength", STRENGTH, output) as stage:
         shard = Shard(motion)
         quantization = Quantization.from_record(shard.record)
-        if stage.is_finished(
+        if stage.reuse(
             {
                 "measure": "mean of |value| / bound over pixels and channels",
                 "quantization": quantization.attributes(),

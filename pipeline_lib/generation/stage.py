@@ -140,7 +140,7 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
         ), digests
 
     with Stage("generate", MODULES, output / MARKER, lists.values()) as stage:
-        if stage.is_finished(
+        if stage.reuse(
             generated.model_dump(mode="json") | {"flow": flow},
             {},
             {"ffmpeg": ffmpeg_version()} | distribution_versions(["numpy", "opencv-contrib-python-headless"]),

@@ -13,7 +13,7 @@ import av
 import pyarrow as pa
 
 from pipeline_lib.artifacts.digest import digest, file_digest
-from pipeline_lib.artifacts.fingerprint import code_fingerprint
+from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import GENERATED, MANIFEST, SHARD_LISTS, SUMMARY, Layout, shard_names
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
@@ -27,7 +27,7 @@ from pipeline_lib.configuration.specification import ManifestSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.cache import ProbeCache
 from pipeline_lib.manifests.code import manifest_modules
-from pipeline_lib.manifests.content import file_identity, is_utf8, printable
+from pipeline_lib.manifests.content import digest_as, file_identity, is_utf8, printable
 from pipeline_lib.manifests.counts import (
     check_fraction,
     counted_reasons,
@@ -55,7 +55,6 @@ from pipeline_lib.manifests.schema import (
     reject_unusable,
     subset_columns,
 )
-from pipeline_lib.manifests.searched import folder_times, write_searched
 from pipeline_lib.manifests.shard_lists import write_shard_list
 from pipeline_lib.manifests.text_files import composed
 
@@ -73,14 +72,25 @@ def shard_index(id: str, num_shards: int) -> int:
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
+def _is_unchanged(path: Path, probe: Probe) -> bool:
+    """Compare a copied or touched file with its probe, which is much faster than decoding it again."""
+    try:
+        return (
+            bool(probe.content_digest)
+            and path.is_file()
+            and digest_as(probe.content_digest, path) == probe.content_digest
+        )
+    except OSError:
+        return False
+
+
 def _probe_all(
     dataset: Dataset, paths: Sequence[str], cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
     """Probes by path, and how many of them came from the cache."""
     decode = dataset.probe == "decode"
-    origin = digest(
-        {"code": code_fingerprint(["pipeline_lib.manifests.probing"]), "decode": decode, "av": av.__version__}
-    )
+    code = code_identity("manifest", ["pipeline_lib.manifests.probing"])
+    origin = digest({"code": code, "decode": decode, "av": av.__version__})
     result: dict[str, Probe] = {}
     with ProbeCache(cache_file, origin) as cache:
         known = cache.load()
@@ -94,6 +104,9 @@ def _probe_all(
                 continue
             if path in known and known[path][:2] == identity[path]:
                 result[path] = known[path][2]
+            elif path in known and _is_unchanged(Path(path), known[path][2]):
+                result[path] = known[path][2]
+                cache.store(path, *identity[path], result[path])
             else:
                 waiting.append(path)
         num_cached = len(result)
@@ -368,11 +381,10 @@ def build_manifest(specification: ManifestSpecification, output: Path, num_worke
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         listing, videos = list_videos(name, dataset)
-        num_files, there, searched = 0, "", dict[str, int]()
+        num_files, there = 0, ""
         if dataset.probe == "none" and not dataset.videos:
             paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
         else:
-            searched = folder_times(dataset.videos)
             index = FileIndex(dataset.videos, folders=FORMATS[dataset.format].folders_of_frames)
             replacements = None
             if dataset.replacements:
@@ -408,7 +420,6 @@ def build_manifest(specification: ManifestSpecification, output: Path, num_worke
             distribution_versions(["av", "pyarrow"]) | {"libavcodec": _libavcodec()},
         )
         stage.begin()
-        write_searched(output, searched)
         late = {id: probe.late for id, probe in zip(columns["id"], found, strict=True) if probe is not None}
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)

@@ -27,7 +27,7 @@ _REFUSED = {
 
 
 class ProbeCache:
-    """A table of probes by path; a probe is valid while the file keeps its size and modification time.
+    """A table of probes by path; a probe is valid while the file keeps its size and change time.
 
     Use under ``artifact_lock`` of the manifest: SQLite's own locks are left out, since not every file system has them.
 
@@ -86,7 +86,7 @@ class ProbeCache:
         self._connection.commit()
 
     def load(self) -> dict[str, tuple[int, int, Probe]]:
-        """All probes: path → (size, modification time in ns, probe); none if the file is damaged."""
+        """All probes: path → (size, change time in ns, probe); none if the file is damaged."""
         found = {}
         with self._named_faults():
             try:

@@ -20,16 +20,16 @@ _KINDS = {
 
 
 def file_identity(path: Path) -> tuple[int, int]:
-    """Size in bytes and modification time in ns; if either differs, the file has changed.
+    """Return the size in bytes and the change time in ns, which, unlike the modification time, no tool can set back.
 
     Of a folder of images it is the size of all, and the time of the one that changed last: another image under the same
     name leaves the folder itself as it was.
     """
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
-        return status.st_size, status.st_mtime_ns
+        return status.st_size, status.st_ctime_ns
     images = [image.stat() for image in image_files(path)]
-    last = max([status.st_mtime_ns, *(image.st_mtime_ns for image in images)])
+    last = max([status.st_ctime_ns, *(image.st_ctime_ns for image in images)])
     return sum(image.st_size for image in images), last
 
 

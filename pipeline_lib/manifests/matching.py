@@ -1,12 +1,16 @@
 """Finding the listed videos among the files that lie on disk."""
 
+import hashlib
 import os
+import stat
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from os.path import normpath
 from pathlib import Path
 
 from pipeline_lib.errors import UserError
+from pipeline_lib.manifests.content import content_digest
 from pipeline_lib.manifests.schema import ListedVideo
 from pipeline_lib.manifests.text_files import composed
 
@@ -17,6 +21,7 @@ VIDEO_ENDINGS = frozenset(
     }
 )
 YOUTUBE_ID_LENGTH = 11
+_MAX_FILES_READ, _MAX_BYTES_READ = 2000, 256 << 20
 
 
 def is_hidden(name: str) -> bool:
@@ -45,10 +50,16 @@ def _is_folder(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _walk(root: str) -> Iterable[tuple[str, bool]]:
+def _is_frame(entry: "os.DirEntry[str]") -> bool:
+    stem, ending = split_ending(entry.name)
+    return ending in (".jpg", ".jpeg", ".png") and stem[-1].isdecimal()
+
+
+def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
     """Paths of the videos (False) and folders (True) below a folder, sorted within each folder.
 
     Links to folders are followed, except a link to a folder that contains it, which would never end.
+    ``skip_frames`` leaves a folder at its first image, so that millions of frames are not listed.
 
     Raises:
         UserError: a folder cannot be read. Skipping it would count its videos as missing.
@@ -61,7 +72,7 @@ def _walk(root: str) -> Iterable[tuple[str, bool]]:
             with os.scandir(folder) as entries:
                 found = sorted(
                     (entry.name, _is_folder(entry), entry.is_symlink())
-                    for entry in entries
+                    for entry in takewhile(lambda entry: not (skip_frames and _is_frame(entry)), entries)
                     if not is_hidden(entry.name)
                 )
         except OSError as error:
@@ -76,6 +87,27 @@ def _walk(root: str) -> Iterable[tuple[str, bool]]:
             elif split_ending(name)[1] in VIDEO_ENDINGS:
                 yield path, False
         waiting.extend(reversed(subfolders))
+
+
+def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
+    """Digest the videos below some folders, fast enough for every plan.
+
+    Up to 2,000 files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets and
+    folders of frames count by size and modification time; a false alarm there only builds the manifest again.
+    """
+    paths = [path for root in roots for path, is_folder in _walk(root, folders) if is_folder == folders]
+    hasher, by_content = hashlib.sha256(), not folders and len(paths) <= _MAX_FILES_READ
+    whole = by_content and sum(Path(path).stat().st_size for path in filter(os.path.isfile, paths)) <= _MAX_BYTES_READ
+    for path in paths:
+        try:
+            status = os.stat(path)  # noqa: PTH116 (a Path would double the time of 500,000 files)
+            identity = f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"
+            if by_content and stat.S_ISREG(status.st_mode):
+                identity = content_digest(Path(path), status.st_size, whole)
+        except OSError:
+            identity = "unreadable"
+        hasher.update(os.fsencode(f"{path} {identity}\n"))
+    return hasher.hexdigest()
 
 
 def _spelling(label: str) -> str:

@@ -1,15 +1,11 @@
-"""What decides a manifest, as its record has it: for the stage, and to compare a record with the plan."""
+"""The parameters and inputs in a manifest's provenance."""
 
-from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.digest import digest
-from pipeline_lib.configuration.data import Dataset
-from pipeline_lib.configuration.formats import FORMATS
 from pipeline_lib.configuration.specification import ManifestSpecification
-from pipeline_lib.manifests.annotation_files import files_below, named_sources, source_digests
+from pipeline_lib.manifests.annotation_files import source_digests
 from pipeline_lib.manifests.filters import filter_identity
-from pipeline_lib.manifests.importers import read_listing
 from pipeline_lib.manifests.schema import ListedVideo, Listing
 
 VIDEOS = "videos"
@@ -36,19 +32,3 @@ def listing_digest(videos: list[ListedVideo]) -> str:
 def listed_inputs(listing: Listing) -> dict[str, str]:
     """Name → digest of each annotation file; of a folder of videos, of which videos it holds."""
     return source_digests(listing.sources) if listing.sources else {VIDEOS: listing_digest(listing.videos)}
-
-
-def annotation_digests(dataset: Dataset) -> dict[str, str]:
-    """The same as it would be now, without reading what the files say.
-
-    Raises:
-        UserError: a folder of videos cannot be listed.
-    """
-    if not FORMATS[dataset.format].lists and not any(dataset.annotations.values()):
-        return listed_inputs(read_listing(dataset))
-    paths: list[Path] = []
-    for value in dataset.annotations.values():
-        if value is not None:
-            path = Path(value)
-            paths += files_below(path) if path.is_dir() else [path]
-    return source_digests(named_sources([path for path in paths if path.is_file()]))

@@ -16,7 +16,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
 
-from pipeline_lib.artifacts.fingerprint import PACKAGE_FOLDER
+from pipeline_lib.caches import PACKAGE
 from pipeline_lib.manifests.content import read_through
 from pipeline_lib.manifests.probing import Probe, probe_file, unreadable
 
@@ -140,7 +140,7 @@ def run_alone(script: str, arguments: Sequence[str], seconds: float) -> "subproc
         subprocess.TimeoutExpired: it takes longer than ``seconds``.
     """
     others = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE_FOLDER.parent), *others])}
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE.parent), *others])}
     command = [sys.executable, "-c", script, *arguments]
     return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
 

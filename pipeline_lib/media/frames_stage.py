@@ -301,7 +301,7 @@ def extract_frames(
     """
     videos = read_shard_list(shard_list)
     with Stage("extract_frames", MODULES, output) as stage:
-        if stage.is_finished(
+        if stage.reuse(
             specification.model_dump(mode="json"),
             {shard_list: videos_digest(videos)},
             {"ffmpeg": ffmpeg_version()}

@@ -301,6 +301,10 @@ class Shard:
         """The table of videos, in the order of the blob."""
         return self._tables.videos
 
+    def video_digest(self, id: str) -> str:
+        """Return the SHA-256 of one video's frames."""
+        return self._tables.digests[self.index[id]]
+
     @cached_property
     def index(self) -> dict[str, int]:
         """Position of each video id in ``videos``."""

@@ -9,8 +9,6 @@ from pydantic import AfterValidator, Field, model_validator
 
 from pipeline_lib.configuration.networks import ImageNet, NetworkOptions
 
-SHAPES_NO_ARTIFACT = True
-
 LAST_LAYER = 10
 """The number of Inception's highest layer that may convolve over time (S3D-G, Figure 2)."""
 

@@ -8,8 +8,6 @@ from types import FrameType
 
 import psutil
 
-SHAPES_NO_ARTIFACT = True
-
 PATIENCE_SECONDS = 1.0
 """A terminal's Ctrl-C reaches the jobs by itself, so that most have ended after this."""
 LIMIT_SECONDS = 20.0

@@ -1,6 +1,5 @@
 """From a checked configuration to jobs: what each stage gets, and which artifacts a target asks for."""
 
-import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
@@ -28,13 +27,11 @@ from pipeline_lib.configuration.specification import (
 )
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.annotation_files import files_below
-from pipeline_lib.manifests.code import manifest_modules
 from pipeline_lib.models.catalog import NETWORKS
 from pipeline_lib.planning.fidelity import as_published, differences
-from pipeline_lib.planning.networks_as_they_are import fetch_named_weights
 from pipeline_lib.planning.run import Run, with_sources
 from pipeline_lib.planning.sharding import with_shards
-from pipeline_lib.planning.starts import check_fetchable, check_starts
+from pipeline_lib.planning.starts import check_starts
 
 LONGEST_NAME = 80
 SUBSETS = ("train", "validation")
@@ -271,38 +268,13 @@ class Plan:
         return ManifestSpecification(name=name, dataset=dataset)
 
     def annotation_files(self, name: str) -> list[str]:
-        """The files whose change redoes the manifest: the lists, every file in folders of lists, the whole's summary.
-
-        Raises:
-            UserError: a name holds braces.
-        """
-        dataset = self.dataset(name)
-        files = [] if dataset.subset_of is None else [str(self.layout.summary(dataset.subset_of))]
+        """List the files that a manifest is read from: annotations, everything in folders of them, and filters."""
+        dataset, files = self.dataset(name), list[str]()
         for value in (*dataset.annotations.values(), dataset.filter.ids, dataset.filter.classes):
             if value is not None:
                 path = Path(value)
                 files += map(str, files_below(path)) if path.is_dir() else [value]
-        for file in files:
-            if "{" in file or "}" in file:
-                raise UserError(
-                    f"datasets.{name}: Snakemake takes the braces in {file} for a wildcard. Rename the list or its "
-                    "folder."
-                )
         return files
-
-    def shard_list(self, dataset: str, shard: str) -> Path:
-        """The list of a shard's videos, after the manifest is built.
-
-        Raises:
-            UserError: the list is missing.
-        """
-        path = self.layout.shard_list(dataset, shard)
-        if not path.exists():
-            raise UserError(
-                f"{path} is missing, though the manifest of {dataset} is built. "
-                f"Build it again: --forcerun manifest, or delete {self.layout.manifest_folder(dataset)}."
-            )
-        return path
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpecification:
         """What ``extract-frames`` gets."""
@@ -321,16 +293,8 @@ class Plan:
             frame_format=frame_format,
             motion=motion,
             motion_kind=kind,
-            # Another device must not compute again what needs none.
             device=self.configuration.hardware.device if kind.uses_gpu else "auto",
         )
-
-    def with_same_flow(self, dataset: str, frame_format: str, motion: str, others: Iterable[str]) -> str:
-        """What ``extract-motion --beside`` gets: those of the other kinds for which the same flow is computed."""
-        kinds = self.configuration.motions
-        flow = kinds[motion].flow
-        same = [name for name in others if name != motion and flow is not None and kinds[name].flow == flow]
-        return json.dumps([self.motion(dataset, frame_format, name).model_dump(mode="json") for name in same])
 
     def proposals(self, dataset: str, frame_format: str, proposals: str) -> ProposalsSpecification:
         """What ``propose`` gets."""
@@ -342,10 +306,6 @@ class Plan:
             proposals=settings,
             device=self.configuration.hardware.device if isinstance(settings, PersonDetector) else "auto",
         )
-
-    def manifest_modules(self, name: str) -> list[str]:
-        """The modules that build a dataset's manifest."""
-        return manifest_modules(self.dataset(name))
 
     # Targets and reports
 
@@ -359,19 +319,6 @@ class Plan:
         refuse_misfits(self.configuration, NETWORKS, dict.fromkeys(run.experiment for run in runs))
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
-
-    def check_fetchable(self, name: str, *, is_dry: bool) -> None:
-        """Check that the public weights behind a target are there or can be fetched; a dry run only warns.
-
-        Those of networks that compute motion and proposals are fetched at once, unless the run is dry.
-
-        Raises:
-            UserError: they are not, and something would run.
-        """
-        runs = with_sources(self.runs(*self.experiments_of(name)))
-        check_fetchable(runs, is_dry=is_dry)
-        if not is_dry:
-            fetch_named_weights(runs)
 
     def results(self, name: str) -> list[Path]:
         """The figures of a target: metrics of every run and protocol, and retrieval if it is configured."""
@@ -392,17 +339,6 @@ class Plan:
             *(path for path in pictured if path is not None),
             *(run.weights for run in runs if isinstance(run.entry, Experiment)),
         ]
-
-    def intermediates(self, name: str) -> list[Path]:
-        """The shards and weights behind a target, with all that its experiments start or learn from.
-
-        Snakemake makes a deleted file again only if a target names it; a finished report is not made again, so its
-        inputs are not either.
-        """
-        runs = with_sources(self.runs(*self.experiments_of(name)))
-        trained = [run for run in runs if isinstance(run.entry, Experiment)]
-        files = [path for run in trained for path in (*run.training_shards, *run.source_weights, run.weights)]
-        return list(dict.fromkeys(files))
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
         """What the papers print for an experiment, the tables that are asked for before the others."""

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.configuration.experiments import IMAGENET, IMPORTED, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.networks import ImageNet
@@ -373,25 +372,6 @@ class Run:
             flow_start=None if self.flow_start is None else str(self.flow_start),
             hardware=self.configuration.hardware,
         )
-
-    def check_trial(self) -> None:
-        """Refuse a trial in the place of a longer training, which may have taken weeks, whether it has ended or not.
-
-        Raises:
-            UserError: there are weights, or checkpoints, of more steps.
-        """
-        trial = self.configuration.trial
-        if trial == 1:
-            return
-        record = read_record(self.weights) or {}
-        steps = [record.get("parameters", {}).get("recipe", {}).get("steps", 0)]
-        steps += [int(path.stem.removeprefix("step_")) for path in self.folder.glob("checkpoints/step_*.pt")]
-        if max(steps) > self.training.recipe.steps:
-            raise UserError(
-                f"trial: {trial:g} would replace the training in {self.folder}, which has done {max(steps):,} steps, "
-                f"by one of {self.training.recipe.steps:,}. Give the trial an output of its own: `--config "
-                f"trial={trial:g} output={self.layout.root}_trial`; or delete that folder."
-            )
 
     def evaluation(self, protocol: str) -> EvaluationSpecification:
         """What ``evaluate``, ``retrieve`` and the Grad-CAM of the report get."""

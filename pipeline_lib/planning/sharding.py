@@ -4,10 +4,8 @@ The number follows from how many videos are listed when the manifest is first ma
 depends on it, so that another number would make all frames and all motion again.
 """
 
-from contextlib import suppress
-
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.configuration.data import MOST_SHARDS, Dataset
 from pipeline_lib.configuration.presence import missing_data
@@ -61,18 +59,11 @@ def _num_listed(dataset: Dataset) -> int | None:
 
 
 def recorded_shards(layout: Layout, name: str) -> int | None:
-    """The shards of a dataset's manifest; None without a manifest."""
+    """Return the number of shards of a dataset's last manifest, even if it has been deleted; None if there was none."""
     path = layout.summary(name)
-    record = read_record(path) if path.is_file() else None
+    record = read_state(layout, str(layout.key(path))).description or (read_record(path) if path.is_file() else None)
     number: int | None = (record or {}).get("parameters", {}).get("dataset", {}).get("num_shards")
     return number
-
-
-def _remembered(layout: Layout, name: str) -> int | None:
-    try:
-        return int(layout.chosen_shards(name).read_text(encoding="utf-8"))
-    except (OSError, ValueError):
-        return None
 
 
 def with_shards(configuration: Configuration, layout: Layout) -> Configuration:
@@ -81,7 +72,7 @@ def with_shards(configuration: Configuration, layout: Layout) -> Configuration:
     for name, dataset in datasets.items():
         if dataset.num_shards is not None or dataset.subset_of is not None:
             continue
-        number = recorded_shards(layout, name) or _remembered(layout, name)
+        number = recorded_shards(layout, name)
         if number is None:
             listed = _num_listed(dataset)
             number = None if listed is None else shards_for(listed)
@@ -90,11 +81,3 @@ def with_shards(configuration: Configuration, layout: Layout) -> Configuration:
         if dataset.subset_of is not None:
             datasets[name] = dataset.model_copy(update={"num_shards": datasets[dataset.subset_of].num_shards})
     return configuration.model_copy(update={"datasets": datasets})
-
-
-def remember_shards(layout: Layout, name: str) -> None:
-    """Note the shards of a manifest that exists, because Snakemake deletes a manifest before it is made again."""
-    number = recorded_shards(layout, name)
-    if number is not None and number != _remembered(layout, name):
-        with suppress(OSError):
-            write_bytes(layout.chosen_shards(name), f"{number}\n".encode())

@@ -14,7 +14,14 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.layout import GENERATED, METRICS, RETRIEVAL, SCORES, SUMMARY, WEIGHTS, Layout
-from pipeline_lib.artifacts.records import Record, content_digest, contents_digest, read_metadata, read_record
+from pipeline_lib.artifacts.records import (
+    Record,
+    code_label,
+    content_digest,
+    contents_digest,
+    read_metadata,
+    read_record,
+)
 from pipeline_lib.artifacts.sealing import DamageError
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.errors import UserError
@@ -79,8 +86,7 @@ def _made(artifact: Path, record: Record) -> list[str]:
     """How an artifact was made, from its record, and where and when, from its sidecar."""
     facts = []
     if "digest" in record:
-        code = str(record.get("code", "unknown"))
-        facts.append(f"stage {record.get('stage')}, origin {record['digest'][:16]}, code {code[:16]}")
+        facts.append(f"stage {record.get('stage')}, origin {record['digest'][:16]}, code {code_label(record)}")
     chosen = record.get("parameters", {}).get("filter")
     if isinstance(chosen, dict) and any(value for name, value in chosen.items() if name != "seed"):
         facts.append(f"filter {json.dumps({name: value for name, value in chosen.items() if value}, sort_keys=True)}")
@@ -165,7 +171,7 @@ class Chain:
             other = "digest" in record and told is not None and record["digest"] != told
             return Link(name, facts, f"not of this {carrier.name}" if other else "", follows, record)
         facts += _made(first, record)
-        kinds = Counter((str(one.get("code"))[:16], _versions(one)) for one in records)
+        kinds = Counter((code_label(one), _versions(one)) for one in records)
         for (code, versions), count in list(kinds.items())[1:]:
             facts.append(f"but {count} of the files by code {code} with {versions or 'unknown versions'}")
         named = [{**one.get("inputs", {}), **one.get("beside", {})} for one in records]

@@ -10,11 +10,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib import __version__
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import (
-    LIBRARY_VERSION,
     Record,
+    code_label,
     content_digest,
     distribution_versions,
     read_record,
@@ -122,7 +123,7 @@ def _origins(layout: Layout, paths: Sequence[Path]) -> tuple[list[tuple[str, str
             {
                 "name": layout.key(path) or path.name,
                 "digest": str(record["digest"]),
-                "code": str(record.get("code", "")),
+                "code": code_label(record),
                 "inputs": sorted((str(name), str(value)) for name, value in record.get("inputs", {}).items()),
             }
         )
@@ -178,7 +179,7 @@ def page(
             (name, json.dumps(metadata.get("specification", {}), indent=2, sort_keys=True, ensure_ascii=False))
             for name, metadata in report.trainings.items()
         ],
-        library=LIBRARY_VERSION,
+        library=__version__,
         record=record or {},
     )
 
@@ -199,7 +200,7 @@ def write_report(specification: ReportSpecification, root: Path, output: Path) -
         shown, mistakes = galleries(report), mistake_galleries(report, compare(report))
         inputs = {path: content_digest(path) for path in shown_artifacts(report, shown, mistakes)}
         versions = distribution_versions(["jinja2", "matplotlib", "numpy", "scipy", "opencv-contrib-python-headless"])
-        if not stage.is_finished(specification.model_dump(mode="json"), inputs, versions):
+        if not stage.reuse(specification.model_dump(mode="json"), inputs, versions):
             write_page(output, page(report, shown, with_placeholder(stage.record), mistakes))
             stage.finish({"artifacts": len(inputs)})
         # Beside the page and never in it: other machines take other times.

@@ -5,6 +5,7 @@ sidecar (a copy may have left it out) an artifact's own checksums cover all that
 """
 
 import os
+import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
@@ -26,7 +27,7 @@ from pipeline_lib.artifacts.layout import (
 )
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import check_beside, check_weights_file
-from pipeline_lib.artifacts.sealing import DamageError, read_sealed_json, remaking
+from pipeline_lib.artifacts.sealing import DamageError, read_sealed_json
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.shards import Shard
@@ -41,11 +42,10 @@ _MADE_TOGETHER = {SUMMARY: [MANIFEST], SCORES: [METRICS], WEIGHTS: [TRAINING_LOG
 
 @dataclass(frozen=True)
 class Finding:
-    """A damaged or missing artifact: its path, what is wrong, and the command that makes it again, if a rule does."""
+    """A corrupt or missing file, and what is wrong with it."""
 
     path: Path
     what: str
-    command: str | None
 
 
 @dataclass
@@ -73,12 +73,6 @@ class Verification:
         """Whether nothing is damaged, missing or unreadable."""
         return not (self.damaged or self.missing or self.unreadable)
 
-    def commands(self) -> list[str]:
-        """The commands that make all findings again: one of Snakemake for all that rules make."""
-        found = dict.fromkeys(one.command for one in (*self.damaged, *self.missing) if one.command is not None)
-        targets = " ".join(command.rpartition(" -- ")[2] for command in found)
-        return [f"snakemake --cores all --forcerun {targets} -- {targets}"] if targets else []
-
     def lines(self) -> list[str]:
         """The findings as text."""
         lines = []
@@ -88,12 +82,9 @@ class Verification:
                 lines += [f"  {one.path}: {one.what}" for one in findings]
         if self.unreadable:
             lines += ["not read, because the disk did not answer:", *(f"  {text}" for text in self.unreadable)]
-        by_hand = [one.path for one in (*self.damaged, *self.missing) if one.command is None]
-        if by_hand:
-            lines.append("delete these, and give the command that made them again where you need them:")
-            lines += [f"  {path}" for path in by_hand]
-        if self.commands():
-            lines += ["make again (with the --configfile of its run):", *(f"  {text}" for text in self.commands())]
+        if self.damaged:
+            lines.append("delete the damaged files, then run your target again:")
+            lines.append(f"  rm -- {shlex.join(str(finding.path) for finding in self.damaged)}")
         lines.append(
             f"{self.num_files} files ({self.num_bytes / 1e9:.2f} GB) checked: "
             f"{len(self.damaged)} damaged, {len(self.missing)} missing"
@@ -229,14 +220,14 @@ def verify(folder: Path, num_workers: int) -> Verification:
                 continue
             kind, what = result
             if kind == "damaged":
-                found.damaged.append(Finding(path, what, remaking(path)))
+                found.damaged.append(Finding(path, what))
             elif kind == "unreadable":
                 found.unreadable.append(what)
             else:
                 found.unknown.append(path)
     for path, what in companions.items():
         if not path.exists():
-            found.missing.append(Finding(path, what, remaking(path)))
+            found.missing.append(Finding(path, what))
     for findings in (found.damaged, found.missing):
         findings.sort(key=lambda one: one.path)
     found.unknown.sort()

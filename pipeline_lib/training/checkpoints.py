@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from pipeline_lib.artifacts.atomic import atomic_path, write_bytes
+from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.plain_data import parse_json
 
 
@@ -32,8 +32,7 @@ class Checkpoints:
 
     Args:
         folder: where they lie; it is made if it does not exist.
-        digest: of specification, code and inputs. A training does not continue from checkpoints of another digest,
-            because with a changed λ it would "finish" at once from an old one; they are set aside.
+        digest: of the training's provenance. ``store.claim`` keeps the checkpoints of other digests apart.
         keep: how many of the last ones are kept; the best one is kept as well.
     """
 
@@ -97,21 +96,6 @@ class Checkpoints:
                 # A file system without hard links.
                 shutil.copyfile(written, temporary)
 
-    def set_aside_others(self) -> None:
-        """Move a folder whose checkpoints have another digest out of the way, to ``{folder}.aside`` (one is kept)."""
-        digests = {header["digest"] for path in self.paths() if (header := self._header(path)) is not None}
-        marker = self.folder / "digest"
-        if marker.is_file():
-            digests.add(marker.read_text())
-        if digests - {self.digest}:
-            aside = self.folder.with_name(self.folder.name + ".aside")
-            shutil.rmtree(aside, ignore_errors=True)
-            self.folder.rename(aside)
-            print(f"specification, code or inputs changed: earlier checkpoints set aside in {aside}", file=sys.stderr)
-        # Written atomically, because a half-written marker would look like another origin.
-        if not marker.is_file():
-            write_bytes(marker, self.digest.encode())
-
     def latest(self) -> tuple[int, dict[str, Any]] | None:
         """Step and state of the last undamaged checkpoint, or None. Damaged ones are removed and named.
 
@@ -142,7 +126,7 @@ class Checkpoints:
                 content = file.read()
         except FileNotFoundError:
             return None
-        if _sha256(header, content) != header["sha256"]:
+        if _sha256(header, content) != header["sha256"] or self.digest not in ("", header["digest"]):
             return None
         state: dict[str, Any] = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
         return int(header["step"]), state

@@ -13,6 +13,7 @@ from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.store import claim
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.sampling import INITIALIZATION, generator
@@ -87,13 +88,7 @@ def train(
     prepare_torch(specification.hardware, device)
     with (
         joined(device.type) as ranks,
-        Stage(
-            "train",
-            training_modules(specification),
-            output / WEIGHTS,
-            [output / TRAINING_LOG, output / SPECIFICATION],
-            exclusive=ranks.is_first,
-        ) as stage,
+        Stage("train", training_modules(specification), output / WEIGHTS, exclusive=ranks.is_first) as stage,
     ):
         if device.type == "cuda":
             device = torch.device("cuda", ranks.local_rank)
@@ -106,13 +101,13 @@ def train(
         lists = {"clips": index}
         if validation_index is not None and recipe.validation_steps:
             lists["validation"] = validation_index
-        if ranks.from_first(is_finished(stage, specification, layout, lists, device)):
+        if ranks.from_first(reuse_weights(stage, specification, layout, lists, device)):
             return 0
         if not recipe.steps:
             if ranks.is_first:
                 network = first_network(specification, layout, index.classes, ranks)
                 write_artifacts(output, network, b"", specification, index, stage, {})
-                stage.finish({})
+                stage.finish({}, [output / TRAINING_LOG, output / SPECIFICATION])
             ranks.barrier()
             return 0
         plan = plan_batches(recipe, ranks.num_ranks, recipe.synchronize_batch_norm)
@@ -166,7 +161,7 @@ def train(
         # What is written on the way.
         checkpoints = Checkpoints(output / "checkpoints", stage.record["digest"], recipe.keep_checkpoints)
         if ranks.is_first:
-            checkpoints.set_aside_others()
+            claim(checkpoints.folder, checkpoints.digest)
         ranks.barrier()
         log = checkpoints.folder / TRAINING_LOG
         label = f"train {specification.experiment} {specification.split}-{specification.seed}"
@@ -199,7 +194,7 @@ def train(
                 network = trainer.final_network()
                 found = {} if starts is None else {"motion_starts": starts._asdict()}
                 write_artifacts(output, network, metrics.log, specification, index, stage, found)
-                stage.finish(figures(trainer) | found)
+                stage.finish(figures(trainer) | found, [output / TRAINING_LOG, output / SPECIFICATION])
                 ranks.say(f"time in this run: {shares(trainer.times.summary())}")
                 checkpoints.remove()
         ranks.barrier()
@@ -226,7 +221,7 @@ def memory_message(specification: TrainingSpecification, plan: BatchPlan) -> str
 def prepare_torch(hardware: Hardware, device: torch.device) -> None:
     """Set the process up: threads and deterministic kernels.
 
-    On the CPU the number of threads is part of the specification, because the order of float sums follows from it.
+    On the CPU the number of threads is fixed by the configuration, because the order of float sums follows from it.
     """
     if device.type == "cpu":
         torch.set_num_threads(hardware.num_threads)
@@ -247,20 +242,20 @@ def build_objective(specification: TrainingSpecification) -> TrainingObjective:
     return objective
 
 
-def is_finished(
+def reuse_weights(
     stage: Stage,
     specification: TrainingSpecification,
     layout: Layout,
     lists: Mapping[str, ClipIndex],
     device: torch.device,
 ) -> bool:
-    """Describe the training by all that determines its result, and say whether the result exists already.
+    """Describe the training by all that determines its result, and return whether that result exists.
 
     Raises:
         UserError: the teacher's weights or those that it starts from are missing.
     """
-    parameters = specification.model_dump(mode="json") | {name: index.digest for name, index in lists.items()}
-    inputs = {name: value for index in lists.values() for name, value in index.inputs.items()}
+    parameters = specification.identity | {name: index.digest for name, index in lists.items()}
+    inputs = {}
     further = further_starts(specification, layout).values()
     teacher = teacher_path(specification, layout)
     for path in (*([] if teacher is None else [teacher]), *start_paths(specification, layout).values(), *further):
@@ -270,7 +265,8 @@ def is_finished(
     versions = torch_versions(device.type)
     versions |= distribution_versions(["numpy", "simplejpeg", "opencv-contrib-python-headless"])
     summary = layout.summary(specification.dataset)
-    return stage.is_finished(parameters, inputs, versions, {summary: content_digest(summary)})
+    shards = {name: value for index in lists.values() for name, value in index.inputs.items()}
+    return stage.reuse(parameters, inputs, versions, shards | {summary: content_digest(summary)})
 
 
 def teacher_path(specification: TrainingSpecification, layout: Layout) -> Path | None:
@@ -410,8 +406,6 @@ def write_artifacts(
 
     ``found`` is what the training found out about its clips, for the weights' metadata.
     """
-    # If something fails in between, those of an earlier training would lie beside this one's log.
-    stage.output.unlink(missing_ok=True)
     write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
     write_bytes(output / TRAINING_LOG, log)
     save_weights(

@@ -1,7 +1,11 @@
 # For one machine; Snakemake uses this profile by default.
 rerun-incomplete: true
+# The workflow compares parameters, code and inputs itself (docs/reruns.md). These two triggers are for downloads.
+rerun-triggers: [mtime, params]
 show-failed-logs: true
 keep-going: true
+# All GPUs of this machine, in thousandths.
+resources: [gpu_permille=1000]
 # With thousands of ready jobs Snakemake's default scheduler starts 1.6 jobs/s, this one 50.
 scheduler: greedy
 scheduler-subsample: 200

@@ -8,6 +8,7 @@ retries: 8
 slurm-status-command: squeue                  # works without accounting; use sacct if there is slurmdbd
 slurm-init-seconds-before-status-checks: 5
 slurm-requeue: true                           # after a node failure or a preemption
+slurm-logdir: output/logs/slurm               # SLURM's own output, beside the stages' logs
 latency-wait: 30                              # seconds that a shared file system may take to show a file
 rerun-incomplete: true
 keep-going: true

@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
@@ -59,17 +60,14 @@ class Outcome:
 
     @property
     def jobs(self) -> Counter[str]:
-        """How often each rule ran, or would run."""
-        return Counter(re.findall(r"^(?:local)?(?:rule|checkpoint) (\w+):$", self.text, re.MULTILINE))
+        """How often each rule ran, or would run. The rule that stands for a requested file is left out."""
+        rules = re.findall(r"^(?:local)?(?:rule|checkpoint) (\w+):$", self.text, re.MULTILINE)
+        return Counter(rule for rule in rules if rule != "file")
 
     @property
-    def outputs(self) -> set[str]:
-        """The experiments, shards and evaluations that were made, or would be."""
-        return {
-            path
-            for line in re.findall(r"^    output: (.*)$", self.text, re.MULTILINE)
-            for path in line.removesuffix(" (update)").split(", ")
-        }
+    def folders(self) -> set[str]:
+        """The folders of the artifacts that were made, or would be, below the output root."""
+        return set(re.findall(r"^    output: output/\.jobs/(.*)/[^/]+/[^/]+$", self.text, re.MULTILINE))
 
 
 class Run(subprocess.Popen[str]):
@@ -94,6 +92,19 @@ class Project:
     def command(self, *arguments: str) -> list[str]:
         overlay = ["--configfile", "small.yaml"] if (self.folder / "small.yaml").exists() else []
         return [sys.executable, "-m", "snakemake", "--cores", "2", *overlay, "--", *arguments]
+
+    def cli(self, *arguments: str) -> list[str]:
+        return [warm.python(), "-m", "pipeline_lib", *arguments]
+
+    def log(self, *parts: str) -> str:
+        """Read the newest log of a job; empty if there is none yet."""
+        paths = list(self.output.joinpath("logs", *parts).glob("*.log"))
+        return max(paths, key=lambda path: path.stat().st_mtime_ns).read_text() if paths else ""
+
+    def resumed_step(self, experiment: str) -> int:
+        """Return the step of the checkpoint from which the last training job continued, or 0."""
+        match = re.search(r"after step (\d+)$", self.log("train", experiment, "1-0"), re.MULTILINE)
+        return int(match[1]) if match else 0
 
     def start(
         self,
@@ -151,6 +162,17 @@ def program(pid: int) -> psutil.Process:
     """The process itself, or the one that the warm process runs for it."""
     process = psutil.Process(pid)
     return psutil.Process(int(process.name())) if process.name().isdigit() else process
+
+
+def workers(project: Project, command: str) -> list[psutil.Process]:
+    """Find the running processes of one stage command in the project's folder."""
+    processes = []
+    for process in psutil.process_iter():
+        with suppress(psutil.Error):
+            words = process.cmdline()
+            if process.cwd() == str(project.folder) and "pipeline_lib" in words and command in words:
+                processes.append(program(process.pid))
+    return processes
 
 
 def copy_sources(repository: Path, folder: Path) -> Project:

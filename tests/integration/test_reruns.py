@@ -1,27 +1,28 @@
-"""What runs again after which edit, and what does not: on a finished small demo."""
+"""The rerun matrix: what real Snakemake runs after each kind of change to a finished small demo."""
 
-import re
+import json
+import os
+import random
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
-from small_project import Outcome, Project
+import pytest
+from small_project import Project, copy_sources, wait_for, workers
 
+from pipeline_lib import __version__
+from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.media.shards import Shard
 
-FINAL = ("experiments", "evaluations", "frames", "motion")
-
-
-def made(outcome: Outcome) -> set[str]:
-    """Experiments, shards and evaluations that a run makes, by the folders that name them."""
-    return {"/".join(path.split("/")[1:-1]) for path in outcome.outputs if path.startswith("output/")}
-
-
-def when_trained(project: Project) -> dict[Path, str]:
-    """The sidecars of all trainings, which say when they ended."""
-    return {path: path.read_text() for path in project.output.glob("experiments/*/*/weights.safetensors.run.json")}
-
-
-D3D_AND_FOLLOWERS = {
+TEACHER, STUDENT, BASELINE = (
+    f"output/experiments/{name}_demo/1-0/weights.safetensors" for name in ("teacher", "d3d", "baseline")
+)
+STUDENT_METRICS = "output/evaluations/d3d_demo/1-0/two_clips/metrics.json"
+FRAMES = "output/frames/generated/short64_native"
+FLOW = "output/motion/generated/short64_native/tvl1_small"
+DEMO = "workflow/experiments/demo.yaml"
+STUDENT_AND_FOLLOWERS = {
     "experiments/d3d_demo/1-0",
     "evaluations/d3d_demo/1-0/two_clips",
     "experiments/d3d_demo_transfer/1-0",
@@ -30,173 +31,304 @@ D3D_AND_FOLLOWERS = {
 }
 
 
-def test_a_finished_run_has_nothing_to_do(project: Project) -> None:
-    before = {path: path.stat().st_mtime_ns for path in project.output.rglob("*.h5")}
-    outcome = project.succeed("demo")
-    assert "Nothing to be done" in outcome.text
-    assert not outcome.jobs
-    assert before == {path: path.stat().st_mtime_ns for path in project.output.rglob("*.h5")}
+def computed(project: Project, *arguments: str, options: tuple[str, ...] = ()) -> set[str]:
+    """Run Snakemake, and return the artifacts that were really computed: their sidecars are new."""
+    before = {path.read_text() for path in project.output.rglob("*.run.json")}
+    project.succeed(*arguments, options=options)
+    sidecars = [path for path in project.output.rglob("*.run.json") if path.read_text() not in before]
+    return {str(path.relative_to(project.folder)).removesuffix(".run.json") for path in sidecars}
 
 
-def test_lists_as_new_as_a_fresh_clones_rerun_nothing(project: Project) -> None:
-    # Without its memory Snakemake has only the files' times.
-    shutil.rmtree(project.folder / ".snakemake")
-    for path in (project.folder / "data").glob("*.csv"):
-        path.touch()
-    assert "Nothing to be done" in project.plan("demo").text
+def snapshot(folder: Path) -> dict[Path, tuple[int, int]]:
+    return {path: (path.stat().st_size, path.stat().st_ctime_ns) for path in folder.rglob("*")}
 
 
-def test_another_weight_reruns_that_distillation_and_what_follows_from_it(project: Project) -> None:
-    project.edit("workflow/experiments/demo.yaml", "weight: 100.0", "weight: 50.0")
-    outcome = project.plan("demo")
-    assert made(outcome) == D3D_AND_FOLLOWERS
-    assert outcome.jobs["distill"] == 1
-    assert outcome.jobs["finetune"] == 1
-    assert not {"train_teacher", "train_baseline", "extract_frames", "extract_motion", "ensemble"} & set(outcome.jobs)
+def command(project: Project, *words: str) -> str:
+    done = subprocess.run(project.cli(*words), cwd=project.folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
-def test_an_ensemble_follows_its_members(project: Project) -> None:
-    project.edit(
-        "workflow/experiments/demo.yaml", "members: [baseline_demo, teacher_demo]", "members: [d3d_demo, teacher_demo]"
+def refresh_lock(project: Project) -> None:
+    """Do what a maintainer does before a commit."""
+    subprocess.run([sys.executable, "-m", "pipeline_lib.artifacts.fingerprint"], cwd=project.folder, check=True)
+
+
+def append(project: Project, path: str, text: str) -> None:
+    with open(project.folder / path, "a") as file:
+        file.write(text)
+
+
+def add_video(project: Project, subset: str) -> None:
+    append(project, f"data/{subset}.csv", (project.folder / "data/left_out.csv").read_text())
+
+
+# Nothing changed
+
+
+def test_another_clone_with_any_file_times_has_nothing_to_do(finished: Project, tmp_path: Path) -> None:
+    clone = copy_sources(finished.folder, tmp_path / "clone")
+    subprocess.run(["cp", "-a", "small.yaml", "data", "output", clone.folder], cwd=finished.folder, check=True)
+    rng = random.Random(0)
+    for path in clone.folder.rglob("*"):
+        if not path.is_relative_to(clone.folder / "pipeline_lib"):
+            os.utime(path, (rng.uniform(1e9, 1.7e9),) * 2)
+    before = snapshot(clone.output)
+    assert not clone.succeed("demo").jobs
+    assert snapshot(clone.output) == before
+    # No links, so that every way of copying works and costs the same.
+    assert all(
+        not path.is_symlink() and (path.is_dir() or path.stat().st_nlink == 1) for path in finished.output.rglob("*")
     )
-    assert made(project.plan("demo")) == {"evaluations/rgb_flow_demo/1-0/two_clips", "report"}
-    project.succeed("demo")
-    project.edit("workflow/experiments/demo.yaml", "weight: 100.0", "weight: 50.0")
-    assert made(project.plan("demo")) == D3D_AND_FOLLOWERS | {"evaluations/rgb_flow_demo/1-0/two_clips"}
 
 
-def test_flow_code_reruns_flow_and_what_follows_but_no_frames(project: Project) -> None:
-    file = project.folder / "pipeline_lib/flow/quantization.py"
-    file.write_text(file.read_text() + "\nEDITED = 1\n")
-    outcome = project.plan("demo")
-    jobs = set(outcome.jobs)
-    assert outcome.jobs["extract_motion"] == 2
-    assert {"train_teacher", "distill", "finetune"} <= jobs
-    assert not {"generate_videos", "manifest", "extract_frames", "train_baseline"} & jobs
+def test_planning_writes_nothing(project: Project) -> None:
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
+    add_video(project, "train")
+    before = snapshot(project.output)
+    assert project.plan("demo").jobs["manifest"] == 1
+    assert "extract_frames" in project.succeed("demo", options=("--rulegraph", "dot")).text
+    assert snapshot(project.output) == before
+    project.plan("demo", options=("--config", "output=new"))
+    assert not (project.folder / "new").exists()
 
 
-def test_docstrings_and_comments_rerun_nothing(project: Project) -> None:
-    for name in ("flow/quantization", "training/trainer", "media/frames_stage", "models/inception3d"):
-        path = f"pipeline_lib/{name}.py"
-        project.edit(path, '"""', '"""Edited: ')
-        file = project.folder / path
-        file.write_text(file.read_text() + "\n# Another comment.\n")
+def change_what_does_not_matter(project: Project) -> None:
+    """Apply an upstream refactoring, edit docstrings and runtime options, and update a library."""
+    project.edit("pipeline_lib/training/trainer.py", "\nclass Trainer", "\nREFACTORED = True\n\n\nclass Trainer")
+    append(project, "pipeline_lib/media/shards.py", "\nREFACTORED = True\n")
+    project.edit("pipeline_lib/configuration/training.py", "\n    mixing:", "\n    new_option: int = 3\n    mixing:")
+    refresh_lock(project)
+    project.edit("pipeline_lib/flow/quantization.py", '"""', '"""Edited. ')
+    project.edit(
+        "pipeline_lib/configuration/training.py", "new_option: int = 3\n", 'new_option: int = 3\n    """A text."""\n'
+    )
+    append(project, "pipeline_lib/models/inception3d.py", "\n# A comment.\n")
+    project.edit("small.yaml", "    checkpoint_steps: 2\n", "    checkpoint_steps: 7\n    log_steps: 3\n")
+    append(project, "small.yaml", "hardware: {compile: false, num_threads: 1, gpus_per_training: 4, device: cpu}\n")
+    (project.folder / "numpy-9.9.dist-info").mkdir()
+    (project.folder / "numpy-9.9.dist-info/METADATA").write_text("Name: numpy\nVersion: 9.9\n")
+
+
+def test_updates_docstrings_and_runtime_options_rerun_nothing(project: Project) -> None:
+    change_what_does_not_matter(project)
+    project.edit("small.yaml", "compile: false, num_threads: 1", "compile: true, num_threads: 2")
     outcome = project.plan("demo")
     assert not outcome.jobs, outcome.text
 
 
-def test_a_trial_never_replaces_a_longer_training(project: Project) -> None:
-    outcome = project.run("demo", options=("--config", "trial=0.1"))
-    assert outcome.status != 0 and "Traceback" not in outcome.text
-    assert re.search(r"error: trial: 0\.1 would replace .* output=output_trial", outcome.text)
-    assert project.plan("output/frames/generated/short64_native/000.h5", options=("--config", "trial=0.1")).jobs == {}
+def test_a_killed_training_resumes_after_updates_and_after_another_configuration(project: Project) -> None:
+    steps = "  baseline_demo: {recipe_changes: {steps: 40}, "
+    project.edit("small.yaml", "  baseline_demo: {", steps)
+    project.succeed(BASELINE)
+    expected = read_record(project.folder / BASELINE)
+    (project.folder / BASELINE).unlink()
+    with project.start(BASELINE) as snakemake:
+        wait_for(lambda: len(list((project.folder / BASELINE).parent.glob("checkpoints/step_*.pt"))) > 1)
+        for worker in workers(project, "train"):
+            worker.kill()
+        snakemake.communicate(timeout=120)
+    assert snakemake.returncode != 0, "the kill came too late"
+    project.edit("small.yaml", "{steps: 40}", "{steps: 2}")
+    project.succeed(BASELINE)
+    project.edit("small.yaml", "{steps: 2}", "{steps: 40}")
+    change_what_does_not_matter(project)
+    project.succeed(BASELINE)
+    assert project.resumed_step("baseline_demo") >= 4
+    record = read_record(project.folder / BASELINE)
+    assert record and expected and record["content"] == expected["content"]
+    assert (record["versions"]["numpy"], record["version"]) == ("9.9", __version__)
 
 
-def test_a_description_reruns_only_the_report(project: Project) -> None:
-    project.edit("workflow/experiments/demo.yaml", "Temporal stream (TV-L1 flow), the teacher", "The teacher")
-    assert made(project.plan("demo")) == {"report"}
+# Parameters and code
 
 
-def test_a_deleted_shard_is_made_again_with_what_needs_it(project: Project) -> None:
-    shard = project.output / "frames/generated/short64_native/000.h5"
-    original = shard.read_bytes()
-    shard.unlink()
+def test_a_parameter_reruns_what_depends_on_it_and_reverting_it_computes_nothing(project: Project) -> None:
+    original = {path: (project.folder / path).read_bytes() for path in (STUDENT, STUDENT_METRICS)}
+    project.edit(DEMO, "weight: 100.0", "weight: 50.0")
     outcome = project.plan("demo")
-    assert outcome.jobs["extract_frames"] == 1
-    assert outcome.jobs["extract_motion"] == 1
-    assert "manifest" not in outcome.jobs
-    trained = when_trained(project)
-    assert project.succeed("demo").jobs["distill"] >= 1
-    assert shard.read_bytes() == original
-    # The trainings behind it found that they had been done.
-    assert trained and trained == when_trained(project)
+    assert outcome.folders == STUDENT_AND_FOLLOWERS
+    assert "objective.weight: 100.0 → 50.0" in outcome.text
+    assert computed(project, STUDENT_METRICS) == {STUDENT, STUDENT_METRICS.replace("metrics.json", "scores.h5")}
+    assert (project.folder / STUDENT).read_bytes() != original[STUDENT]
+
+    project.edit(DEMO, "weight: 50.0", "weight: 100.0")
+    assert project.succeed("demo").jobs == {"restore": 2, "demo": 1}
+    assert {path: (project.folder / path).read_bytes() for path in original} == original
+
+    # The other run is kept until somebody asks for its space.
+    stored = list(project.output.glob("experiments/d3d_demo/1-0/.versions/*/*/weights.safetensors"))
+    assert len(stored) == 1
+    (project.folder / "other.yaml").write_text(
+        (project.folder / "small.yaml").read_text().replace("  d3d_demo: {", "  d3d_demo: {objective: {weight: 50.0}, ")
+    )
+    command(project, "gc", "--configfile", "small.yaml", "--keep", "other.yaml", "--yes")
+    assert str(stored[0].parent.relative_to(project.folder)) in command(project, "gc", "--configfile", "small.yaml")
+    assert stored[0].exists()
+    command(project, "gc", "--configfile", "small.yaml", "--yes")
+    assert not list(project.output.rglob(".versions/*/*"))
+    assert not project.plan("demo").jobs
 
 
-def test_a_failing_training_leaves_finished_weights_where_they_are(finished: Project, tmp_path: Path) -> None:
-    project = finished.copy(tmp_path / "clones" / "own" / "project")
-    # Snakemake's copy of these would lie below the project's own output.
-    shutil.copytree(project.output, tmp_path / "clones" / "output")
-    weights = "output/experiments/baseline_demo/1-0/weights.safetensors"
-    places = [project.folder / weights, tmp_path / "clones" / weights]
-    before = [path.read_bytes() for path in places]
-    options = ("--config", "output=../../output", "--forcerun", "extract_frames")
-    outcome = project.run(f"../../{weights}", options=(*options, "--set-resources", "train_baseline:launcher=false"))
-    assert outcome.status != 0 and outcome.jobs["train_baseline"] == 1, outcome.text
-    assert [path.exists() and path.read_bytes() for path in places] == before
+def test_gc_removes_an_experiment_that_the_configuration_no_longer_has(project: Project) -> None:
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {seeds: [5], ")
+    project.edit("small.yaml", ", seeds: [0]}", "}")
+    before = set(project.output.glob("[ef]*/*/*"))
+    command(project, "gc", "--configfile", "small.yaml", "--yes")
+    removed = {str(path.relative_to(project.output)) for path in before if not list(path.rglob("*.*"))}
+    assert removed == {"experiments/d3d_demo/1-0", "evaluations/d3d_demo/1-0"}
 
 
-def test_forcerun_does_what_it_says(project: Project) -> None:
-    outcome = project.plan("demo", options=("--forcerun", "distill"))
-    assert made(outcome) == D3D_AND_FOLLOWERS
-    before, weights = when_trained(project), "output/experiments/d3d_demo/1-0/weights.safetensors"
-    project.succeed(weights, options=("--forcerun", "distill"))
-    changed = {path for path, sidecar in when_trained(project).items() if sidecar != before[path]}
-    assert changed == {project.folder / f"{weights}.run.json"}, "trained anew, although nothing has changed"
+def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(project: Project) -> None:
+    project.edit(DEMO, "Temporal stream (TV-L1 flow), the teacher", "The teacher")
+    assert project.plan("demo").folders == {"report"}
+    project.edit(DEMO, "members: [baseline_demo, teacher_demo]", "members: [d3d_demo, teacher_demo]")
+    assert project.plan("demo").folders == {"evaluations/rgb_flow_demo/1-0/two_clips", "report"}
 
 
-def test_forced_trainings_lose_their_weights_only_when_they_begin(project: Project) -> None:
-    before = when_trained(project)
-    options = ("--forceall", "--set-resources", "extract_frames:max_failed_fraction=none", "--until", "train_baseline")
-    outcome = project.run("demo", options=options)
-    assert outcome.status != 0 and outcome.jobs["extract_frames"] and not outcome.jobs["train_baseline"], outcome.text
-    assert all(Path(str(path).removesuffix(".run.json")).exists() for path in before)
+def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
+    project.edit("pipeline_lib/configuration/objectives.py", "teacher_endpoint or self.endpoint", "endpoint")
+    outcome = project.plan("demo")
+    assert outcome.jobs["distill"] == 1 and "configuration.objectives:Distillation" in outcome.text
+    assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
 
 
-def test_one_more_video_redoes_one_shard_per_stage(project: Project) -> None:
-    """For real, since within one run Snakemake's triggers differ from those between runs."""
-    left_out = (project.folder / "data" / "left_out.csv").read_text()
-    train = project.folder / "data" / "train.csv"
-    train.write_text(train.read_text() + left_out)
-    motion = sorted((project.output / "motion/generated/short64_native/tvl1_small").glob("0*.h5"))
-    before = {path: path.stat().st_ino for path in motion}
-    outcome = project.succeed("output/experiments/teacher_demo/1-0/weights.safetensors")
-    assert outcome.jobs == {"manifest": 1, "extract_frames": 1, "extract_motion": 1, "train_teacher": 1}
-    assert sum(path.stat().st_ino != before[path] for path in motion) == 1
+def test_a_new_stage_version_reruns_that_stage(project: Project) -> None:
+    lock = json.loads((project.folder / "pipeline_lib/stages.lock").read_text())
+    lock["versions"]["pipeline_lib.training.objectives.distillation"] = 100
+    (project.folder / "pipeline_lib/stages.lock").write_text(json.dumps(lock))
+    assert project.plan("demo").folders == STUDENT_AND_FOLLOWERS
 
 
-def test_a_video_that_comes_to_the_training_list_gets_the_motion_that_only_trainings_read(project: Project) -> None:
-    place = "output/motion/generated/short64_native/frame_difference"
-    shards = [
-        f"{place}/{path.name}" for path in sorted((project.output / "frames/generated/short64_native").glob("0*.h5"))
-    ]
-    lists = [project.folder / "data" / f"{name}.csv" for name in ("train", "validation")]
-
-    def trained_on() -> set[str]:
-        return {Path(row.split(",")[0]).stem for row in lists[0].read_text().splitlines()[1:]}
-
-    def with_motion() -> set[str]:
-        return {Path(video.id).stem for path in shards for video in Shard(project.folder / path).videos}
-
-    project.succeed(*shards)
-    assert with_motion() == trained_on()
-    head, moved, *rest = lists[1].read_text().splitlines()
-    lists[1].write_text("\n".join([head, *rest]) + "\n")
-    lists[0].write_text(lists[0].read_text() + f"{moved}\n")
-    assert project.succeed(*shards).jobs == {"manifest": 1, "extract_motion_on_cpu": 1}
-    assert with_motion() == trained_on()
+def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Project) -> None:
+    append(project, "pipeline_lib/flow/quantization.py", "\nEDITED = 1\n")
+    outcome = project.plan("demo")
+    assert outcome.jobs["extract_motion"] == 2 and "pipeline_lib.flow.quantization" in outcome.text
+    assert {"train_teacher", "distill", "finetune"} <= set(outcome.jobs)
+    assert not {"generate_videos", "manifest", "extract_frames", "train_baseline"} & set(outcome.jobs)
+    assert computed(project, STUDENT) == {f"{FLOW}/000.h5", f"{FLOW}/001.h5"}
 
 
-def test_a_corrected_label_trains_again_after_an_interruption_too(project: Project) -> None:
-    """The manifest is made with the new labels and nothing else is, as after Ctrl-C; no frame has changed."""
-    summary = "output/manifests/generated/summary.json"
+# Videos
+
+
+@pytest.mark.parametrize("options", [(), pytest.param(("--persistence-backend", "db"), marks=pytest.mark.slow)])
+def test_a_new_video_redoes_one_shard_per_stage(project: Project, options: tuple[str, ...]) -> None:
+    add_video(project, "train")
+    jobs = project.succeed(TEACHER, options=options).jobs
+    assert jobs == {"manifest": 1, "extract_frames": 1, "extract_motion": 1, "train_teacher": 1}
+
+
+def test_a_new_validation_video_trains_nothing(project: Project) -> None:
+    add_video(project, "validation")
+    assert {path.split("/")[1] for path in computed(project, BASELINE)} == {"manifests", "frames"}
+
+
+def test_a_video_replaced_under_its_name_and_time_is_noticed(project: Project) -> None:
+    first, second = sorted((project.folder / "data/train").rglob("*.mp4"))[:2]
+    times = first.stat()
+    first.write_bytes(second.read_bytes())
+    os.utime(first, ns=(times.st_atime_ns, times.st_mtime_ns))
+    outcome = project.succeed(f"{FRAMES}/000.h5", f"{FRAMES}/001.h5")
+    assert outcome.jobs == {"manifest": 1, "extract_frames": 1} and "videos changed" in outcome.text
+
+
+def test_moved_videos_and_a_corrected_validation_label_keep_all_trainings(project: Project) -> None:
     rows = (project.folder / "data/validation.csv").read_text().splitlines()
     project.edit("data/validation.csv", rows[1], f"{rows[1].split(',')[0]},{rows[2].split(',')[1]}")
-    project.succeed(summary)
-    jobs = set(project.plan("demo").jobs)
-    assert "evaluate_run" in jobs and not {"train_teacher", "distill"} & jobs
+    (project.folder / "data").rename(project.folder / "moved")
+    overlay = project.folder / "small.yaml"
+    overlay.write_text(overlay.read_text().replace("data/", "moved/").replace("[data]", "[moved]"))
+    assert project.succeed(STUDENT_METRICS).jobs == {"manifest": 1, "evaluate_run": 1}
+
+
+@pytest.mark.slow
+def test_a_corrected_training_label_trains_again_and_keeps_the_shards(project: Project) -> None:
     rows = (project.folder / "data/train.csv").read_text().splitlines()
     project.edit("data/train.csv", rows[1], f"{rows[1].split(',')[0]},{rows[2].split(',')[1]}")
-    project.succeed(summary)
-    jobs = set(project.plan("demo").jobs)
-    assert {"train_teacher", "distill"} <= jobs and not {"extract_frames", "extract_motion"} & jobs
+    assert computed(project, TEACHER) == {"output/manifests/generated/summary.json", TEACHER}
 
 
-def test_videos_that_lie_elsewhere_now_keep_all_that_was_made_from_them(project: Project) -> None:
-    """For real, because a dry run cannot know that the new manifest will say the same."""
-    (project.folder / "data").rename(project.folder / "elsewhere")
-    lists = "{train: data/train.csv, validation: data/validation.csv}"
-    project.edit("small.yaml", lists, lists.replace("data", "elsewhere"))
-    project.edit("small.yaml", "videos: [data]", "videos: [elsewhere]")
-    assert set(project.succeed("demo").jobs) == {"manifest", "demo"}
-    # The page names the manifest's table, which says where the videos lie.
-    assert set(project.plan("demo").jobs) <= {"write_report", "demo"}
+@pytest.mark.slow
+def test_a_video_that_moves_to_the_training_subset_gets_the_motion_that_only_training_reads(project: Project) -> None:
+    shards = [f"output/motion/generated/short64_native/frame_difference/00{shard}.h5" for shard in (0, 1)]
+    train, validation = (project.folder / "data" / f"{name}.csv" for name in ("train", "validation"))
+
+    def assert_motion_of_training_videos() -> None:
+        stored = {Path(video.id).stem for path in shards for video in Shard(project.folder / path).videos}
+        assert stored == {Path(row.split(",")[0]).stem for row in train.read_text().splitlines()[1:]}
+
+    project.succeed(*shards)
+    assert_motion_of_training_videos()
+    head, moved, *rest = validation.read_text().splitlines()
+    validation.write_text("\n".join([head, *rest]) + "\n")
+    train.write_text(train.read_text() + f"{moved}\n")
+    assert project.succeed(*shards).jobs == {"manifest": 1, "extract_motion_on_cpu": 1}
+    assert_motion_of_training_videos()
+
+
+@pytest.mark.slow
+@pytest.mark.media
+def test_a_folder_dataset_notices_a_new_class_and_forgets_it_again(
+    sources: Project, media: Path, tmp_path: Path
+) -> None:
+    project, summary = sources.copy(tmp_path / "project"), "output/manifests/mine/summary.json"
+    (project.folder / "small.yaml").write_text("datasets: {mine: {format: folder, videos: [videos]}}")
+    clips = sorted((media / "jhmdb").rglob("*.mp4"))[:5]
+    for clip, label in zip(clips, "aabbc", strict=True):
+        (project.folder / "videos" / label).mkdir(parents=True, exist_ok=True)
+        if label == "c":
+            project.succeed(summary)
+        shutil.copyfile(clip, project.folder / "videos" / label / clip.name)
+    assert project.plan(summary).jobs == {"manifest": 1}
+    shutil.rmtree(project.folder / "videos/c")
+    assert not project.plan(summary).jobs
+
+
+# Lost and forced results
+
+
+def test_a_lost_or_corrupt_shard_recomputes_only_itself(project: Project) -> None:
+    frames, flow = project.folder / FRAMES / "000.h5", project.folder / FLOW / "001.h5"
+    original = frames.read_bytes(), flow.read_bytes()
+    frames.unlink()
+    flow.write_bytes(original[1][:3000])
+    outcome = project.succeed("demo", f"{FRAMES}/000.h5")
+    assert outcome.jobs == {"extract_frames": 1, "extract_motion": 1, "demo": 1}
+    assert (frames.read_bytes(), flow.read_bytes()) == original
+
+
+def test_deleting_frames_and_flow_keeps_results_finished(project: Project) -> None:
+    command(project, "gc", "--configfile", "small.yaml", "--intermediates")
+    assert list(project.output.glob("frames/*/*/*.h5"))
+    command(project, "gc", "--configfile", "small.yaml", "--intermediates", "--yes")
+    assert not list(project.output.glob("frames/*")) and not list(project.output.glob("motion/*"))
+    assert not project.plan("demo").jobs
+    # A new RGB evaluation needs its frames again, but no flow and no training.
+    (project.folder / STUDENT_METRICS).unlink()
+    jobs = project.succeed("demo").jobs
+    assert jobs == {"extract_frames": 2, "evaluate_run": 1, "write_report": 1, "demo": 1}
+
+
+def test_forcerun_trains_again_and_a_failure_loses_nothing(project: Project) -> None:
+    original = (project.folder / STUDENT).read_bytes()
+    assert computed(project, "demo", options=("--forcerun", "distill")) == {STUDENT}
+    assert (project.folder / STUDENT).read_bytes() == original
+    assert not project.plan("demo").jobs
+    failing = ("--forcerun", "distill", "--set-resources", "distill:launcher=false", "--keep-going")
+    assert project.run("demo", options=failing).status != 0
+    assert (project.folder / STUDENT).read_bytes() == original
+    assert not computed(project, "demo")
+
+
+# Refusals
+
+
+@pytest.mark.parametrize(
+    ("options", "target", "named"),
+    [(("--config", "output=s3://bucket/output"), "demo", "s3://bucket/output"), ((), "d3d_dmeo", "d3d_demo")],
+)
+def test_a_mistake_gets_one_message(project: Project, options: tuple[str, ...], target: str, named: str) -> None:
+    outcome = project.run(target, options=options)
+    assert outcome.status != 0 and named in outcome.text and "Traceback" not in outcome.text
+    assert not (project.folder / "s3:").exists()

@@ -23,7 +23,7 @@ def _make(
 ) -> bool:
     """Run a stage; True if it had to make the artifact."""
     with Stage("test", MODULES, output, others) as stage:
-        if stage.is_finished({"rate": rate}, inputs or {}, {}):
+        if stage.reuse({"rate": rate}, inputs or {}, {}):
             return False
         for other in others:
             other.write_text("beside")
@@ -50,8 +50,8 @@ def test_a_newer_library_makes_nothing_again(tmp_path: Path, monkeypatch: pytest
     assert _make(output)
     monkeypatch.setattr("platform.python_version", lambda: "4.0.0")
     with Stage("test", MODULES, output) as stage:
-        assert stage.is_finished({"rate": 1}, {}, {"torch": "3.0"})
-        assert not stage.is_finished({"rate": 2}, {}, {"torch": "3.0"})
+        assert stage.reuse({"rate": 1}, {}, {"torch": "3.0"})
+        assert not stage.reuse({"rate": 2}, {}, {"torch": "3.0"})
 
 
 def test_host_and_times_are_in_the_sidecar_alone(tmp_path: Path) -> None:

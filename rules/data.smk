@@ -1,0 +1,174 @@
+"""From videos to shards: manifests, frames, motion and proposals."""
+
+SHARD = ("{dataset}", "{frame_format}", "{shard}")
+MOTION_SHARD = ("{dataset}", "{frame_format}", "{motion}", "{shard}")
+PROPOSAL_SHARD = ("{dataset}", "{frame_format}", "{proposals}", "{shard}")
+
+VIDEOS = Artifact(LAYOUT.generated("{dataset}"), "generate", "{dataset}")
+MANIFEST = Artifact(LAYOUT.summary("{dataset}"), "manifest", "{dataset}")
+FRAMES = Artifact(LAYOUT.frames(*SHARD), "frames", *SHARD)
+MOTION = Artifact(LAYOUT.motion(*MOTION_SHARD), "motion", *MOTION_SHARD)
+STRENGTH = Artifact(LAYOUT.strength(*MOTION_SHARD), "strength", *MOTION_SHARD)
+PROPOSALS = Artifact(LAYOUT.proposals(*PROPOSAL_SHARD), "proposals", *PROPOSAL_SHARD)
+
+# Motions that share one flow. The first one's job computes all that are needed, and the others' jobs find them done.
+SAME_FLOW = {}
+for _name, _motion in CONFIG.motions.items():
+    if _motion.uses_gpu:
+        SAME_FLOW.setdefault(str(_motion.flow), []).append(_name)
+DETECTORS = [name for name, proposals in CONFIG.proposals.items() if proposals.source == "torchvision"]
+
+
+# Optional: no other stage asks for it. It has no code identity, because no edit should fetch videos again.
+rule fetch_videos:
+    input:
+        lambda wildcards: PLAN.download_lists(wildcards.source),
+    output:
+        LAYOUT.download_summary("{source}"),
+    log:
+        LAYOUT.log("download", "{source}"),
+    wildcard_constraints:
+        source=one_of(CONFIG.downloads),
+    # Compute nodes are often offline.
+    localrule: True
+    conda:
+        "../envs/download.yaml"
+    params:
+        specification=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
+    shell:
+        "exec python -m pipeline_lib download --specification {params.specification:q} --output {output:q} &> {log:q}"
+
+
+rule generate_videos:
+    input:
+        VIDEOS.inputs,
+    output:
+        VIDEOS.token,
+    log:
+        VIDEOS.log,
+    conda:
+        "../envs/media.yaml"
+    threads: cpu_threads(1, 2)
+    params:
+        arguments=VIDEOS.arguments,
+    shell:
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+checkpoint manifest:
+    input:
+        MANIFEST.inputs,
+    output:
+        MANIFEST.token,
+    log:
+        MANIFEST.log,
+    conda:
+        "../envs/media.yaml"
+    threads: cpu_threads(1, 2)
+    params:
+        arguments=MANIFEST.arguments,
+    shell:
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+rule extract_frames:
+    input:
+        FRAMES.inputs,
+    output:
+        FRAMES.token,
+    log:
+        FRAMES.log,
+    conda:
+        "../envs/media.yaml"
+    threads: shard_threads
+    params:
+        arguments=FRAMES.arguments,
+    shell:
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+rule extract_motion:
+    input:
+        MOTION.inputs,
+    output:
+        MOTION.token,
+    log:
+        MOTION.log,
+    wildcard_constraints:
+        motion=one_of(names[0] for names in SAME_FLOW.values()),
+    # Teachers wait for motion, so it runs before the baselines.
+    priority: 10
+    conda:
+        "../envs/flow.yaml"
+    threads: lambda wildcards: gpu_threads(1, shard_threads(wildcards))
+    resources:
+        launcher=launcher(1),
+        gpu_permille=gpu_permille(1),
+    params:
+        arguments=MOTION.arguments,
+    shell:
+        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+# After the first motion of all shards, or both jobs would compute the same flow at once.
+use rule extract_motion as extract_motion_later with:
+    wildcard_constraints:
+        motion=one_of(name for names in SAME_FLOW.values() for name in names[1:]),
+    priority: 9
+
+
+use rule extract_motion as extract_motion_on_cpu with:
+    wildcard_constraints:
+        motion=one_of(name for name, motion in CONFIG.motions.items() if not motion.uses_gpu),
+    threads: shard_threads
+    resources:
+        launcher="python",
+        gpu_permille=0,
+
+
+rule motion_strength:
+    input:
+        STRENGTH.inputs,
+    output:
+        STRENGTH.token,
+    log:
+        STRENGTH.log,
+    priority: 10
+    conda:
+        "../envs/training.yaml"
+    threads: CORES_PER_THREAD
+    params:
+        arguments=STRENGTH.arguments,
+    shell:
+        "exec python -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+rule propose:
+    input:
+        PROPOSALS.inputs,
+    output:
+        PROPOSALS.token,
+    log:
+        PROPOSALS.log,
+    wildcard_constraints:
+        proposals=one_of(DETECTORS),
+    priority: 1
+    conda:
+        "../envs/proposals.yaml"
+    threads: gpu_threads(1)
+    resources:
+        launcher=launcher(1),
+        gpu_permille=gpu_permille(1),
+    params:
+        arguments=PROPOSALS.arguments,
+    shell:
+        "exec {resources.launcher} -m pipeline_lib {params.arguments:q} &> {log:q}"
+
+
+use rule propose as propose_without_detector with:
+    wildcard_constraints:
+        proposals=one_of(name for name in CONFIG.proposals if name not in DETECTORS),
+    threads: CORES_PER_THREAD
+    resources:
+        launcher="python",
+        gpu_permille=0,
