@@ -1,10 +1,10 @@
-"""RandAugment, random erasing and the mixing of clips, by torchvision's own transforms.
+"""RandAugment, random erasing, MixUp and CutMix for video clips, built on torchvision.
 
-torchvision draws from torch's global generator. Here that generator is seeded before each draw with a number that is a
-function of (seed, purpose, sample or step), and put back afterwards. So what a clip goes through does not depend on the
-loader's workers, on the number of processes, on accumulation or on where a run was resumed.
+torchvision samples from torch's global RNG. We seed it from (seed, purpose, sample or step) before each call and
+restore it afterwards, so augmentations do not depend on the number of workers, the world size, gradient accumulation or
+resuming.
 
-torchvision is imported where it is used: it takes a second or two, and only some trainings need it.
+torchvision is imported lazily because it takes a second or two and not every run needs it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,7 +26,7 @@ _MOVES_PIXELS = frozenset({"ShearX", "ShearY", "TranslateX", "TranslateY", "Rota
 
 @contextmanager
 def seeded(seed: int, purpose: int, counter: int) -> Iterator[None]:
-    """Within the block torch's generator of the CPU is a function of the arguments; then it goes on as before."""
+    """Seed torch's CPU RNG from the arguments, and restore its state on exit."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(int(generator(seed, purpose, counter).integers(2**62)))
         yield
@@ -44,52 +44,43 @@ def _transform(num_ops: int, magnitude: int, operations: str) -> "v2.RandAugment
 
 
 def rand_augment(clip: np.ndarray, settings: RandAugment, seed: int, sample: int) -> np.ndarray:
-    """A clip after RandAugment: the same operations and magnitudes for all its frames.
+    """Apply RandAugment to a uint8 (T, H, W, 3) RGB clip, with the same operations for every frame.
 
-    Args:
-        clip: uint8 (T, H, W, 3), RGB.
-        settings: number, strength and kind of the operations.
-        seed: the run's.
-        sample: the global sample index.
-
-    Returns:
-        uint8 (T, H, W, 3). Pixels that come from outside the picture are black, torchvision's default.
+    ``sample`` is the global sample index. Geometric operations fill with black, as in torchvision.
     """
     from torchvision.tv_tensors import Video
 
     frames = Video(torch.from_numpy(clip).permute(0, 3, 1, 2))
     with seeded(seed, RAND_AUGMENT, sample):
-        changed = _transform(settings.num_ops, settings.magnitude, settings.operations)(frames)
-    result: np.ndarray = changed.as_subclass(torch.Tensor).permute(0, 2, 3, 1).numpy()
+        augmented = _transform(settings.num_ops, settings.magnitude, settings.operations)(frames)
+    result: np.ndarray = augmented.as_subclass(torch.Tensor).permute(0, 2, 3, 1).numpy()
     return result
 
 
 def draw_erased(settings: Erasing, side: int, seed: int, sample: int) -> list[int]:
-    """The rectangle that a clip loses: top, left, height and width, pixels; all 0 if it loses none.
+    """Sample the random erasing rectangle of a ``side`` × ``side`` clip, given its global sample index.
 
-    Args:
-        settings: probability and ranges.
-        side: of the clip, pixels.
-        seed: the run's.
-        sample: the global sample index.
+    Returns:
+        (top, left, height, width) in pixels, or all zeros if nothing is erased.
     """
     from torchvision.transforms import v2
 
     transform = v2.RandomErasing(settings.probability, settings.area, settings.aspect)
     with seeded(seed, ERASING, sample):
-        # The order of torchvision's `forward`: first whether, then where.
+        # Same RNG order as torchvision's `forward`: the coin flip first, then the rectangle.
         if torch.rand(1) >= transform.p:
             return [0, 0, 0, 0]
-        drawn = transform.make_params([torch.empty(1, side, side)])
-    # Without a value: none of ten rectangles fitted.
-    return [0, 0, 0, 0] if drawn["v"] is None else [int(drawn[key]) for key in "ijhw"]
+        params = transform.make_params([torch.empty(1, side, side)])
+    # `v` is None if all ten attempts failed to fit.
+    return [0, 0, 0, 0] if params["v"] is None else [int(params[key]) for key in "ijhw"]
 
 
 class Mixture(NamedTuple):
-    """How the clips of a step are mixed.
+    """MixUp or CutMix parameters of one step.
 
-    ``share``: λ, of a clip's own label, in [0, 1]. ``box``: left, top, right and bottom of what comes from the other
-    clip, pixels (CutMix); None blends all pixels (MixUp).
+    Attributes:
+        share: Weight λ of the clip's own label, in [0, 1].
+        box: CutMix region (left, top, right, bottom) in pixels, or None for MixUp.
     """
 
     share: float
@@ -97,13 +88,9 @@ class Mixture(NamedTuple):
 
 
 def draw_mixture(settings: Mixing, side: int, seed: int, step: int) -> Mixture | None:
-    """How a step mixes its clips, or None if it does not.
+    """Sample the MixUp or CutMix parameters of a step, or return None if the step is not mixed.
 
-    Args:
-        settings: α of each kind, and the probability.
-        side: of the clips, pixels.
-        seed: the run's.
-        step: of the training; all its clips are mixed alike, however they are divided over passes and processes.
+    All micro-batches and ranks of a step get the same parameters. ``side`` is the crop size in pixels.
     """
     from torchvision.transforms import v2
 
@@ -113,33 +100,33 @@ def draw_mixture(settings: Mixing, side: int, seed: int, step: int) -> Mixture |
         uses_cutmix = bool(settings.cutmix) and (not settings.mixup or bool(torch.rand(1) < 0.5))
         if not uses_cutmix:
             return Mixture(v2.MixUp(alpha=settings.mixup).make_params([])["lam"], None)
-        drawn = v2.CutMix(alpha=settings.cutmix).make_params([torch.empty(1, side, side)])
-        return Mixture(drawn["lam_adjusted"], drawn["box"])
+        params = v2.CutMix(alpha=settings.cutmix).make_params([torch.empty(1, side, side)])
+        return Mixture(params["lam_adjusted"], params["box"])
 
 
 def erase(clips: torch.Tensor, rectangles: Sequence[Sequence[int]]) -> torch.Tensor:
-    """Zero a rectangle (top, left, height, width) of each clip (B, C, T, H, W), in place."""
+    """Zero one (top, left, height, width) rectangle per clip of a (B, C, T, H, W) batch, in place."""
     for clip, (top, left, height, width) in zip(clips, rectangles, strict=True):
         clip[..., top : top + height, left : left + width] = 0.0
     return clips
 
 
 def mix(clips: torch.Tensor, partners: torch.Tensor, mixture: Mixture) -> torch.Tensor:
-    """The first clips of a batch, mixed with others of it.
+    """Apply MixUp or CutMix to the first B clips.
 
     Args:
-        clips: float (B + E, C, T, H, W): the batch, then clips of it that lie in another pass.
-        partners: int64 (B,), the clip that each is mixed with.
-        mixture: how.
+        clips: float (B + E, C, T, H, W). The micro-batch, followed by E partners from other micro-batches.
+        partners: int64 (B,) index of each clip's partner in ``clips``.
+        mixture: Mixing parameters.
 
     Returns:
         float (B, C, T, H, W).
     """
-    own, other = clips[: len(partners)], clips[partners]
+    inputs, partner_clips = clips[: len(partners)], clips[partners]
     if mixture.box is None:
-        mixed = other.mul_(1.0 - mixture.share).add_(own * mixture.share)
+        mixed = partner_clips.mul_(1.0 - mixture.share).add_(inputs * mixture.share)
     else:
         left, top, right, bottom = mixture.box
-        mixed = own.clone()
-        mixed[..., top:bottom, left:right] = other[..., top:bottom, left:right]
+        mixed = inputs.clone()
+        mixed[..., top:bottom, left:right] = partner_clips[..., top:bottom, left:right]
     return mixed.contiguous(memory_format=torch.channels_last_3d)

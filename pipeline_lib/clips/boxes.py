@@ -1,32 +1,32 @@
-"""Boxes follow the pixels of their clip: resize, crop and flip."""
+"""Apply a clip's resize, crop and flip to bounding boxes."""
 
 import numpy as np
 
 from pipeline_lib.clips.sampling import ClipRequest
 
 SMALLEST_SIDE = 1.0
-"""A box of which less than so many pixels are left, along either axis, has left the clip."""
+"""Minimum box width and height in pixels after cropping. Smaller boxes are dropped."""
 
 
 def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width: int) -> tuple[np.ndarray, np.ndarray]:
-    """Where boxes lie in a clip.
+    """Transform boxes from frame to clip coordinates.
 
     Args:
-        corners: float64 (N, 4), x1, y1, x2, y2 as shares of the frame's width and height.
-        request: the clip.
-        height: of the stored frames, pixels.
-        width: of the stored frames, pixels.
+        corners: float64 (N, 4) boxes as (x1, y1, x2, y2), normalized to [0, 1].
+        request: The clip.
+        height: Stored frame height in pixels.
+        width: Stored frame width in pixels.
 
     Returns:
-        float64 (N, 4) in pixels of the clip, cut at its edges; and bool (N,), whether the box is still there.
+        float64 (N, 4) boxes in pixels, clamped to the clip, and a bool (N,) mask of those still visible.
     """
     clip_height, clip_width = request.size
     cut = request.cut(height, width)
-    (horizontal, vertical), (top, left, _, _) = cut.factors, cut.rectangle
-    corner = np.array([left * horizontal + cut.corner[1], top * vertical + cut.corner[0]] * 2)
-    placed = corners * np.array([width * horizontal, height * vertical] * 2) - corner
+    (scale_x, scale_y), (top, left, _, _) = cut.factors, cut.rectangle
+    offset = np.array([left * scale_x + cut.corner[1], top * scale_y + cut.corner[0]] * 2)
+    boxes = corners * np.array([width * scale_x, height * scale_y] * 2) - offset
     if request.flip:
-        placed = np.stack([clip_width - placed[:, 2], placed[:, 1], clip_width - placed[:, 0], placed[:, 3]], axis=1)
-    placed = placed.clip(0.0, np.array([clip_width, clip_height] * 2))
-    is_there = (placed[:, 2:] - placed[:, :2] >= SMALLEST_SIDE).all(axis=1)
-    return placed, is_there
+        boxes = np.stack([clip_width - boxes[:, 2], boxes[:, 1], clip_width - boxes[:, 0], boxes[:, 3]], axis=1)
+    boxes = boxes.clip(0.0, np.array([clip_width, clip_height] * 2))
+    keep = (boxes[:, 2:] - boxes[:, :2] >= SMALLEST_SIDE).all(axis=1)
+    return boxes, keep

@@ -1,8 +1,8 @@
-"""Names of classes as words."""
+"""Class name formatting."""
 
 import re
 
 
 def as_words(name: str) -> str:
-    """A name in lower case with blanks between its words, also where capitals alone part them: ``SwipeLeft``."""
+    """Split a CamelCase name into lowercase words, e.g. ``SwipeLeft`` to ``swipe left``."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).lower()

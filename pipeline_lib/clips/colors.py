@@ -1,9 +1,9 @@
-"""Changes of color: drawn per sample, applied to whole clips on the device.
+"""Color jitter, random grayscale and Gaussian blur, sampled per clip and applied on the device.
 
-MoDist (Xiao, Tighe, Modolo, "Modist: Motion distillation for self-supervised video representation learning"),
-section 4.1, prints probabilities and ratios, which are keys of a recipe. It does not print the blur's σ; the authors'
-release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py, GAUSSIAN_BLUR.SIGMA) has SimCLR's, uniform
-in [0.1, 2].
+The probabilities and strengths are recipe options, from section 4.1 of MoDist (Xiao, Tighe, Modolo, "Modist: Motion
+distillation for self-supervised video representation learning"). The paper omits the blur's σ. The official code
+(amazon-science/self-supervised-maclr, slowfast/config/defaults.py, GAUSSIAN_BLUR.SIGMA) follows SimCLR: uniform in
+[0.1, 2].
 """
 
 import numpy as np
@@ -15,7 +15,7 @@ SIGMA = (0.1, 2.0)
 
 
 def draw_colors(random: np.random.Generator, settings: Colors) -> list[float]:
-    """Factors of brightness, contrast and saturation (1: unchanged), 1 for gray else 0, σ of the blur (0: none)."""
+    """Sample [brightness, contrast, saturation, grayscale flag, blur σ]. The identity is [1, 1, 1, 0, 0]."""
     uniform = random.random(7)
     ratios = np.array([settings.brightness, settings.contrast, settings.saturation])
     factors = 1.0 + ratios * (2.0 * uniform[1:4] - 1.0) if uniform[0] < settings.jitter else np.ones(3)
@@ -24,19 +24,19 @@ def draw_colors(random: np.random.Generator, settings: Colors) -> list[float]:
 
 
 def change_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:
-    """Apply drawn colors; every frame of a clip changes alike.
+    """Apply color augmentation, with the same parameters for every frame of a clip.
 
     Args:
         clips: uint8 (B, T, H, W, 3).
-        colors: (B, 5) as from ``draw_colors``, on the CPU.
+        colors: (B, 5) CPU tensor of parameters from ``draw_colors``.
 
     Returns:
         uint8 (B, T, H, W, 3).
     """
-    # See ``augmentations`` for the place of this import.
+    # Imported lazily because torchvision is slow to import.
     from torchvision.transforms.v2 import functional as transforms
 
-    changed = []
+    augmented = []
     for clip, (brightness, contrast, saturation, gray, sigma) in zip(clips, colors.tolist(), strict=True):
         frames = clip.permute(0, 3, 1, 2)
         if brightness != 1.0:
@@ -48,7 +48,8 @@ def change_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:
         if gray:
             frames = transforms.rgb_to_grayscale(frames, num_output_channels=3)
         if sigma > 0:
-            # The release's kernel, far shorter than three σ (`gaussian_blur` in slowfast/datasets/transform.py).
+            # The official code uses this kernel, far smaller than 3σ (`gaussian_blur` in
+            # slowfast/datasets/transform.py).
             frames = transforms.gaussian_blur(frames, [3, 3], [sigma, sigma])
-        changed.append(frames.permute(0, 2, 3, 1))
-    return torch.stack(changed)
+        augmented.append(frames.permute(0, 2, 3, 1))
+    return torch.stack(augmented)

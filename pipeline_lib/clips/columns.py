@@ -1,6 +1,6 @@
-"""Columns of an index as flat arrays, which any number of processes on one machine share.
+"""Index columns as flat arrays that all processes on a node can share.
 
-A Python object in a column would be copied into every worker, because counting references to it writes into its memory.
+Python objects would be copied into every dataloader worker, because reference counting triggers copy-on-write.
 """
 
 import fcntl
@@ -20,21 +20,21 @@ import numpy as np
 
 Item = TypeVar("Item")
 
-# Rows that a text of a column shows.
+# Number of rows shown by repr().
 _SHOWN = 5
-# Every array starts at a multiple of this in a shared file, as its type demands.
+# Byte alignment of the arrays in a shared file, sufficient for any dtype.
 _ALIGNMENT = 64
 _SHARED_PREFIX = "pipeline_lib-shared-"
-# A folder this young may not have its lock yet.
+# A directory newer than this may not have been locked yet.
 _UNLOCKED_SECONDS = 60.0
 
 
 class Ragged(Sequence[Item], Generic[Item]):
-    """Rows of unequal length, one after the other in one array.
+    """Variable-length rows concatenated into one array.
 
     Args:
-        values: the rows' values (total,).
-        offsets: int64 (N + 1), row n is ``values[offsets[n] : offsets[n + 1]]``.
+        values: Concatenated rows, (total,).
+        offsets: int64 (N + 1,). Row n is ``values[offsets[n] : offsets[n + 1]]``.
     """
 
     def __init__(self, values: np.ndarray, offsets: np.ndarray) -> None:
@@ -48,7 +48,7 @@ class Ragged(Sequence[Item], Generic[Item]):
 
     @abstractmethod
     def item(self, values: np.ndarray) -> Item:
-        """What a row's values mean."""
+        """Decode the values of one row."""
 
     def __len__(self) -> int:
         return len(self.offsets) - 1
@@ -73,53 +73,53 @@ class Ragged(Sequence[Item], Generic[Item]):
         return (self[row] for row in range(len(self)))
 
     def take(self, rows: np.ndarray) -> Self:
-        """Some rows, in the given order, int64 (M,)."""
+        """Select rows by int64 (M,) indices, in that order."""
         lengths = np.diff(self.offsets)[rows]
         offsets = self._offsets(lengths)
-        # Position of each value: the start of its row, and its place within the row.
+        # Source index of each value: its row's start plus its offset within the row.
         positions = np.repeat(self.offsets[rows] - offsets[:-1], lengths) + np.arange(offsets[-1])
         return type(self)(self.values[positions], offsets)
 
 
 class Texts(Ragged[str]):
-    """Texts as UTF-8; their bytes sort as the texts do."""
+    """A column of UTF-8 strings. Byte order matches string order."""
 
     @classmethod
     def of(cls, texts: Sequence[str]) -> "Texts":
-        """The column of some texts."""
+        """Build a column from strings."""
         encoded = [text.encode("utf-8", "surrogateescape") for text in texts]
         return cls(np.frombuffer(b"".join(encoded), dtype=np.uint8), cls._offsets([len(text) for text in encoded]))
 
     def item(self, values: np.ndarray) -> str:
-        """The text of its bytes."""
+        """Decode one string."""
         return values.tobytes().decode("utf-8", "surrogateescape")
 
 
 class Labels(Ragged[tuple[int, ...]]):
-    """The labels of each video, int32; most videos have one."""
+    """A column of int32 labels, with any number per video."""
 
     @classmethod
     def of(cls, labels: Sequence[Sequence[int]]) -> "Labels":
-        """The column of some videos' labels."""
-        flat = np.array([label for own in labels for label in own], dtype=np.int32)
-        return cls(flat, cls._offsets([len(own) for own in labels]))
+        """Build a column from per-video labels."""
+        flat = np.array([label for row in labels for label in row], dtype=np.int32)
+        return cls(flat, cls._offsets([len(row) for row in labels]))
 
     def item(self, values: np.ndarray) -> tuple[int, ...]:
-        """The labels of one video."""
+        """Return the labels of one video."""
         return tuple(values.tolist())
 
 
 def _remove(folder: str, owner: int, lock: int) -> None:
-    # A forked worker holds the same object; its end is not the owner's.
+    # Forked workers inherit the finalizer, but only the owner may clean up.
     if os.getpid() == owner:
         shutil.rmtree(folder, ignore_errors=True)
         os.close(lock)
 
 
 def _remove_abandoned() -> None:
-    """Remove the folders of processes that were killed: ten million videos leave a gigabyte behind each time."""
+    """Remove directories leaked by killed processes (about 1 GB each for ten million videos)."""
     for folder in Path(tempfile.gettempdir()).glob(f"{_SHARED_PREFIX}*"):
-        # Another user's folder, or one that another process removes too.
+        # The directory may belong to another user or be removed concurrently.
         with suppress(OSError):
             if time.time() - folder.stat().st_mtime < _UNLOCKED_SECONDS:
                 continue
@@ -132,14 +132,14 @@ def _remove_abandoned() -> None:
 
 
 def shared_folder(owner: object) -> Path:
-    """A new folder below the system's for temporary files (``TMPDIR``); it goes with its owner, in this process.
+    """Create a directory in ``TMPDIR`` that is removed when ``owner`` is garbage collected in this process.
 
-    Its lock says that somebody still needs it. The next process that makes one removes those that nobody holds.
+    A file lock marks it as in use. Each call also removes stale directories that are no longer locked.
     """
     _remove_abandoned()
     folder = tempfile.mkdtemp(prefix=_SHARED_PREFIX)
     lock = os.open(folder, os.O_RDONLY)
-    # Where there are no locks nobody can take this one either, and the folder stays.
+    # If locks are unsupported, cleanup cannot acquire one either and leaves the directory alone.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     weakref.finalize(owner, _remove, folder, os.getpid(), lock)
@@ -147,12 +147,9 @@ def shared_folder(owner: object) -> Path:
 
 
 class SharedArrays(Mapping[str, np.ndarray]):
-    """Arrays in one file of this machine, which every process maps instead of holding a copy.
+    """Read-only arrays in a node-local file that every process memory-maps instead of copying.
 
-    The file goes with the process that wrote it (:func:`shared_folder`). Who has mapped it keeps what it sees.
-
-    Args:
-        arrays: by name; they are written once.
+    The process that wrote the file deletes it (see :func:`shared_folder`). Existing mappings stay valid.
     """
 
     def __init__(self, arrays: Mapping[str, np.ndarray]) -> None:

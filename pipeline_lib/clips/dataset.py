@@ -1,7 +1,6 @@
-"""Batches of clips: of given requests, and for the global sample indices of a training.
+"""Clip reader, training dataset and dataloader.
 
-Both give uint8 batches, decoded in worker processes; ``pipeline_lib.clips.batches.to_network_input`` flips and
-normalizes them on the device.
+Workers decode uint8 batches, which ``pipeline_lib.clips.batches.to_network_input`` flips and normalizes on the device.
 """
 
 import multiprocessing
@@ -40,19 +39,19 @@ from pipeline_lib.errors import UserError
 
 Batch: TypeAlias = dict[str, torch.Tensor]
 
-# Videos from which on the order of an epoch is shared: 8 MB.
+# From this many videos (8 MB), the epoch permutation is shared between workers.
 _LONG_ORDER = 1_000_000
-# Decoded batches that may wait for a GPU: four per worker of D3D's, and one of MoDist's, which weighs a gigabyte.
+# Memory budget for prefetched batches: four per worker for D3D, one for MoDist (1 GB per batch).
 _WAITING_BYTES = 8 * 2**30
 
 
 class ClipReader:
-    """Reads the clips of requests as one batch. Workers get it cheaply, because each opens its shards when it reads.
+    """Reads clip requests into batches. Cheap to send to workers, because shards are opened lazily.
 
     Args:
-        index: the videos.
-        modalities: ``rgb``, ``flow`` or both. Both share frames, crop and flip.
-        decodes: False leaves the frames as they are stored, for ``to_network_input`` to decode on the GPU.
+        index: Video index.
+        modalities: ``rgb``, ``flow`` or both. They share frame indices, crop and flip.
+        decodes: If False, return JPEGs for ``to_network_input`` to decode on the GPU.
     """
 
     def __init__(self, index: ClipIndex, modalities: Sequence[str], decodes: bool = True) -> None:
@@ -61,24 +60,27 @@ class ClipReader:
         self._shards = OpenShards()
 
     def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
-        """The requests' clips; all must agree in ``num_frames`` and ``size``.
+        """Read a batch of clips.
 
         Args:
-            requests: which clips.
-            modalities: some of the reader's; None reads all.
+            requests: Clips to read. All must have the same ``num_frames`` and ``size``.
+            modalities: Subset of the reader's modalities. Defaults to all.
 
         Returns:
-            ``rgb`` uint8 (B, T, H, W, 3) and ``flow`` uint8 (B, T, H, W, C; 2 channels with zero at 128 if it
-            is flow) if wanted, neither of them mirrored yet, or what ``EncodedClips.tensors`` has of them;
-            ``flow_scale`` float32 (B, 2), factors of u and v;
-            ``flow_stored`` int64 (2,), zero and scale of motion that is not flow; ``flip`` bool (B,);
-            ``rgb_padding`` and ``flow_padding`` bool (B, T), frames that a clip has not (``past_end: pad``), only
-            if there are any;
-            ``labels`` int64 (B,);
-            ``videos`` int64 (B,), rows of the index; ``samples`` int64 (B,).
+            A dict of tensors. Clips are not flipped yet.
+
+            - ``rgb``: uint8 (B, T, H, W, 3).
+            - ``flow``: uint8 (B, T, H, W, C). Optical flow has C = 2 and zero point 128.
+            - ``flow_scale``: float32 (B, 2) resize factors for u and v.
+            - ``flow_stored``: int64 (2,) zero point and scale, only for motion other than flow.
+            - ``flip``: bool (B,).
+            - ``rgb_padding``, ``flow_padding``: bool (B, T), only if ``past_end: pad`` padded any frame.
+            - ``labels``, ``videos`` (index rows), ``samples``: int64 (B,).
+
+            With ``decodes=False``, the output of ``EncodedClips.tensors`` replaces ``rgb`` and ``flow``.
 
         Raises:
-            UserError: a shard is unreadable.
+            UserError: If a shard is unreadable.
         """
         index = self.index
         batch: dict[str, torch.Tensor] = {
@@ -87,27 +89,27 @@ class ClipReader:
             "samples": torch.tensor([request.sample for request in requests], dtype=torch.int64),
             "flip": torch.tensor([request.flip for request in requests], dtype=torch.bool),
         }
-        wanted = self.modalities if modalities is None else modalities
+        selected = self.modalities if modalities is None else modalities
         padding = np.zeros((len(requests), requests[0].num_frames), dtype=np.bool_)
-        if "rgb" in wanted:
+        if "rgb" in selected:
             batch |= self._pixels("rgb", 3, requests, padding)
-        if "flow" in wanted:
-            num_channels, *stored = index.motion_stored
+        if "flow" in selected:
+            num_channels, *zero_and_scale = index.motion_stored
             batch |= self._pixels("flow", num_channels, requests, padding)
             cuts = [request.cut(*self._shape(request.video)) for request in requests]
             batch["flow_scale"] = torch.tensor([cut.factors for cut in cuts], dtype=torch.float32)
             if index.motion_stored != FLOW_STORED:
-                batch["flow_stored"] = torch.tensor(stored, dtype=torch.int64)
+                batch["flow_stored"] = torch.tensor(zero_and_scale, dtype=torch.int64)
         if padding.any():
-            batch |= {f"{name}_padding": torch.from_numpy(padding) for name in wanted}
+            batch |= {f"{name}_padding": torch.from_numpy(padding) for name in selected}
         return batch
 
     def _shape(self, video: int) -> tuple[int, int]:
-        """Height and width of a video's stored frames, pixels."""
+        """Return the (height, width) of a video's stored frames."""
         return int(self.index.heights[video]), int(self.index.widths[video])
 
     def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Batch:
-        """The clips in one modality: their pixels, or the stored frames if these are decoded elsewhere."""
+        """Read one modality, as pixels or as JPEGs for GPU decoding."""
         index, num_frames, size = self.index, requests[0].num_frames, requests[0].size
         paths, first = index.frames_paths, index.frames_first
         if name == "flow":
@@ -116,60 +118,49 @@ class ClipReader:
         videos = self._encoded(paths, first, requests, padding)
         if not self.decodes:
             encoded = EncodedClips(len(requests), num_frames, size)
-            for video, own, asked, clips, what in videos:
-                encoded.add(own, clips, asked, self._shape(video), what)
+            for video, batch_indices, video_requests, clips, source in videos:
+                encoded.add(batch_indices, clips, video_requests, self._shape(video), source)
             return encoded.tensors(name)
         pixels = np.empty((len(requests), num_frames, *size, num_channels), dtype=np.uint8)
-        for video, own, asked, clips, what in videos:
-            out = [pixels[place] for place in own]
+        for video, batch_indices, video_requests, clips, source in videos:
+            out = [pixels[i] for i in batch_indices]
             if name == "flow":
-                decode_motion(clips, *self._shape(video), asked, out, what)
+                decode_motion(clips, *self._shape(video), video_requests, out, source)
             else:
-                decode_frames(clips, asked, out, what)
+                decode_frames(clips, video_requests, out, source)
         pixels[padding] = 0
         return {name: torch.from_numpy(pixels)}
 
     def _encoded(
         self, paths: Sequence[Path], first: np.ndarray, requests: Sequence[ClipRequest], padding: np.ndarray
     ) -> Iterator[tuple[int, list[int], list[ClipRequest], list[Encoded], str]]:
-        """Yield video after video, so that each of its frames is decoded once for all of its clips.
+        """Yield (row, batch indices, requests, JPEGs, name for errors) per video, and fill in ``padding``.
 
-        Args:
-            paths: of the shards.
-            first: each video's first frame within its shard.
-            requests: which clips.
-            padding: bool (B, T), set where a clip has no frame.
-
-        Yields:
-            Row of the video, places of its clips among the requests, their requests, their frames, a name for errors.
+        Grouping by video lets overlapping clips share decoded frames.
         """
         index = self.index
-        places: dict[int, list[int]] = {}
+        by_video: dict[int, list[int]] = {}
         for position, request in enumerate(requests):
-            places.setdefault(request.video, []).append(position)
-        for video, own in places.items():
-            path, asked = paths[index.shards[video]], [requests[place] for place in own]
-            clips = read_encoded(self._shards[path], int(first[video]), int(index.video_frames[video]), asked)
-            padding[own] = [[frame is None for frame in clip] for clip in clips]
-            yield video, own, asked, clips, f"{path}: {index.ids[video]}"
+            by_video.setdefault(request.video, []).append(position)
+        for video, batch_indices in by_video.items():
+            path, video_requests = paths[index.shards[video]], [requests[i] for i in batch_indices]
+            clips = read_encoded(self._shards[path], int(first[video]), int(index.video_frames[video]), video_requests)
+            padding[batch_indices] = [[frame is None for frame in clip] for clip in clips]
+            yield video, batch_indices, video_requests, clips, f"{path}: {index.ids[video]}"
 
 
 def directional_labels(classes: Sequence[str]) -> frozenset[int]:
-    """Labels of the classes with the word left or right in their names, which are wrong for a mirrored clip."""
+    """Return the labels whose class name contains "left" or "right", which a horizontal flip would invalidate."""
     return frozenset(
         label for label, name in enumerate(classes) if re.search(r"(?<![a-z])(left|right)(?![a-z])", as_words(name))
     )
 
 
 class EpochOrders:
-    """Which video each sample of a training is: sample g lies in epoch g // N at place g mod N of that epoch's order.
+    """Maps global sample indices to videos, reshuffling every epoch.
 
-    A long order lies in a file that all processes of a loader map: it has 8 bytes a video, and every worker would hold
-    two of them.
-
-    Args:
-        seed: the run's seed.
-        num_videos: N.
+    With N videos, sample g is element g mod N of the permutation of epoch g // N. Large permutations are memory-mapped,
+    since every worker would otherwise hold two of them at 8 bytes per video.
     """
 
     def __init__(self, seed: int, num_videos: int) -> None:
@@ -181,41 +172,41 @@ class EpochOrders:
         return self.__dict__ | {"_orders": {}}
 
     def video(self, sample: int) -> int:
-        """Row of the video of a global sample index."""
-        epoch, place = divmod(sample, self.num_videos)
+        """Return the video row for a global sample index."""
+        epoch, offset = divmod(sample, self.num_videos)
         order = self._orders.get(epoch)
         if order is None:
-            # Clips of two epochs meet in the batches around their border.
-            self._orders = {known: self._orders[known] for known in list(self._orders)[-1:]}
+            # Keep the previous permutation, because batches can straddle an epoch boundary.
+            self._orders = {cached: self._orders[cached] for cached in list(self._orders)[-1:]}
             order = self._orders[epoch] = self._order(epoch)
-        return int(order[place])
+        return int(order[offset])
 
     def _order(self, epoch: int) -> np.ndarray:
         if self._folder is None:
             return epoch_order(self.seed, epoch, self.num_videos)
         path = self._folder / f"{epoch}.npy"
         if not path.exists():
-            own = path.with_name(f"{epoch}.{os.getpid()}.npy")
-            np.save(own, epoch_order(self.seed, epoch, self.num_videos))
-            own.replace(path)
+            tmp_path = path.with_name(f"{epoch}.{os.getpid()}.npy")
+            np.save(tmp_path, epoch_order(self.seed, epoch, self.num_videos))
+            tmp_path.replace(path)
         mapped: np.ndarray = np.load(path, mmap_mode="r")
         return mapped
 
 
 class TrainingClips(Dataset[Batch]):
-    """Clips by global sample index.
+    """Training dataset addressed by global sample index.
 
-    What sample g holds is a pure function of (seed, g) and the index. It does not depend on workers, on the number of
-    processes or on where a run was resumed.
+    Sample g is a pure function of (seed, g) and the index, regardless of the number of workers, the world size or
+    resuming.
 
     Args:
-        reader: the videos of the training list.
-        sampling: which frames and pixels.
-        seed: the run's seed.
-        horizontal_flip: whether clips may be mirrored.
-        unmirrored: labels whose clips may not be mirrored in any case (``directional_labels``).
-        mixing: how the clips of a step are mixed; None leaves them.
-        global_batch: clips of a step, for ``mixing``.
+        reader: Reader for the training subset.
+        sampling: Temporal and spatial sampling options.
+        seed: Random seed.
+        horizontal_flip: Whether to flip clips at random.
+        unmirrored: Labels whose clips are never flipped (see ``directional_labels``).
+        mixing: MixUp and CutMix options, or None to disable them.
+        global_batch: Global batch size, used for ``mixing``.
     """
 
     def __init__(
@@ -234,53 +225,57 @@ class TrainingClips(Dataset[Batch]):
         self.orders = EpochOrders(seed, len(reader.index))
 
     def request(self, sample: int) -> ClipRequest:
-        """The clip of a global sample index."""
+        """Return the clip request for a global sample index."""
         index = self.reader.index
         video = self.orders.video(sample)
         uniform = generator(self.seed, AUGMENTATION, sample).random(num_uniform(self.sampling))
         labels = index.labels[video]
-        # A clip with several labels (Sports-1M) teaches one of them, drawn again in each epoch.
+        # Multi-label videos (Sports-1M) train on one random label, resampled every epoch.
         label = labels[int(uniform[5] * len(labels))] if labels else -1
-        mirrored = self.horizontal_flip and self.unmirrored.isdisjoint(labels)
-        return random_request(self.sampling, uniform, index.video(video), sample, label, mirrored)
+        can_flip = self.horizontal_flip and self.unmirrored.isdisjoint(labels)
+        return random_request(self.sampling, uniform, index.video(video), sample, label, can_flip)
 
     def __getitem__(self, sample: int) -> Batch:
         return self.__getitems__([sample])
 
     def __getitems__(self, samples: Sequence[int]) -> Batch:
-        """A micro-batch of one step at once, so that nothing has to be copied together.
+        """Load a whole micro-batch at once, which avoids a collation copy.
 
         Returns:
-            As ``ClipReader.read``; besides, where the sampling asks for them: ``colors`` (B, 5); ``erased`` int64
-            (B, 4), top, left, height and width. With ``mixing`` further clips follow the B of the samples: those of
-            the same step that are mixed with them and lie in another pass. ``partners`` int64 (B,) is the place of
-            each one's other clip, ``mixing`` float64 (5,) λ and the box of ``draw_mixture`` (−1 without one).
+            The output of ``ClipReader.read``, plus these entries if the augmentation is enabled:
+
+            - ``colors``: (B, 5) parameters from ``draw_colors``.
+            - ``erased``: int64 (B, 4) as (top, left, height, width).
+            - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
+                micro-batches are appended after the B clips.
+            - ``mixing``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
         """
-        mixed = self._mixed(samples)
-        partners = mixed.pop("partners", None)
-        read = list(samples)
+        mix_params = self._mixed(samples)
+        partners = mix_params.pop("partners", None)
+        to_read = list(samples)
         if partners is not None:
-            others = [int(sample) for sample in partners]
-            read += [sample for sample in dict.fromkeys(others) if sample not in read]
-            mixed["partners"] = torch.tensor([read.index(sample) for sample in others], dtype=torch.int64)
-        batch = self.reader.read([self.request(sample) for sample in read])
+            partner_samples = [int(sample) for sample in partners]
+            to_read += [sample for sample in dict.fromkeys(partner_samples) if sample not in to_read]
+            mix_params["partners"] = torch.tensor(
+                [to_read.index(sample) for sample in partner_samples], dtype=torch.int64
+            )
+        batch = self.reader.read([self.request(sample) for sample in to_read])
         sampling = self.sampling
         if sampling.rand_augment is not None and "rgb" in batch:
-            for clip, sample in zip(batch["rgb"].numpy(), read, strict=True):
+            for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
                 clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
         if sampling.colors is not None and "rgb" in self.reader.modalities:
-            drawn = [draw_colors(generator(self.seed, COLORS, sample), sampling.colors) for sample in read]
-            batch["colors"] = torch.tensor(drawn, dtype=torch.float32)
+            color_params = [draw_colors(generator(self.seed, COLORS, sample), sampling.colors) for sample in to_read]
+            batch["colors"] = torch.tensor(color_params, dtype=torch.float32)
         if sampling.erasing is not None:
-            rectangles = [draw_erased(sampling.erasing, sampling.crop, self.seed, sample) for sample in read]
+            rectangles = [draw_erased(sampling.erasing, sampling.crop, self.seed, sample) for sample in to_read]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
-        return batch | mixed
+        return batch | mix_params
 
     def _mixed(self, samples: Sequence[int]) -> Batch:
-        """How the clips of samples of one step are mixed, and the samples of the others; nothing if they are not.
+        """Return the mixing parameters and partner samples, or an empty dict if the step is not mixed.
 
-        The other clip is the one before in the global batch, the last one for the first (torchvision's ``roll``). So a
-        pass reads at most one clip more than it has.
+        As in torchvision, partners are the global batch rolled by one, so a micro-batch needs at most one extra clip.
         """
         if self.mixing is None:
             return {}
@@ -289,22 +284,21 @@ class TrainingClips(Dataset[Batch]):
         mixture = draw_mixture(self.mixing, self.sampling.crop, self.seed, step)
         if mixture is None:
             return {}
-        others = [step * size + (sample - step * size - 1) % size for sample in samples]
+        partners = [step * size + (sample - step * size - 1) % size for sample in samples]
         values = [mixture.share, *(mixture.box or (-1, -1, -1, -1))]
-        return {"partners": torch.tensor(others), "mixing": torch.tensor(values, dtype=torch.float64)}
+        return {"partners": torch.tensor(partners), "mixing": torch.tensor(values, dtype=torch.float64)}
 
 
 class MicroBatchSampler(Sampler[list[int]]):
-    """Global sample indices of one process's micro-batches, step after step.
+    """Yields the global sample indices of this rank's micro-batches.
 
-    Step s holds the samples [s·G, (s + 1)·G) of the global batch G; each process takes the same places of it in every
-    step.
+    With global batch size G, step s covers samples [s·G, (s + 1)·G). A rank takes the same slices of every step.
 
     Args:
-        first_step: step at which a resumed run continues.
-        last_step: one past the last step.
-        global_batch: clips per optimizer step over all processes.
-        places: first place in the global batch and number of clips of each forward pass of this process.
+        first_step: Step to start or resume from.
+        last_step: End step, exclusive.
+        global_batch: Clips per optimizer step across all ranks.
+        places: (offset in the global batch, size) of each of this rank's micro-batches.
     """
 
     def __init__(self, first_step: int, last_step: int, global_batch: int, places: Sequence[tuple[int, int]]) -> None:
@@ -316,8 +310,8 @@ class MicroBatchSampler(Sampler[list[int]]):
 
     def __iter__(self) -> Iterator[list[int]]:
         for step in range(self.first_step, self.last_step):
-            for place, num_clips in self.places:
-                first = step * self.global_batch + place
+            for offset, num_clips in self.places:
+                first = step * self.global_batch + offset
                 yield list(range(first, first + num_clips))
 
 
@@ -326,7 +320,7 @@ def _as_is(batch: Any) -> Any:
 
 
 class _Telling(Dataset[Batch]):
-    """Gives an error for the user as a value: a worker process would wrap it in its traceback."""
+    """Returns a ``UserError`` instead of raising it, so the worker does not wrap it in a traceback."""
 
     def __init__(self, dataset: Dataset[Batch]) -> None:
         self.dataset = dataset
@@ -349,16 +343,15 @@ def _end_with_main_process() -> None:
 
 
 def _prepare_worker(_worker: int) -> None:
-    """Prepare a worker: one thread, because OpenCV would start a thread per core in each worker.
+    """Limit a worker to one thread and tie its lifetime to the main process.
 
-    Workers ignore signals that go to the whole group of processes (Ctrl-C, a cluster). The main process handles them
-    and finishes its step, for which it needs its workers. They end when it does.
+    Workers ignore process-group signals (Ctrl-C, preemption), since the main process needs them to finish its step.
     """
     import cv2
 
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
-        signal.signal(number, signal.SIG_IGN)
-    # torch only notices the end of the process that forked a worker, which may be a fork server.
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+        signal.signal(signum, signal.SIG_IGN)
+    # torch only watches the process that forked the worker, which may be a fork server.
     threading.Thread(target=_end_with_main_process, daemon=True).start()
 
     cv2.setNumThreads(1)
@@ -368,21 +361,21 @@ def _prepare_worker(_worker: int) -> None:
 def clip_loader(
     dataset: Dataset[Batch], batches: Sampler[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
 ) -> ReceivedBatches:
-    """A loader over given batches of indices; the number of workers does not change the batches.
+    """Build a dataloader whose batches do not depend on the number of workers.
 
     Args:
         dataset: ``TrainingClips`` or ``ProtocolClips``.
-        batches: lists of indices.
-        num_workers: processes that decode; 0 decodes in this process.
-        pin_memory: page-locked batches, for a GPU.
-        batch_bytes: of the largest batch; the larger it is, the fewer wait in memory.
+        batches: Batch sampler.
+        num_workers: Number of worker processes. 0 decodes in the main process.
+        pin_memory: Whether to return batches in pinned memory.
+        batch_bytes: Size of the largest batch, used to limit the prefetch factor.
     """
     if num_workers:
         import cv2
 
-        # Its threads end here: a forked worker, which has their locks and not them, would wait forever for their end.
+        # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
         cv2.setNumThreads(1)
-    # The same holds for the threads that compiled flow has started in this process, and these cannot be ended.
+    # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
     context = "forkserver" if num_workers and "numba" in sys.modules else None
     loader = DataLoader(
         _Telling(dataset),

@@ -1,4 +1,4 @@
-"""From encoded frames to the pixels of a clip: decode, resize, crop."""
+"""Decode, resize and crop JPEG frames on the CPU."""
 
 from collections.abc import Iterator, Sequence
 from typing import TypeAlias
@@ -13,37 +13,37 @@ from pipeline_lib.media.motion_frames import padded, unstack_channels
 from pipeline_lib.media.shards import Shard
 
 Encoded: TypeAlias = Sequence[memoryview | None]
-"""JPEGs in the order of a clip; None where the clip has no frame (``past_end: pad``)."""
+"""The JPEGs of a clip in order, with None for padded frames (``past_end: pad``)."""
 
 
 def read_encoded(shard: Shard, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
-    """The encoded frames of clips of one video, each in the order of its clip; None where there is no frame.
+    """Read the JPEGs for clips of one video, with one contiguous read per clip.
 
-    A clip is one contiguous read. A frame that several clips hold, or one holds twice, is read once and is one object.
+    A frame that occurs more than once is read once and returned as the same object.
 
     Args:
-        shard: the packed shard.
-        first: the video's first frame within the shard.
-        video_frames: frames of the video.
-        requests: which frames.
+        shard: Shard that contains the video.
+        first: Index of the video's first frame in the shard.
+        video_frames: Number of frames in the video.
+        requests: Clips to read.
     """
     encoded: dict[int, memoryview | None] = {PADDING: None}
     clips: list[Encoded] = []
     for request in requests:
         indices = request.indices(video_frames).tolist()
-        wanted = sorted(set(indices).difference(encoded))
-        if wanted:
-            encoded.update(zip(wanted, shard.read_frames([first + index for index in wanted]), strict=True))
-        chosen = [encoded[index] for index in indices]
-        clips.append(chosen[::-1] if request.reverse else chosen)
+        missing = sorted(set(indices).difference(encoded))
+        if missing:
+            encoded.update(zip(missing, shard.read_frames([first + index for index in missing]), strict=True))
+        jpegs = [encoded[index] for index in indices]
+        clips.append(jpegs[::-1] if request.reverse else jpegs)
     return clips
 
 
 def _resize(image: np.ndarray, height: int, width: int) -> np.ndarray:
-    """Bilinear; where that would skip pixels, because a side becomes less than half as long, an area average first.
+    """Resize bilinearly, or by area averaging when downscaling by more than 2×.
 
-    Bilinear takes a fifth of the average's time. Against a bicubic filter without aliasing both are 38 to 42 dB near
-    down to three quarters; at a half the average is up to 2.4 dB nearer (three real clips).
+    Bilinear is 5× faster. On three real clips, both reach 38 to 42 dB PSNR against antialiased bicubic down to scale
+    0.75. At scale 0.5, area averaging is up to 2.4 dB better.
     """
     if 2 * height >= image.shape[0] and 2 * width >= image.shape[1]:
         return image if (height, width) == image.shape[:2] else cv2.resize(image, (width, height))
@@ -56,9 +56,9 @@ def _resize(image: np.ndarray, height: int, width: int) -> np.ndarray:
 
 
 def _scaled(image: np.ndarray, cut: Cut, shape: tuple[int, int]) -> np.ndarray:
-    """The cut's rectangle after its resize.
+    """Extract and resize the cut's rectangle.
 
-    ``shape`` is the stored frame's: the image may be smaller, if the rectangle is all of it.
+    ``shape`` is the stored frame size. If the rectangle covers the whole frame, ``image`` may already be downscaled.
     """
     if cut.rectangle == (0, 0, *shape):
         return _resize(image, *cut.resized)
@@ -67,65 +67,60 @@ def _scaled(image: np.ndarray, cut: Cut, shape: tuple[int, int]) -> np.ndarray:
 
 
 def _cropped(scaled: np.ndarray, cut: Cut, size: tuple[int, int]) -> np.ndarray:
-    """The clip's pixels of what ``_scaled`` gives."""
     top, left = cut.corner
     return scaled[top : top + size[0], left : left + size[1]]
 
 
 def cut(image: np.ndarray, request: ClipRequest) -> np.ndarray:
-    """The request's pixels of a stored frame, (height, width, …)."""
+    """Apply the request's resize and crop to a stored (H, W, …) frame."""
     shape = image.shape[0], image.shape[1]
-    own = request.cut(*shape)
-    return _cropped(_scaled(image, own, shape), own, request.size)
+    geometry = request.cut(*shape)
+    return _cropped(_scaled(image, geometry, shape), geometry, request.size)
 
 
 Place: TypeAlias = tuple[int, int]
-"""Number of a clip, and position of a frame in it."""
+"""(clip index, frame position within the clip)."""
 
 
 def _enough(height: int, width: int, requests: Sequence[ClipRequest]) -> tuple[int, int]:
-    """The height and width that frames must be decoded with; 0 and 0 where that is their whole size.
+    """Return the minimum (height, width) to decode at, or (0, 0) for full resolution.
 
-    libjpeg reads a frame at a half, a quarter or an eighth of its size from a part of its frequencies: with the resize
-    that takes less than half the time. The result is 37 to 48 dB from a bicubic filter without aliasing, but for an odd
-    side, of which half a pixel is repeated.
+    libjpeg's DCT scaling (1/2, 1/4, 1/8) more than halves the time to decode and resize. PSNR against antialiased
+    bicubic is 37 to 48 dB, except for odd sizes, where half a pixel is repeated.
     """
     if any(request.rectangle is not None for request in requests):
         return 0, 0
     shapes = [request.resized(height, width) for request in requests]
-    least = max(rows for rows, _ in shapes), max(columns for _, columns in shapes)
-    return least if least[0] <= (height + 1) // 2 and least[1] <= (width + 1) // 2 else (0, 0)
+    min_size = max(rows for rows, _ in shapes), max(columns for _, columns in shapes)
+    return min_size if min_size[0] <= (height + 1) // 2 and min_size[1] <= (width + 1) // 2 else (0, 0)
 
 
 def _decoded(
     clips: Sequence[Encoded], color: str, what: str, requests: Sequence[ClipRequest] = ()
 ) -> Iterator[tuple[list[Place], np.ndarray, tuple[int, int]]]:
-    """Yield each frame once, with all its places in the clips and its stored shape; its pixels hold until the next one.
+    """Yield (destinations, image, stored shape) per unique frame. The image buffer is reused between frames.
 
-    With ``requests``, a frame is only as large as these need it.
-
-    Raises:
-        UserError: a frame is not a JPEG.
+    If ``requests`` are given, frames are decoded only at the resolution they need.
     """
     frames: dict[int, tuple[memoryview, list[Place]]] = {}
     for clip, encoded in enumerate(clips):
-        for position, piece in enumerate(encoded):
-            if piece is not None:
-                frames.setdefault(id(piece), (piece, []))[1].append((clip, position))
-    scratch, shape, least = None, (0, 0), (0, 0)
+        for position, jpeg in enumerate(encoded):
+            if jpeg is not None:
+                frames.setdefault(id(jpeg), (jpeg, []))[1].append((clip, position))
+    scratch, shape, min_size = None, (0, 0), (0, 0)
     try:
-        for piece, places in frames.values():
+        for jpeg, destinations in frames.values():
             if scratch is None:
-                height, width, _, _ = simplejpeg.decode_jpeg_header(piece)
+                height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
                 shape = height, width
-                least = _enough(height, width, requests) if requests else least
-                rows, columns, _, _ = simplejpeg.decode_jpeg_header(piece, *least)
-                # One buffer for all frames, because new memory for each would cost page faults.
+                min_size = _enough(height, width, requests) if requests else min_size
+                rows, columns, _, _ = simplejpeg.decode_jpeg_header(jpeg, *min_size)
+                # Reuse one buffer to avoid page faults from per-frame allocation.
                 scratch = np.empty((rows, columns, 3 if color == "RGB" else 1), dtype=np.uint8)
             image = simplejpeg.decode_jpeg(
-                piece, colorspace=color, min_height=least[0], min_width=least[1], buffer=scratch
+                jpeg, colorspace=color, min_height=min_size[0], min_width=min_size[1], buffer=scratch
             )
-            yield places, image, shape
+            yield destinations, image, shape
     except ValueError as error:
         raise UserError(
             f"{what}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again: "
@@ -140,33 +135,32 @@ def _write(
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
 ) -> None:
-    """Write a frame's pixels to all its places. Clips that differ in their crop alone share the resized frame."""
+    """Write a frame to all its destinations, resizing once for clips that differ only in their crop."""
     scaled: dict[tuple[object, ...], np.ndarray] = {}
     for clip, position in places:
-        own = requests[clip].cut(*shape)
-        form = own.rectangle, own.resized
-        if form not in scaled:
-            scaled[form] = _scaled(image, own, shape)
-        out[clip][position] = _cropped(scaled[form], own, requests[clip].size)
+        geometry = requests[clip].cut(*shape)
+        key = geometry.rectangle, geometry.resized
+        if key not in scaled:
+            scaled[key] = _scaled(image, geometry, shape)
+        out[clip][position] = _cropped(scaled[key], geometry, requests[clip].size)
 
 
 def decode_frames(
     clips: Sequence[Encoded], requests: Sequence[ClipRequest], out: Sequence[np.ndarray], what: str
 ) -> None:
-    """Decode, resize and crop RGB frames of clips of one video.
+    """Decode, resize and crop the RGB clips of one video.
 
     Args:
-        clips: the frames of each clip. An object that occurs twice (a looped video, clips that overlap, crops of one
-            clip) is decoded once.
-        requests: resize and crop of each clip; all have one ``size``.
-        out: of each clip uint8 (T, H, W, 3), written where the clip has a frame.
-        what: named in errors.
+        clips: JPEGs of each clip. Repeated objects (looping, overlapping clips, multi-crop) are decoded once.
+        requests: One request per clip, all with the same ``size``.
+        out: One uint8 (T, H, W, 3) output array per clip. Padded frames are left untouched.
+        what: Name of the video for error messages.
 
     Raises:
-        UserError: a frame is not a JPEG.
+        UserError: If a frame is not a valid JPEG.
     """
-    for places, image, shape in _decoded(clips, "RGB", what, requests):
-        _write(image, places, shape, requests, out)
+    for destinations, image, shape in _decoded(clips, "RGB", what, requests):
+        _write(image, destinations, shape, requests, out)
 
 
 def decode_motion(
@@ -177,25 +171,27 @@ def decode_motion(
     out: Sequence[np.ndarray],
     what: str,
 ) -> None:
-    """Decode, resize and crop motion frames (channels over each other in one gray JPEG) of clips of one video.
+    """Decode, resize and crop the motion clips of one video.
+
+    Each motion frame is a grayscale JPEG with its channels stacked vertically.
 
     Args:
-        clips: the frames of each clip, as for ``decode_frames``.
-        height: of the frame that the motion belongs to, pixels.
-        width: of that frame, pixels.
-        requests: resize and crop of each clip; all have one ``size``.
-        out: of each clip uint8 (T, H, W, C), written where the clip has a frame; C = 2 is (u, v).
-        what: named in errors.
+        clips: JPEGs of each clip, as in ``decode_frames``.
+        height: Stored RGB frame height in pixels.
+        width: Stored RGB frame width in pixels.
+        requests: One request per clip, all with the same ``size``.
+        out: One uint8 (T, H, W, C) output array per clip, with (u, v) if C = 2. Padded frames are left untouched.
+        what: Name of the video for error messages.
 
     Raises:
-        UserError: a frame is not a JPEG, or its height is not that of a motion frame.
+        UserError: If a frame is not a valid JPEG or has the wrong shape.
     """
     num_channels = out[0].shape[-1]
     expected = (num_channels * padded(height), width)
-    channels = [[own[..., channel] for own in out] for channel in range(num_channels)]
-    for places, decoded, _ in _decoded(clips, "GRAY", what):
+    channels = [[clip[..., channel] for clip in out] for channel in range(num_channels)]
+    for destinations, decoded, _ in _decoded(clips, "GRAY", what):
         image = decoded[..., 0]
         if image.shape != expected:
             raise UserError(f"{what}: a motion frame has the shape {image.shape}, {expected} was expected")
-        for plane, of_channel in zip(unstack_channels(image, height), channels, strict=True):
-            _write(plane, places, (height, width), requests, of_channel)
+        for plane, channel_out in zip(unstack_channels(image, height), channels, strict=True):
+            _write(plane, destinations, (height, width), requests, channel_out)

@@ -1,7 +1,7 @@
-"""Frames that are decoded where the network computes, for machines with few cores per GPU.
+"""GPU JPEG decoding, for machines with few CPU cores per GPU.
 
-The loader's processes then send the JPEGs as they are stored, with what each clip cuts from them; the GPU decodes them
-(nvJPEG, through torchvision), resizes and crops. Pixels differ by a few levels from those of the processes.
+Dataloader workers send the stored JPEGs and the crop parameters. The GPU decodes (nvJPEG via torchvision), resizes and
+crops. Pixel values differ from CPU decoding by a few levels.
 """
 
 from collections.abc import Sequence
@@ -21,12 +21,9 @@ _PARTS = ("jpegs", "sizes", "frames", "cuts")
 
 
 class EncodedClips:
-    """The clips of a batch in one modality, as stored, in tensors that a loader passes on.
+    """Packs the JPEGs of one modality of a batch into tensors that a dataloader can transfer.
 
-    Args:
-        num_clips: B.
-        num_frames: T.
-        size: height and width of the clips, pixels.
+    ``size`` is the (height, width) of the output clips in pixels.
     """
 
     def __init__(self, num_clips: int, num_frames: int, size: tuple[int, int]) -> None:
@@ -43,40 +40,41 @@ class EncodedClips:
         shape: tuple[int, int],
         what: str,
     ) -> None:
-        """Take clips of one video.
+        """Add the clips of one video.
 
         Args:
-            places: of the clips in the batch.
-            clips: the frames of each; an object that occurs twice is sent and decoded once.
-            requests: what is cut from them.
-            shape: height and width of the stored frames, pixels.
-            what: named in errors.
+            places: Batch index of each clip.
+            clips: JPEGs of each clip. Repeated objects are transferred and decoded once.
+            requests: One request per clip.
+            shape: Stored frame (height, width) in pixels.
+            what: Name of the video for error messages.
 
         Raises:
-            UserError: a frame is not a JPEG.
+            UserError: If a frame is not a JPEG.
         """
-        numbers: dict[int, int] = {}
-        for place, clip, request in zip(places, clips, requests, strict=True):
-            own = request.cut(*shape)
-            self._cuts[place] = (shape[0], *own.rectangle, *own.resized, *own.corner, *self._size)
-            for position, piece in enumerate(clip):
-                if piece is None:
+        jpeg_indices: dict[int, int] = {}
+        for batch_index, clip, request in zip(places, clips, requests, strict=True):
+            cut = request.cut(*shape)
+            self._cuts[batch_index] = (shape[0], *cut.rectangle, *cut.resized, *cut.corner, *self._size)
+            for position, jpeg in enumerate(clip):
+                if jpeg is None:
                     continue
-                if id(piece) not in numbers:
-                    if not simplejpeg.is_jpeg(piece):
+                if id(jpeg) not in jpeg_indices:
+                    if not simplejpeg.is_jpeg(jpeg):
                         raise UserError(
                             f"{what}: a stored frame is not a JPEG. Delete the shard and run the same target again: "
                             "Snakemake makes it again."
                         )
-                    numbers[id(piece)] = len(self._jpegs)
-                    self._jpegs.append(np.frombuffer(piece, dtype=np.uint8))
-                self._frames[place, position] = numbers[id(piece)]
+                    jpeg_indices[id(jpeg)] = len(self._jpegs)
+                    self._jpegs.append(np.frombuffer(jpeg, dtype=np.uint8))
+                self._frames[batch_index, position] = jpeg_indices[id(jpeg)]
 
     def tensors(self, name: str) -> dict[str, torch.Tensor]:
-        """What ``decoded`` makes the clips of; ``name`` is the modality's.
+        """Return the tensors that ``decoded`` expects for the modality ``name``.
 
-        ``NAME_jpegs`` uint8, one file after the other; ``NAME_sizes`` int64, bytes of each; ``NAME_frames`` int64
-        (B, T), the number of each clip's frames there, −1 where a clip has none; ``NAME_cuts`` int64 (B, 11).
+        Returns:
+            ``NAME_jpegs``, the concatenated uint8 JPEGs; ``NAME_sizes``, their int64 sizes in bytes; ``NAME_frames``,
+            int64 (B, T) JPEG indices with −1 for padding; and ``NAME_cuts``, int64 (B, 11) crop parameters.
         """
         sizes = np.array([len(jpeg) for jpeg in self._jpegs], dtype=np.int64)
         parts = (np.concatenate(self._jpegs), sizes, self._frames, self._cuts)
@@ -84,14 +82,12 @@ class EncodedClips:
 
 
 def decoded(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
-    """A batch with pixels, uint8 (B, T, H, W, C) on the device, in place of every modality's stored frames.
+    """Decode the JPEGs in a ``ClipReader.read`` batch to uint8 (B, T, H, W, C) clips on the device.
 
-    Args:
-        batch: as from ``ClipReader.read``; one that has its pixels comes back as it is.
-        device: where to decode.
+    An already decoded batch is returned unchanged.
 
     Raises:
-        UserError: a frame cannot be decoded.
+        UserError: If a frame cannot be decoded.
     """
     result = dict(batch)
     for name in _MODALITIES:
@@ -102,19 +98,19 @@ def decoded(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, t
 
 
 def with_frames(batch: dict[str, torch.Tensor], frames: torch.Tensor) -> dict[str, torch.Tensor]:
-    """Clips of the frames of a batch's one clip, decoded or not.
+    """Gather B clips from the frames of a single-clip batch, decoded or not.
 
     Args:
-        batch: as from ``ClipReader.read`` for one clip.
-        frames: int64 (B, T), the position there of each frame of the new clips.
+        batch: Output of ``ClipReader.read`` for one clip.
+        frames: int64 (B, T) frame indices into that clip.
     """
-    found = {name: batch[name][0][frames] for name in _MODALITIES if name in batch}
+    gathered = {name: batch[name][0][frames] for name in _MODALITIES if name in batch}
     for name in _MODALITIES:
         if f"{name}_{_PARTS[0]}" in batch:
-            found |= {f"{name}_{part}": batch[f"{name}_{part}"] for part in _PARTS}
-            found[f"{name}_frames"] = batch[f"{name}_frames"][0][frames]
-            found[f"{name}_cuts"] = batch[f"{name}_cuts"].repeat(len(frames), 1)
-    return found
+            gathered |= {f"{name}_{part}": batch[f"{name}_{part}"] for part in _PARTS}
+            gathered[f"{name}_frames"] = batch[f"{name}_frames"][0][frames]
+            gathered[f"{name}_cuts"] = batch[f"{name}_cuts"].repeat(len(frames), 1)
+    return gathered
 
 
 def _pixels(
@@ -125,44 +121,44 @@ def _pixels(
     is_motion: bool,
     device: torch.device,
 ) -> torch.Tensor:
-    # Imported here, because it takes a second or two and most trainings do not need it.
+    # Imported lazily because torchvision is slow to import.
     from torchvision.io import ImageReadMode, decode_jpeg
 
     mode = ImageReadMode.GRAY if is_motion else ImageReadMode.RGB
     if device.type == "cuda":
-        # nvJPEG writes without waiting for the stream, also into freed memory that earlier kernels have yet to read.
+        # nvJPEG does not wait for the stream and can overwrite freed memory that pending kernels still read.
         torch.cuda.current_stream(device).synchronize()
     try:
         images = decode_jpeg(list(torch.split(jpegs, sizes.tolist())), mode, device)
     except RuntimeError as error:
         reason = str(error).splitlines()[0]
-        # torchvision makes every error a RuntimeError, torch's for a full GPU too; nvJPEG's status for one is 5.
+        # torchvision raises RuntimeError for everything, including OOM. nvJPEG status 5 is an allocation failure.
         if gpu_is_full(error) or reason.endswith(": 5"):
-            # The frames are sound; who computes says what helps.
+            # The data is not corrupt, so let the caller report the OOM.
             raise torch.OutOfMemoryError(reason) from error
         raise UserError(
             f"the GPU cannot decode a stored frame ({reason}). `python -m pipeline_lib verify` "
             "finds damaged shards; set hardware.decode_on_gpu: false if there is none."
         ) from error
     clips = []
-    for numbers, (height, top, left, rows, columns, *resized, down, right, own_height, own_width) in zip(
+    for jpeg_indices, (height, top, left, rows, columns, *resized, crop_top, crop_left, crop_h, crop_w) in zip(
         frames.tolist(), cuts.tolist(), strict=True
     ):
-        held = [position for position, number in enumerate(numbers) if number >= 0]
-        stack = torch.stack([images[numbers[position]] for position in held])
+        valid = [position for position, jpeg_index in enumerate(jpeg_indices) if jpeg_index >= 0]
+        stack = torch.stack([images[jpeg_indices[position]] for position in valid])
         if is_motion:
-            # The channels lie over each other, as `unstack_channels` has them.
-            stack = stack.reshape(len(held), -1, padded(height), stack.shape[-1])[:, :, :height]
+            # Channels are stacked vertically (see `unstack_channels`).
+            stack = stack.reshape(len(valid), -1, padded(height), stack.shape[-1])[:, :, :height]
         scaled = _resized(stack[..., top : top + rows, left : left + columns], *resized)
-        pixels = scaled[..., down : down + own_height, right : right + own_width].permute(0, 2, 3, 1)
-        clip = pixels.new_zeros((len(numbers), *pixels.shape[1:]))
-        clip[held] = pixels
+        pixels = scaled[..., crop_top : crop_top + crop_h, crop_left : crop_left + crop_w].permute(0, 2, 3, 1)
+        clip = pixels.new_zeros((len(jpeg_indices), *pixels.shape[1:]))
+        clip[valid] = pixels
         clips.append(clip)
     return torch.stack(clips)
 
 
 def _resized(frames: torch.Tensor, height: int, width: int) -> torch.Tensor:
-    """uint8 (T, C, H, W) to another size, by the rule of ``decoding._resize``."""
+    """Resize uint8 (T, C, H, W) frames with the same interpolation as ``decoding._resize``."""
     if frames.shape[-2:] == (height, width):
         return frames
     values = frames.float()

@@ -1,4 +1,4 @@
-"""Clips around keyframes, with the boxes at them: random crops for a training, whole frames to be judged."""
+"""Action detection datasets: keyframe-centered clips with boxes, cropped for training and full-frame for evaluation."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -33,39 +33,39 @@ from pipeline_lib.errors import UserError
 
 
 def keyframes_of(index: ClipIndex) -> Keyframes:
-    """The index's keyframes; it must have been built with them."""
+    """Return the keyframes of an index that was built with them."""
     assert index.keyframes is not None, "the index was built without keyframes"
     return index.keyframes
 
 
 def _row_boxes(placed: Sequence[np.ndarray]) -> torch.Tensor:
-    """The boxes of the clips of a batch as RoIAlign takes them: clip, x1, y1, x2, y2; float32 (N, 5)."""
-    clip = np.repeat(np.arange(len(placed)), [len(own) for own in placed])
-    return torch.from_numpy(np.column_stack([clip, np.concatenate(placed)]).astype(np.float32))
+    """Convert per-clip boxes to RoIAlign format: float32 (N, 5) as (batch index, x1, y1, x2, y2)."""
+    batch_indices = np.repeat(np.arange(len(placed)), [len(boxes) for boxes in placed])
+    return torch.from_numpy(np.column_stack([batch_indices, np.concatenate(placed)]).astype(np.float32))
 
 
 def around(frame: int, request: ClipRequest, video: StoredVideo, sampling: Sampling) -> ClipRequest:
-    """The same crop of the clip around a keyframe."""
+    """Center a request on a keyframe in time, keeping its crop."""
     stride = stored_stride(sampling.stride, sampling.fps, video)
     frames = window(frame, request.num_frames, stride, video.num_frames)
     return replace(request, start=frames[0], frames=frames)
 
 
 class TrainingKeyframes(TrainingClips):
-    """As ``TrainingClips``, but a sample is a keyframe with people, and an epoch a pass over these.
+    """Detection variant of ``TrainingClips`` in which each sample is a keyframe with at least one box.
 
     Args:
-        reader: the videos of the training list, with keyframes.
-        sampling: which frames and pixels.
-        seed: the run's.
-        horizontal_flip: whether clips may be mirrored.
-        unmirrored: labels whose clips may not be mirrored in any case.
-        global_batch: clips of a step.
-        boxes: which boxes are learned; the index must have been built with the proposals that they name.
-        whole_frames: take no square crop, but the whole frame as ``sampling.resize`` makes it.
+        reader: Reader for the training subset, with keyframes.
+        sampling: Temporal and spatial sampling options.
+        seed: Random seed.
+        horizontal_flip: Whether to flip clips at random.
+        unmirrored: Labels whose clips are never flipped.
+        global_batch: Global batch size.
+        boxes: Which boxes to train on. The index must contain the proposals it names.
+        whole_frames: Use the full frame resized to ``sampling.resize`` instead of a square crop.
 
     Raises:
-        UserError: no keyframe of the list has a box, or none has a proposal although they are learned.
+        UserError: If no keyframe has a box, or if proposals are requested and there are none.
     """
 
     def __init__(
@@ -93,20 +93,20 @@ class TrainingKeyframes(TrainingClips):
         self._people_of_step = lru_cache(maxsize=4)(self._count_people)
 
     def _has_proposal(self, keyframes: Keyframes, first: int, last: int) -> np.ndarray:
-        """Which of some keyframes have a proposal to learn, bool; none of the excluded ones."""
-        counted = np.concatenate([[0], np.cumsum(keyframes.proposal_scores >= self.boxes.min_score)])
-        found: np.ndarray = np.diff(counted[keyframes.proposal_first[first : last + 1]]) > 0
-        found &= keyframes.statuses[first:last] != KEYFRAME_STATUSES.index(EXCLUDED)
-        if not found.any():
+        """Return a mask of the non-excluded keyframes that have a proposal at or above the score threshold."""
+        cumulative = np.concatenate([[0], np.cumsum(keyframes.proposal_scores >= self.boxes.min_score)])
+        mask: np.ndarray = np.diff(cumulative[keyframes.proposal_first[first : last + 1]]) > 0
+        mask &= keyframes.statuses[first:last] != KEYFRAME_STATUSES.index(EXCLUDED)
+        if not mask.any():
             raise UserError(
                 f"proposals.{self.boxes.proposals}: no box in the training videos has a score of "
                 f"{self.boxes.min_score:g} or more, and the objective's `training_boxes` learns these. A file must "
                 "hold the boxes of the training videos too; or set training_boxes.proposals to null."
             )
-        return found
+        return mask
 
     def __getstate__(self) -> dict[str, Any]:
-        # A cache cannot be sent to a process that is started anew.
+        # The cache cannot be pickled.
         return {name: value for name, value in self.__dict__.items() if name != "_people_of_step"}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -114,79 +114,82 @@ class TrainingKeyframes(TrainingClips):
         self._people_of_step = lru_cache(maxsize=4)(self._count_people)
 
     def keyframe(self, sample: int) -> int:
-        """The keyframe of a global sample index."""
+        """Return the keyframe for a global sample index."""
         return int(self._trained[self.orders.video(sample)])
 
     def request(self, sample: int) -> ClipRequest:
-        """The clip of a global sample index."""
+        """Return the clip request for a global sample index."""
         index = self.reader.index
         keyframes, keyframe = keyframes_of(index), self.keyframe(sample)
         row = int(np.searchsorted(keyframes.first, keyframe, side="right")) - 1
         video = index.video(row)
         uniform = generator(self.seed, AUGMENTATION, sample).random(num_uniform(self.sampling))
         labels = keyframes.labels[keyframes.boxes(keyframe)].tolist()
-        mirrored = self.horizontal_flip and self.unmirrored.isdisjoint(labels)
-        request = random_request(self.sampling, uniform, video, sample, -1, mirrored)
+        can_flip = self.horizontal_flip and self.unmirrored.isdisjoint(labels)
+        request = random_request(self.sampling, uniform, video, sample, -1, can_flip)
         if self.whole_frames:
             request = replace(request, whole=self.sampling.resize)
         return around(int(keyframes.frames[keyframe]), request, video, self.sampling)
 
     def people(self, sample: int) -> People:
-        """Who is left in the clip of a sample, in its pixels, with the proposals that are learned."""
+        """Return a sample's ground-truth boxes and proposals that survive the crop, in clip pixels."""
         index, request = self.reader.index, self.request(sample)
         keyframes, keyframe, settings = keyframes_of(index), self.keyframe(sample), self.boxes
-        annotated = found = keyframes.people(keyframe, len(index.classes))
+        annotated = people = keyframes.people(keyframe, len(index.classes))
         if settings.jitter is not None:
-            random = generator(self.seed, BOX_JITTER, sample)
-            found = found._replace(corners=jittered(annotated.corners, settings.jitter, random))
+            rng = generator(self.seed, BOX_JITTER, sample)
+            people = people._replace(corners=jittered(annotated.corners, settings.jitter, rng))
         if settings.proposals is not None:
-            proposed = keyframes.candidates(keyframe, settings.min_score)
-            targets = proposal_targets(annotated, proposed.corners, settings.overlap)
-            found = People(np.concatenate([found.corners, proposed.corners]), np.concatenate([found.targets, targets]))
+            proposals = keyframes.candidates(keyframe, settings.min_score)
+            targets = proposal_targets(annotated, proposals.corners, settings.overlap)
+            people = People(
+                np.concatenate([people.corners, proposals.corners]), np.concatenate([people.targets, targets])
+            )
         height, width = int(index.heights[request.video]), int(index.widths[request.video])
-        placed, is_there = boxes_in_clip(found.corners, request, height, width)
-        return People(placed[is_there], found.targets[is_there])
+        boxes, keep = boxes_in_clip(people.corners, request, height, width)
+        return People(boxes[keep], people.targets[keep])
 
     def _count_people(self, step: int) -> int:
         samples = range(step * self.global_batch, (step + 1) * self.global_batch)
         return sum(len(self.people(sample).corners) for sample in samples)
 
     def __getitems__(self, samples: Sequence[int]) -> Batch:
-        """A micro-batch of one step.
+        """Load a micro-batch.
 
         Returns:
-            As ``TrainingClips``; besides ``boxes`` float32 (N, 5): number of the clip, x1, y1, x2, y2 in its pixels;
-            ``targets`` float32 (N, classes); ``boxes_per_clip`` float64 (): the mean over the step's global batch, so
-            that each box counts alike wherever it falls.
+            The entries of ``TrainingClips``, plus:
+
+            - ``boxes``: float32 (N, 5) as (batch index, x1, y1, x2, y2) in clip pixels.
+            - ``targets``: float32 (N, classes).
+            - ``boxes_per_clip``: float64 scalar, averaged over the global batch so that all boxes get equal weight.
         """
         people = [self.people(sample) for sample in samples]
-        in_step = self._people_of_step(samples[0] // self.global_batch)
+        num_boxes = self._people_of_step(samples[0] // self.global_batch)
         return super().__getitems__(samples) | {
-            "boxes": _row_boxes([own.corners for own in people]),
-            "targets": torch.from_numpy(np.concatenate([own.targets for own in people])),
-            "boxes_per_clip": torch.tensor(max(in_step, 1) / self.global_batch, dtype=torch.float64),
+            "boxes": _row_boxes([clip_people.corners for clip_people in people]),
+            "targets": torch.from_numpy(np.concatenate([clip_people.targets for clip_people in people])),
+            "boxes_per_clip": torch.tensor(max(num_boxes, 1) / self.global_batch, dtype=torch.float64),
         }
 
 
 class KeyframeClips(ProtocolClips):
-    """The clips around the keyframes of some videos, of whole frames, with the proposals at each.
+    """Evaluation dataset of full-frame clips centered on keyframes, with their proposals.
 
-    The keyframe's number in the index is its request's ``sample``. Keyframes without a proposal have no clip: nothing
-    can be detected there. A batch has clips of one video, so that all have one size, and a frame that several of them
-    hold is decoded once.
+    A request's ``sample`` is the keyframe index. Keyframes without proposals are skipped. Each batch comes from one
+    video, so its clips have the same size and shared frames are decoded once.
 
     Args:
-        index: the videos, with keyframes.
-        protocol: ``num_clips`` keyframes of each video, uniformly spaced among those that are judged, or all of them;
-            ``min_score`` of the proposals.
-        sampling: the recipe's.
-        modalities: what is read of a clip.
-        rows: the videos that are judged; None takes all.
-        clips_per_pass: at most so many clips in one forward pass, beside the limit of pixels.
-        decodes: as for ``ClipReader``.
+        index: Video index with keyframes.
+        protocol: Sets the number of uniformly spaced keyframes per video (``num_clips``) and the proposal score
+            threshold (``min_score``).
+        sampling: Sampling options of the training recipe.
+        modalities: Modalities to read.
+        rows: Videos to evaluate. Defaults to all.
+        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+        decodes: See ``ClipReader``.
     """
 
-    # Its boxes say the number of their clip in the pass.
+    # Boxes carry batch indices, so a read cannot be split across forward passes.
     passes_per_read = 1
 
     def __init__(
@@ -228,28 +231,28 @@ class KeyframeClips(ProtocolClips):
         return keyframes_of(self.index).candidates(keyframe, self.protocol.min_score).corners
 
     def kind(self, request: ClipRequest) -> tuple[int, ...]:
-        """Clips of one video are of one kind."""
+        """Return the batching key. Only clips of the same video share a batch."""
         return (request.video,)
 
     def __getitems__(self, places: Sequence[Place]) -> Batch:
-        """A batch, with ``boxes`` as ``TrainingKeyframes`` gives them."""
+        """Load a batch, with ``boxes`` in the format of ``TrainingKeyframes``."""
         requests = [self.of(row)[clip] for row, clip in places]
         frames = np.array([request.frames for request in requests])
-        held, inverse = np.unique(frames, return_inverse=True)
+        unique_frames, inverse = np.unique(frames, return_inverse=True)
         positions = torch.from_numpy(inverse.reshape(frames.shape))
-        first = replace(requests[0], frames=tuple(held.tolist()), num_frames=len(held))
-        read = self._reader.read([first])
-        batch: Batch = with_frames(read, positions)
-        if "flow_scale" in read:
-            batch["flow_scale"] = read["flow_scale"].repeat(len(requests), 1)
-        if "flow_stored" in read:
-            batch["flow_stored"] = read["flow_stored"]
+        first = replace(requests[0], frames=tuple(unique_frames.tolist()), num_frames=len(unique_frames))
+        union = self._reader.read([first])
+        batch: Batch = with_frames(union, positions)
+        if "flow_scale" in union:
+            batch["flow_scale"] = union["flow_scale"].repeat(len(requests), 1)
+        if "flow_stored" in union:
+            batch["flow_stored"] = union["flow_stored"]
         video = self.index.video(first.video)
-        placed = [
+        boxes = [
             boxes_in_clip(self._corners(request.sample), request, video.height, video.width)[0] for request in requests
         ]
         return batch | {
-            "boxes": _row_boxes(placed),
+            "boxes": _row_boxes(boxes),
             "videos": torch.tensor([request.video for request in requests], dtype=torch.int64),
             "samples": torch.tensor([request.sample for request in requests], dtype=torch.int64),
             "flip": torch.zeros(len(requests), dtype=torch.bool),
@@ -257,11 +260,11 @@ class KeyframeClips(ProtocolClips):
 
 
 def judged_keyframes(index: ClipIndex, row: int, protocol: Protocol) -> list[int]:
-    """The keyframes of a video at which a network is judged: all but the excluded ones, or some of them."""
+    """Return the keyframes of a video to evaluate: all non-excluded ones, or a uniformly spaced subset."""
     keyframes = keyframes_of(index)
     excluded = KEYFRAME_STATUSES.index(EXCLUDED)
-    found = [keyframe for keyframe in keyframes.of_video(row) if keyframes.statuses[keyframe] != excluded]
-    if protocol.num_clips == "all_frames" or len(found) <= protocol.num_clips:
-        return found
-    spaced = (np.arange(protocol.num_clips) + 0.5) * (len(found) / protocol.num_clips)
-    return [found[int(place)] for place in spaced]
+    included = [keyframe for keyframe in keyframes.of_video(row) if keyframes.statuses[keyframe] != excluded]
+    if protocol.num_clips == "all_frames" or len(included) <= protocol.num_clips:
+        return included
+    positions = (np.arange(protocol.num_clips) + 0.5) * (len(included) / protocol.num_clips)
+    return [included[int(position)] for position in positions]

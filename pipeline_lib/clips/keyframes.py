@@ -1,4 +1,4 @@
-"""The keyframes of an index's videos, and the boxes at them, in columns that processes share."""
+"""Keyframes, ground-truth boxes and proposals, stored in flat columns that processes can share."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,9 +20,11 @@ _MAKER = "`manifest build` makes it, for datasets with boxes"
 
 
 class People(NamedTuple):
-    """Who is at a keyframe, each once.
+    """The unique annotated people in a keyframe.
 
-    ``corners`` float64 (P, 4) as shares of the frame; ``targets`` float32 (P, classes), 1 for what somebody does.
+    Attributes:
+        corners: float64 (P, 4) normalized boxes.
+        targets: float32 (P, classes) multi-hot action labels.
     """
 
     corners: np.ndarray
@@ -30,7 +32,7 @@ class People(NamedTuple):
 
 
 class Candidates(NamedTuple):
-    """Where somebody may be at a keyframe: ``corners`` float64 (P, 4), ``scores`` float64 (P,), in falling order."""
+    """Person proposals by descending score: ``corners`` float64 (P, 4) and ``scores`` float64 (P,)."""
 
     corners: np.ndarray
     scores: np.ndarray
@@ -38,71 +40,70 @@ class Candidates(NamedTuple):
 
 @dataclass(frozen=True)
 class Keyframes:
-    """K keyframes of N videos with M labeled boxes and P proposals; all columns are flat.
+    """K keyframes of N videos, with M labeled boxes and P proposals.
 
-    Rows are sorted by video and time. ``first``, ``box_first`` and ``proposal_first`` say where the rows of a video or
-    a keyframe begin; each has one entry more than there are videos or keyframes.
+    Rows are sorted by video and time. ``first``, ``box_first`` and ``proposal_first`` are CSR-style offsets.
     """
 
     first: np.ndarray
-    """int64 (N + 1,), into the keyframes."""
+    """Offsets into the keyframes, int64 (N + 1,)."""
     frames: np.ndarray
-    """Number of the keyframe among the stored frames, int64 (K,)."""
+    """Stored frame index, int64 (K,)."""
     times: np.ndarray
-    """As the annotations name it, float64 (K,)."""
+    """Timestamp as given in the annotations, float64 (K,)."""
     statuses: np.ndarray
-    """Position in ``KEYFRAME_STATUSES``, int8 (K,)."""
+    """Index into ``KEYFRAME_STATUSES``, int8 (K,)."""
     box_first: np.ndarray
-    """int64 (K + 1,), into the boxes."""
+    """Offsets into the boxes, int64 (K + 1,)."""
     flat_corners: np.ndarray
-    """x1, y1, x2, y2 of box after box, shares of the frame, float64 (4M,)."""
+    """Flattened normalized (x1, y1, x2, y2) boxes, float64 (4M,)."""
     labels: np.ndarray
-    """Position in the index's classes, −1 for somebody who does nothing that has a class, int32 (M,)."""
+    """Class index, or −1 for a person with no labeled action, int32 (M,)."""
     proposal_first: np.ndarray
-    """int64 (K + 1,), into the proposals; all 0 where the annotated boxes are the proposals."""
+    """Offsets into the proposals, int64 (K + 1,). All 0 if the ground-truth boxes serve as proposals."""
     flat_proposals: np.ndarray
-    """As ``flat_corners``, float64 (4P,)."""
+    """Same format as ``flat_corners``, float64 (4P,)."""
     proposal_scores: np.ndarray
     """float64 (P,)."""
     reads_proposals: np.ndarray
-    """bool (1,): whether proposals were read."""
+    """Whether proposals were loaded, bool (1,)."""
     persons: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
-    """Number that follows somebody through the video, −1 if nobody says it, int32 (M,)."""
+    """Person track ID, or −1 if unknown, int32 (M,)."""
 
     @property
     def corners(self) -> np.ndarray:
-        """The corners of all boxes, float64 (M, 4)."""
+        """All boxes as float64 (M, 4)."""
         return self.flat_corners.reshape(-1, 4)
 
     def of_video(self, row: int) -> range:
-        """The keyframes of a video."""
+        """Return the keyframe indices of a video."""
         return range(int(self.first[row]), int(self.first[row + 1]))
 
     def boxes(self, keyframe: int) -> slice:
-        """The boxes of a keyframe."""
+        """Return the box rows of a keyframe."""
         return slice(int(self.box_first[keyframe]), int(self.box_first[keyframe + 1]))
 
     def people(self, keyframe: int, num_classes: int) -> People:
-        """Who is at a keyframe. Rows with equal corners are one person with several labels, as AVA has them."""
-        own = self.boxes(keyframe)
-        corners, person = np.unique(self.corners[own], axis=0, return_inverse=True)
+        """Return the people in a keyframe. As in AVA, identical boxes are one person with multiple labels."""
+        rows = self.boxes(keyframe)
+        corners, person = np.unique(self.corners[rows], axis=0, return_inverse=True)
         targets = np.zeros((len(corners), num_classes), np.float32)
-        labels = self.labels[own]
+        labels = self.labels[rows]
         targets[person.reshape(-1)[labels >= 0], labels[labels >= 0]] = 1.0
         return People(corners, targets)
 
     def candidates(self, keyframe: int, min_score: float = 0.0) -> Candidates:
-        """The proposals of a keyframe; if none were read for the dataset, the annotated boxes with the score 1."""
+        """Return a keyframe's proposals, or its ground-truth boxes with score 1 if no proposals were loaded."""
         if not self.reads_proposals[0]:
             corners = np.unique(self.corners[self.boxes(keyframe)], axis=0)
             return Candidates(corners, np.ones(len(corners)))
-        own = slice(int(self.proposal_first[keyframe]), int(self.proposal_first[keyframe + 1]))
-        # They are sorted by falling score.
-        count = int((self.proposal_scores[own] >= min_score).sum())
-        return Candidates(self.flat_proposals.reshape(-1, 4)[own][:count], self.proposal_scores[own][:count])
+        rows = slice(int(self.proposal_first[keyframe]), int(self.proposal_first[keyframe + 1]))
+        # Proposals are sorted by descending score.
+        count = int((self.proposal_scores[rows] >= min_score).sum())
+        return Candidates(self.flat_proposals.reshape(-1, 4)[rows][:count], self.proposal_scores[rows][:count])
 
     def whole_frames(self) -> "Keyframes":
-        """With one proposal at each keyframe, the whole frame: there a network looks that finds its own boxes."""
+        """Return a copy with one full-frame proposal per keyframe, for models that predict their own boxes."""
         count = len(self.frames)
         columns = {
             "proposal_first": np.arange(count + 1),
@@ -113,26 +114,26 @@ class Keyframes:
         return Keyframes(**(self.__dict__ | columns))
 
     def until(self, num_videos: int) -> "Keyframes":
-        """Those of the first videos; the other columns stay, because nothing points to their rest."""
+        """Keep only the first ``num_videos`` videos. The unreferenced rows of the other columns are left in place."""
         return Keyframes(**(self.__dict__ | {"first": self.first[: num_videos + 1]}))
 
 
 def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
-    """Number of the stored frame that is nearest to each time in the video, int64."""
-    # What is a half but for the rounding of rates counts as a half.
+    """Convert times in seconds to the nearest stored frame indices, int64."""
+    # The epsilon makes ties round up despite floating-point error in the fps.
     return np.floor(seconds * fps + (0.5 + 1e-6)).astype(np.int64)
 
 
 def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tuple[int, ...]:
-    """The frames of the clip around a keyframe, which is its element T/2; beyond an end the last frame is repeated.
+    """Return the frame indices of a clip with the keyframe at position T/2, clamped to the video.
 
-    As PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ), clamped.
+    Matches PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ).
 
     Args:
-        frame: the keyframe, 0 ≤ frame < video_frames.
-        num_frames: T.
-        stride: τ in stored frames; if it is a fraction, each frame is the nearest one.
-        video_frames: of the video.
+        frame: Frame index of the keyframe, in [0, video_frames).
+        num_frames: Clip length T.
+        stride: Stride τ in stored frames. Fractional positions are rounded to the nearest frame.
+        video_frames: Number of frames in the video.
     """
     before, after = num_frames // 2, num_frames - num_frames // 2
     offsets = np.concatenate([-frame_offsets(before + 1, stride)[:0:-1], frame_offsets(after, stride)])
@@ -140,7 +141,7 @@ def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tup
 
 
 def _first(rows: np.ndarray, count: int) -> np.ndarray:
-    """Where the rows of each of ``count`` owners begin, and the number of all rows; int64 (count + 1,)."""
+    """Convert group indices to int64 (count + 1,) offsets."""
     return np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=count))]).astype(np.int64)
 
 
@@ -153,24 +154,24 @@ def read_keyframes(
     fps: np.ndarray,
     proposals: Sequence[Path] | None = None,
 ) -> tuple[Keyframes, str]:
-    """Join the manifest's keyframes and boxes, and proposals, with the videos of an index.
+    """Join the manifest's keyframes, boxes and optional proposals with the videos of an index.
 
-    Keyframes behind the last stored frame are left out.
+    Keyframes past the last stored frame are dropped.
 
     Args:
-        layout: of the output root.
-        dataset: its name.
-        ids: of the index's videos, sorted.
-        classes: class → position.
-        num_frames: stored frames per video.
-        fps: of the stored frames, per video.
-        proposals: tables with id, time, x1, y1, x2, y2 and score; None takes the annotated boxes.
+        layout: Output directory layout.
+        dataset: Dataset name.
+        ids: Sorted video IDs.
+        classes: Mapping from class name to index.
+        num_frames: Number of stored frames per video.
+        fps: Stored frame rate per video.
+        proposals: Tables with columns id, time, x1, y1, x2, y2 and score. If None, use the ground-truth boxes.
 
     Returns:
-        The keyframes, and the digest of what they hold.
+        The keyframes and their content digest.
 
     Raises:
-        UserError: a table is missing or damaged, or nobody knows where a keyframe lies.
+        UserError: If a table is missing or corrupt, or a keyframe's time in seconds is unknown.
     """
     row_of = pd.Series(np.arange(len(ids)), index=list(ids))
     table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _MAKER).to_pandas()
@@ -188,7 +189,7 @@ def read_keyframes(
     table["keyframe"] = np.arange(len(table))
 
     def placed(found: pd.DataFrame, order: list[str]) -> pd.DataFrame:
-        """The rows of another table that belong to these keyframes, with their number, in a fixed order."""
+        """Select the rows that match these keyframes, add the keyframe index and sort deterministically."""
         joined = found.merge(table[["id", "time", "keyframe"]], on=["id", "time"])
         return joined.sort_values(["keyframe", *order], ascending=[True, *(name != "score" for name in order)])
 

@@ -1,4 +1,4 @@
-"""Where a video moves enough for a motion clip, by the strength tables beside the motion shards."""
+"""Select clips with enough motion, using the per-frame strength tables of the motion shards."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,24 +16,25 @@ from pipeline_lib.errors import UserError
 
 @dataclass(frozen=True)
 class Strengths:
-    """The strength of every frame of an index's videos, in one array (240,000 videos: 300 MB, shared by workers)."""
+    """Per-frame motion strength of all videos in one array shared by workers (300 MB for 240,000 videos)."""
 
     values: np.ndarray
-    """float32, each the mean of |motion| as a share of the kind's bound, in [0, 1]."""
+    """Mean absolute motion as a fraction of the quantization bound, float32 in [0, 1]."""
     first: np.ndarray
-    """Position of each video's first frame in ``values``, int64 (N,)."""
+    """Offset of each video in ``values``, int64 (N,)."""
 
     def of_video(self, video: int, video_frames: int) -> np.ndarray:
-        """Strengths of one video's frames, float32 (video_frames,)."""
+        """Return the strengths of one video, float32 (video_frames,)."""
         first = int(self.first[video])
         return self.values[first : first + video_frames]
 
 
 class MotionStarts(NamedTuple):
-    """Where motion clips of a video may start.
+    """Candidate start frames for the motion clips of a video.
 
-    ``starts`` int64 (S,), S ≥ 1, ascending, each in [0, latest_start]; ``num_allowed`` says how many of the video's
-    starts γ allows. With 0 of them ``starts`` holds those of the strongest clips.
+    Attributes:
+        starts: int64 (S,) with S ≥ 1, ascending, in [0, latest_start].
+        num_allowed: Number of starts that pass the threshold γ. If 0, ``starts`` holds the strongest clips instead.
     """
 
     starts: np.ndarray
@@ -48,30 +49,29 @@ def strong_starts(
     every_frame: bool = True,
     past_end: PastEnd = "loop",
 ) -> MotionStarts:
-    """Starts of the clips whose motion is stronger than a threshold; if there is none, those of the two strongest.
+    """Return the starts of the clips whose motion exceeds a threshold, falling back to the two strongest.
 
-    MoDist takes clips only from "temporal regions with strong motion cues" and for that samples only frames with
-    Σ P_i / K > γ (section 3.1). It does not say what happens to a video without such frames. Leaving it out would
-    shrink the dataset, so it gives its strongest region, by the mean over a clip; two starts, because the two motion
-    views of a video are to be different clips.
+    MoDist samples only "temporal regions with strong motion cues", i.e. frames with Σ P_i / K > γ (section 3.1), and
+    does not say how it handles videos without any. Dropping them would shrink the dataset, so we use the clips with the
+    highest mean strength. Two are returned so that the two motion views can differ.
 
     Args:
-        strengths: (T,) of the video's frames.
-        num_frames: of the clip.
-        stride: of the clip, in stored frames.
-        threshold: γ, in the unit of the strengths; 0 allows every start.
-        every_frame: whether every frame of the clip must exceed γ, or else the mean over its frames.
-        past_end: what a clip of a shorter video holds beyond the end.
+        strengths: (T,) per-frame strengths of the video.
+        num_frames: Clip length.
+        stride: Clip stride in stored frames.
+        threshold: γ, in the same unit as ``strengths``. 0 allows every start.
+        every_frame: If True, every frame of the clip must exceed γ. Otherwise only the mean must.
+        past_end: Padding mode for videos shorter than the clip.
     """
-    # In float64, because γ would be rounded to compare it with float32.
+    # Comparing in float32 would round γ.
     strengths = strengths.astype(np.float64)
     video_frames = len(strengths)
     starts = np.arange(latest_start(num_frames, stride, video_frames) + 1)
     if threshold <= 0.0:
         return MotionStarts(starts, len(starts))
     if len(starts) == 1:
-        held = frame_indices(0, num_frames, stride, video_frames, past_end)
-        clips = strengths[held[held != PADDING]][None]
+        indices = frame_indices(0, num_frames, stride, video_frames, past_end)
+        clips = strengths[indices[indices != PADDING]][None]
     else:
         clips = strengths[starts[:, None] + frame_offsets(num_frames, stride)]
     means = clips.mean(axis=1)
@@ -84,19 +84,19 @@ def strong_starts(
 def read_strengths(
     paths: Sequence[Path], ids: Sequence[str], shards: np.ndarray, video_frames: np.ndarray
 ) -> tuple[Strengths, list[str]]:
-    """The strengths of an index's videos.
+    """Load the motion strengths of the videos in an index.
 
     Args:
-        paths: the tables, in shard order.
-        ids: of the videos, in the index's order.
-        shards: position in ``paths`` per video.
-        video_frames: frames per video.
+        paths: Strength tables in shard order.
+        ids: Video IDs in index order.
+        shards: Index into ``paths`` per video.
+        video_frames: Number of frames per video.
 
     Returns:
-        The strengths, and the content digests of the tables that were read.
+        The strengths and the content digests of the tables that were read.
 
     Raises:
-        UserError: a table is missing, damaged, or of another motion shard.
+        UserError: If a table is missing, corrupt or does not match its motion shard.
     """
     first = np.concatenate([[0], np.cumsum(video_frames)[:-1]]).astype(np.int64)
     values = np.zeros(int(video_frames.sum()), np.float32)
@@ -107,8 +107,8 @@ def read_strengths(
         rows = {id: row.values.to_numpy() for id, row in zip(table["id"].to_pylist(), table["strength"], strict=True)}
         digests.append(content_digest(path))
         for video in np.flatnonzero(shards == shard).tolist():
-            own = rows.get(ids[video])
-            if own is None or len(own) != int(video_frames[video]):
+            strengths = rows.get(ids[video])
+            if strengths is None or len(strengths) != int(video_frames[video]):
                 raise UserError(f"{path} does not fit its motion shard ({ids[video]}): delete it and run again")
-            values[first[video] : first[video] + len(own)] = own
+            values[first[video] : first[video] + len(strengths)] = strengths
     return Strengths(values, first), digests

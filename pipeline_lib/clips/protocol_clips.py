@@ -1,4 +1,4 @@
-"""The clips by which a protocol judges a video, read video after video, so that no list of all clips is in memory."""
+"""Multi-view evaluation clips, generated video by video so that the full list is never in memory."""
 
 import itertools
 import math
@@ -23,22 +23,20 @@ from pipeline_lib.clips.sampling import (
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.training import Sampling
 
-# A forward pass gets at most this many pixels (eight clips of 64 × 224²) and this many clips. The limits are fixed, so
-# that a clip's outputs never depend on where an evaluation was interrupted.
+# Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
+# where an evaluation was resumed.
 PIXELS_PER_PASS = 8 * 64 * 224 * 224
 CLIPS_PER_PASS = 64
 
 Place = tuple[int, int]
-"""A clip: row of its video in the index, and number of the clip within the video."""
+"""(video row in the index, clip index within the video)."""
 
 
 def crop_places(num_crops: int, height: int, width: int) -> list[tuple[float, float]]:
-    """Places (vertical, horizontal) of the crops in [0, 1]: the center, or three along the longer side.
+    """Return (vertical, horizontal) crop positions in [0, 1]: centered, or spaced along the longer side.
 
-    ``height`` and ``width`` are those of the resized frame.
-
-    Three crops are those of the non-local networks (Wang et al. 2018, section 5.1): they cover the frame when the
-    crop's side is the short side's.
+    ``height`` and ``width`` refer to the resized frame. Three-crop testing follows non-local networks (Wang et al.
+    2018, section 5.1) and covers the frame when the crop size equals the short side.
     """
     if num_crops == 1:
         return [(0.5, 0.5)]
@@ -47,7 +45,7 @@ def crop_places(num_crops: int, height: int, width: int) -> list[tuple[float, fl
 
 
 def evaluated_resize(sampling: Sampling, crop: int) -> tuple[int | None, tuple[int, int] | None]:
-    """Short side, or height and width, to which frames are resized for evaluation; enlarged if the crop needs it."""
+    """Return the evaluation (short side, (height, width)), enlarged to fit the crop. One of the two is None."""
     if sampling.resize is None:
         assert sampling.short_side is not None
         return max(sampling.short_side[0], crop), None
@@ -57,21 +55,18 @@ def evaluated_resize(sampling: Sampling, crop: int) -> tuple[int | None, tuple[i
 
 
 def video_requests(protocol: Protocol, sampling: Sampling, video: StoredVideo) -> list[ClipRequest]:
-    """The clips of one video under a protocol: for each start its crops, in order.
+    """Return the evaluation clips of one video, ordered by start frame and then by crop.
 
-    Args:
-        protocol: how many clips and crops; values that are None come from the recipe.
-        sampling: the recipe's.
-        video: of which the clips are.
+    Protocol options that are None default to those in ``sampling``.
 
     Raises:
-        UserError: the stride counts seconds, and the video's rate is unknown.
+        UserError: If ``sampling.fps`` is set and the video's frame rate is unknown.
     """
     crop = protocol.crop or sampling.crop
     num_frames = protocol.num_frames or sampling.num_frames
     frames, stride = None, 1.0
     if protocol.num_clips != "all_frames" and sampling.spacing == "segments":
-        # Every clip spans the whole video, so that all clips of a video are equal, as in PySlowFast's ssv2.py.
+        # Each clip spans the whole video, so all clips are identical, as in PySlowFast's ssv2.py.
         frames = segment_frames(num_frames, video.num_frames)
         starts = [frames[0]] * protocol.num_clips
     else:
@@ -94,55 +89,50 @@ def video_requests(protocol: Protocol, sampling: Sampling, video: StoredVideo) -
         past_end=protocol.past_end or sampling.past_end,
         frames=frames,
     )
-    places = crop_places(protocol.num_crops, *request.resized(video.height, video.width))
+    positions = crop_places(protocol.num_crops, *request.resized(video.height, video.width))
     return [
         replace(request, start=start, vertical=vertical, horizontal=horizontal)
         for start in starts
-        for vertical, horizontal in places
+        for vertical, horizontal in positions
     ]
 
 
 def first_equals(requests: Sequence[ClipRequest], height: int, width: int) -> list[int]:
-    """For each clip of a video the number of the first one that holds the same frames and pixels.
+    """Map each clip of a video to the index of the first identical clip, so duplicates are computed once.
 
-    Clips are equal where a video is hardly longer than a clip, and crops where the resized frame is as small as the
-    crop. Equal clips are computed once.
-
-    Args:
-        requests: as from ``video_requests``, which differ in their start and in the place of their crop alone.
-        height: of the stored frames, pixels.
-        width: of the stored frames, pixels.
+    Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
+    ``requests`` must differ only in start and crop position. ``height`` and ``width`` are the stored frame size.
     """
     seen: dict[tuple[int, tuple[int, int]], int] = {}
-    places = [(one.start, one.cut(height, width).corner) for one in requests]
-    return [seen.setdefault(place, number) for number, place in enumerate(places)]
+    keys = [(request.start, request.cut(height, width).corner) for request in requests]
+    return [seen.setdefault(key, i) for i, key in enumerate(keys)]
 
 
 def equal_parts(places: Sequence[Place], limit: int) -> list[Sequence[Place]]:
-    """As few parts as the limit allows, in order, whose sizes differ by one at most."""
+    """Split into the fewest consecutive chunks of at most ``limit`` items, with sizes differing by at most one."""
     count = math.ceil(len(places) / limit)
     ends = [len(places) * part // count for part in range(count + 1)]
     return [places[start:end] for start, end in itertools.pairwise(ends)]
 
 
 class ProtocolClips(Dataset[Batch]):
-    """The clips of some videos under a protocol; an item is what is read together, a list of places.
+    """Evaluation dataset, indexed by lists of (video row, clip index) that are read together.
 
-    Clips of a video overlap, and crops show the same frames. So a video is read as a whole, which decodes each of its
-    frames once, although a network computes it in several passes; only one of very many clips is read in parts.
+    The clips and crops of a video overlap, so each video is read in one go to decode every frame once, even if it takes
+    several forward passes. Only videos with very many clips are read in chunks.
 
     Args:
-        index: the videos.
-        protocol: which clips of each.
-        sampling: the recipe's, for values that the protocol does not set.
-        modalities: what is read of a clip.
-        rows: the videos that are judged; None takes all.
-        clips_per_pass: at most so many clips in one forward pass, beside the limit of pixels.
-        decodes: as for ``ClipReader``.
+        index: Video index.
+        protocol: Evaluation protocol.
+        sampling: Sampling options of the training recipe, used as defaults for the protocol.
+        modalities: Modalities to read.
+        rows: Videos to evaluate. Defaults to all.
+        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+        decodes: See ``ClipReader``.
     """
 
     passes_per_read: ClassVar[int] = 4
-    """At most so many passes are read together: 32 clips of 64 × 224², 300 MB."""
+    """Maximum forward passes per read: 32 clips of 64 × 224², or 300 MB."""
 
     def __init__(
         self,
@@ -162,7 +152,7 @@ class ProtocolClips(Dataset[Batch]):
         self._last: tuple[int, list[ClipRequest], list[int]] = (-1, [], [])
 
     def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
-        # Those of the last video are kept, because they are requested one after the other.
+        # Cache the last video, since its clips are requested consecutively.
         if self._last[0] != row:
             video = self.index.video(row)
             requests = video_requests(self.protocol, self.sampling, video)
@@ -170,78 +160,73 @@ class ProtocolClips(Dataset[Batch]):
         return self._last[1:]
 
     def of(self, row: int) -> list[ClipRequest]:
-        """The clips of one video."""
+        """Return the clip requests of one video."""
         return self._of(row)[0]
 
     def firsts(self, row: int) -> list[int]:
-        """For each clip of a video the number of the first one that is equal to it, and is computed for it."""
+        """Map each clip of a video to the index of the first identical clip."""
         return self._of(row)[1]
 
     def kind(self, request: ClipRequest) -> tuple[int, ...]:
-        """Clips of equal kinds may be in one batch: those of equal length."""
+        """Return the batching key. Only clips of the same length share a batch."""
         return (request.num_frames,)
 
     def _limit(self, row: int, clip: int) -> int:
-        """How many clips like this one a pass may have."""
+        """Return the maximum batch size for clips of this shape."""
         request = self.of(row)[clip]
         return max(1, min(self.clips_per_pass, PIXELS_PER_PASS // (request.num_frames * math.prod(request.size))))
 
     def reads(self, is_done: Callable[[int], bool] = lambda _: False) -> Iterator[list[Place]]:
-        """Places of the clips that are computed, as they are read: of equal clip length, within the limits.
+        """Yield groups of unique clips to read together, with equal length and within the size limits.
 
-        Videos whose clips fit into one pass may share it. A read is left out only if all its videos are done, so that
-        the others are computed in the same passes as in an uninterrupted run.
+        Videos whose clips fit in one forward pass may share it. A group is skipped only if all its videos are done, so
+        a resumed evaluation uses the same batches as an uninterrupted one.
         """
-        read: list[Place] = []
-        kind: tuple[int, ...] = ()
+        group: list[Place] = []
+        group_key: tuple[int, ...] = ()
         for row in self.rows:
             requests, firsts = self._of(row)
-            own = [(row, clip) for clip in dict.fromkeys(firsts)]
-            if not own:
+            clips = [(row, clip) for clip in dict.fromkeys(firsts)]
+            if not clips:
                 continue
-            limit, of_video = self._limit(*own[0]), self.kind(requests[0])
-            if read and (kind != of_video or len(read) + len(own) > limit):
-                if not all(is_done(video) for video, _ in read):
-                    yield read
-                read = []
-            if len(own) <= limit:
-                read, kind = read + own, of_video
+            limit, key = self._limit(*clips[0]), self.kind(requests[0])
+            if group and (group_key != key or len(group) + len(clips) > limit):
+                if not all(is_done(video) for video, _ in group):
+                    yield group
+                group = []
+            if len(clips) <= limit:
+                group, group_key = group + clips, key
             elif not is_done(row):
-                yield from map(list, equal_parts(own, limit * self.passes_per_read))
-        if read and not all(is_done(video) for video, _ in read):
-            yield read
+                yield from map(list, equal_parts(clips, limit * self.passes_per_read))
+        if group and not all(is_done(video) for video, _ in group):
+            yield group
 
     def passes(self, places: Sequence[Place], read: Batch) -> Iterator[tuple[Sequence[Place], Batch]]:
-        """The forward passes of what was read together, with their places.
-
-        Args:
-            places: one of ``reads``.
-            read: its clips, decoded.
-        """
+        """Split a group from ``reads`` and its decoded batch into (places, batch) pairs, one per forward pass."""
         parts, first = equal_parts(places, self._limit(*places[0])), 0
         if len(parts) == 1:
             yield places, read
             return
         for part in parts:
-            own = slice(first, first + len(part))
-            # What is not of one clip each is of all of them.
-            yield part, {name: value if name == "flow_stored" else value[own] for name, value in read.items()}
+            batch_slice = slice(first, first + len(part))
+            # `flow_stored` has no batch dimension.
+            yield part, {name: value if name == "flow_stored" else value[batch_slice] for name, value in read.items()}
             first += len(part)
 
     def __getitem__(self, place: Place) -> Batch:
         return self.__getitems__([place])
 
     def __getitems__(self, places: Sequence[Place]) -> Batch:
-        """All clips at once, so that nothing has to be copied together."""
+        """Load all clips at once, which avoids a collation copy."""
         return self._reader.read([self.of(row)[clip] for row, clip in places])
 
     def loader(self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]) -> "PlacedLoader":
-        """What is read together, with its places, decoded in ``num_workers`` processes (0: in this one)."""
+        """Return a loader over (places, batch) pairs. With ``num_workers=0`` it decodes in the main process."""
         return PlacedLoader(self, num_workers, device, is_done)
 
 
 class _Noted(Sampler[list[Place]]):
-    """Reads as they are drawn; each is noted for the receiver of its clips."""
+    """Sampler that queues each group it yields, so the consumer can match it to its batch."""
 
     def __init__(self, reads: Iterator[list[Place]]) -> None:
         self.reads = reads
@@ -254,14 +239,14 @@ class _Noted(Sampler[list[Place]]):
 
 
 class PlacedLoader:
-    """Iterates over (places, clips)."""
+    """Iterates over (places, batch) pairs."""
 
     def __init__(
         self, clips: ProtocolClips, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
     ) -> None:
         self._noted = _Noted(clips.reads(is_done))
-        largest = 3 * PIXELS_PER_PASS * clips.passes_per_read
-        self._loader = clip_loader(clips, self._noted, num_workers, device.type == "cuda", largest)
+        max_batch_bytes = 3 * PIXELS_PER_PASS * clips.passes_per_read
+        self._loader = clip_loader(clips, self._noted, num_workers, device.type == "cuda", max_batch_bytes)
 
     def __iter__(self) -> Iterator[tuple[list[Place], Batch]]:
         for batch in self._loader:

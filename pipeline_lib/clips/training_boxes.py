@@ -1,4 +1,4 @@
-"""The boxes that a detector learns from: annotated ones, moved at random, and what a person detector has found."""
+"""Box jitter and proposal labeling for training action detectors."""
 
 import numpy as np
 import torch
@@ -9,36 +9,38 @@ from pipeline_lib.configuration.proposals import BoxJitter
 
 
 def jittered(corners: np.ndarray, jitter: BoxJitter, random: np.random.Generator) -> np.ndarray:
-    """Boxes each of whose sides has moved, as AlphAction's ``BoxList.random_aug`` moves them.
+    """Randomly shift each side of each box, as in AlphAction's ``BoxList.random_aug``.
 
     Args:
-        corners: float64 (P, 4), x1, y1, x2, y2 as shares of the frame.
-        jitter: how far.
-        random: of the draws; it is asked for P·4 numbers.
+        corners: float64 (P, 4) normalized boxes as (x1, y1, x2, y2).
+        jitter: Maximum shifts as fractions of the box size.
+        random: RNG, from which 4P values are consumed.
     """
     outwards, inwards = np.tile(jitter.outwards, 2), np.tile(jitter.inwards, 2)
     sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
-    moved = random.uniform(-inwards, outwards, corners.shape) * sizes
-    moved[:, :2] *= -1
-    inside: np.ndarray = np.clip(corners + moved, 0.0, 1.0)
-    return inside
+    shifts = random.uniform(-inwards, outwards, corners.shape) * sizes
+    shifts[:, :2] *= -1
+    clamped: np.ndarray = np.clip(corners + shifts, 0.0, 1.0)
+    return clamped
 
 
 def proposal_targets(people: People, proposed: np.ndarray, overlap: float) -> np.ndarray:
-    """What proposals teach, float32 (P, classes): the labels of whom they cover.
+    """Assign each proposal the labels of its best-matching ground-truth box.
 
-    As the lists of boxes that PySlowFast trains on (``ava_detection_train_boxes_and_labels_include_negative_v2.2.csv``
-    of the folder ``person_box_67091280_iou90``).
+    Matches PySlowFast's training boxes (``ava_detection_train_boxes_and_labels_include_negative_v2.2.csv`` in
+    ``person_box_67091280_iou90``).
 
     Args:
-        people: who is at the keyframe.
-        proposed: float64 (P, 4), corners of the proposals there.
-        overlap: a proposal has the labels of the annotated box that it overlaps most, if by this share (IoU) or more;
-            otherwise it has none.
+        people: Ground truth of the keyframe.
+        proposed: float64 (P, 4) proposal boxes.
+        overlap: Minimum IoU for a match. Unmatched proposals are negatives.
+
+    Returns:
+        float32 (P, classes) multi-hot targets.
     """
     targets = np.zeros((len(proposed), people.targets.shape[1]), np.float32)
     if len(people.corners) and len(proposed):
-        shares = box_iou(torch.from_numpy(proposed), torch.from_numpy(people.corners)).numpy()
-        covers = shares.max(axis=1) >= overlap
-        targets[covers] = people.targets[shares.argmax(axis=1)[covers]]
+        iou = box_iou(torch.from_numpy(proposed), torch.from_numpy(people.corners)).numpy()
+        matched = iou.max(axis=1) >= overlap
+        targets[matched] = people.targets[iou.argmax(axis=1)[matched]]
     return targets

@@ -1,7 +1,7 @@
-"""How batches get from decoding processes to the one that computes, also where shared memory is small.
+"""Transfer batches from dataloader workers, even when shared memory is scarce.
 
-torch passes tensors through ``/dev/shm``, of which a container has 64 MB by default. A process that finds no room there
-sends its batches through its pipe, which is slower and has no limit.
+torch passes tensors through ``/dev/shm``, which defaults to 64 MB in a container. When it is full, workers fall back to
+pipes, which are slower but unlimited.
 """
 
 import atexit
@@ -26,9 +26,9 @@ _said = False
 
 
 def shared(batch: Any) -> Any:
-    """A batch in shared memory, or as numpy arrays if there is no room; what a decoding process does last.
+    """Move a batch to shared memory, or convert it to NumPy arrays if that fails. Used as ``collate_fn``.
 
-    torch would move it later, in a thread whose errors nobody sees, and the receiver would wait forever.
+    torch would otherwise do the move in a background thread, where a failure is silent and hangs the main process.
     """
     global _said
     if isinstance(batch, UserError):
@@ -49,7 +49,7 @@ def shared(batch: Any) -> Any:
 
 @cache
 def _end_with_this_process() -> None:
-    """See that no decoding process outlives this one: they ignore the signal by which Python would end them."""
+    """Kill the workers at exit, since they ignore the SIGTERM that Python would send."""
 
     def end() -> None:
         for child in multiprocessing.active_children():
@@ -60,24 +60,20 @@ def _end_with_this_process() -> None:
 
 
 class ReceivedBatches:
-    """Iterates over a loader's batches, tensors all of them, and turns the errors of its processes into messages.
-
-    Args:
-        loader: whose processes end with :func:`shared`.
-    """
+    """Wraps a dataloader that collates with :func:`shared`, restoring tensors and reporting worker failures."""
 
     def __init__(self, loader: "DataLoader[dict[str, torch.Tensor]]") -> None:
         self._loader = loader
 
     def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
-        """Start the processes at once, so that they decode while the caller prepares.
+        """Start the workers eagerly, so they prefetch while the caller sets up.
 
         Raises:
-            OSError: there is no room for their semaphores.
-            UserError: as raised in a process, or one was killed.
+            OSError: If there is no space for the workers' semaphores.
+            UserError: If a worker raised one or was killed.
         """
         _end_with_this_process()
-        # Python keeps the semaphores of other processes in the same place.
+        # Python also keeps multiprocessing semaphores in /dev/shm.
         with named_faults(Path(SHARED_MEMORY)):
             batches = iter(self._loader)
         return self._received(batches)
@@ -89,12 +85,12 @@ class ReceivedBatches:
                 try:
                     batch = next(batches, None)
                 except RuntimeError as error:
-                    # An error that was raised in a process says "in DataLoader worker process": a fault of the code.
+                    # Exceptions raised inside a worker ("in DataLoader worker process") are bugs, so re-raise.
                     if "DataLoader worker (pid" not in str(error):
                         raise
-                    first = str(error).splitlines()[0]
+                    reason = str(error).splitlines()[0]
                     raise UserError(
-                        f"a decoding process has ended ({first}); most likely the memory ran out. Use fewer of them "
+                        f"a decoding process has ended ({reason}); most likely the memory ran out. Use fewer of them "
                         "(--loader-workers) or ask for more memory, and run the same command again: what is finished "
                         "stays."
                     ) from error
@@ -107,5 +103,5 @@ class ReceivedBatches:
                     for name, value in batch.items()
                 }
         finally:
-            # The processes end with the iterator, which the traceback of an error would keep.
+            # Workers exit with the iterator, which a traceback would keep alive.
             del batches

@@ -1,10 +1,9 @@
-"""Two visual and two motion clips of each video, which MoDist contrasts.
+"""Two RGB and two motion views per video for MoDist's contrastive learning.
 
-MoDist (section 3.1) takes a query and a key from the same video, each from a random clip. The motion clips are drawn
-independently of the visual ones, so that they need not be "in temporal synchronization", and only where there is
-motion. Visual clips are cropped, mirrored and changed in color (section 4.1). Motion clips get no augmentation, so
-they take the center. The two motion clips of a video are different ones if it has two starts to choose from: equal
-ones would teach the motion pathway nothing.
+The query and key are random clips of the same video (MoDist, section 3.1). Motion clips are sampled only where there is
+motion, and independently of the RGB clips, so they need not be "in temporal synchronization". RGB clips get random
+crops, flips and color augmentation (section 4.1), while motion clips are center-cropped. The two motion clips differ
+whenever possible, since identical views give the motion pathway no training signal.
 """
 
 from collections.abc import Sequence
@@ -36,16 +35,16 @@ NUM_VIEWS = 2
 
 @dataclass(frozen=True)
 class MotionViews:
-    """How motion clips are taken.
+    """Sampling options for motion clips.
 
     Attributes:
-        num_frames: of a clip (16 in MoDist).
-        stride: of a clip (4 in MoDist: the same span as 8 visual frames at stride 8); it counts as the visual clips'
-            does, stored frames or units of 1 / ``fps``.
-        threshold: γ; 0 takes any clip.
-        jitter: False aligns the first visual clip with the second motion clip, and the second with the first. These
-            are the pairs of equation 2, as in the paper's ablation without jitter.
-        threshold_of: what must exceed γ, see ``MotionDistillation.threshold_of``.
+        num_frames: Clip length (16 in MoDist).
+        stride: Stride in the same unit as for RGB clips: stored frames, or 1 / ``fps`` seconds. MoDist uses 4, which
+            spans as much as 8 RGB frames at stride 8.
+        threshold: Motion threshold γ. 0 allows any clip.
+        jitter: If False, align each RGB view with the opposite motion view (the pairs of equation 2), as in the paper's
+            ablation without temporal jitter.
+        threshold_of: Quantity compared with γ. See ``MotionDistillation.threshold_of``.
     """
 
     num_frames: int
@@ -56,11 +55,14 @@ class MotionViews:
 
 
 class StartCounts(NamedTuple):
-    """What γ excludes.
+    """Statistics on the effect of the motion threshold γ.
 
-    ``videos`` of the list; ``none_allowed``: videos without a start that γ allows, which give their strongest clips;
-    ``one_allowed``: videos with one such start, whose two motion views are the same clip; ``starts`` of motion clips in
-    all videos, and ``starts_allowed`` by γ.
+    Attributes:
+        videos: Number of videos.
+        none_allowed: Videos with no valid start, which fall back to their strongest clips.
+        one_allowed: Videos with one valid start, whose two motion views are identical.
+        starts: Total number of possible starts.
+        starts_allowed: Number of starts that pass γ.
     """
 
     videos: int
@@ -71,14 +73,14 @@ class StartCounts(NamedTuple):
 
 
 class PairedClips(Dataset[Batch]):
-    """Two views of each video by global sample index, a pure function of (seed, sample) and the index.
+    """Dataset of two views per video. Each sample is a pure function of (seed, global sample index) and the index.
 
     Args:
-        reader: the videos; its modalities are ``rgb``, or ``rgb`` and ``flow``.
-        sampling: of the visual clips.
-        seed: the run's seed.
-        horizontal_flip: whether visual clips may be mirrored.
-        motion: of the motion clips, if the reader has them.
+        reader: Reader for ``rgb`` and optionally ``flow``.
+        sampling: Sampling options for RGB clips.
+        seed: Random seed.
+        horizontal_flip: Whether to flip RGB clips at random.
+        motion: Sampling options for motion clips, or None for RGB only.
     """
 
     def __init__(
@@ -94,30 +96,30 @@ class PairedClips(Dataset[Batch]):
         self.orders = EpochOrders(seed, len(reader.index))
 
     def _latest_start(self, row: int) -> int:
-        """The last start of a motion clip in a video."""
+        """Return the last possible start frame of a motion clip."""
         assert self.motion is not None
         video = self.reader.index.video(row)
         stride = stored_stride(self.motion.stride, self.sampling.fps, video)
         return latest_start(self.motion.num_frames, stride, video.num_frames)
 
     def motion_starts(self, row: int) -> MotionStarts:
-        """Where motion clips of a video may start."""
+        """Return the candidate start frames for a video's motion clips."""
         assert self.motion is not None
         index, motion, video = self.reader.index, self.motion, self.reader.index.video(row)
         stride = stored_stride(motion.stride, self.sampling.fps, video)
         if index.strengths is None or motion.threshold <= 0:
             latest = self._latest_start(row)
             return MotionStarts(np.arange(latest + 1), latest + 1)
-        own = index.strengths.of_video(row, video.num_frames)
+        strengths = index.strengths.of_video(row, video.num_frames)
         every_frame = motion.threshold_of == "frame"
         if every_frame:
-            # Shares of the bound are stored; Σ P / K of section 3.1 is in the unit of the motion.
-            own = own.astype(np.float64) * index.motion_bound
+            # Strengths are stored as fractions of the bound, but Σ P / K (section 3.1) is in motion units.
+            strengths = strengths.astype(np.float64) * index.motion_bound
         past_end = self.sampling.past_end
-        return strong_starts(own, motion.num_frames, stride, motion.threshold, every_frame, past_end)
+        return strong_starts(strengths, motion.num_frames, stride, motion.threshold, every_frame, past_end)
 
     def start_counts(self) -> StartCounts | None:
-        """What γ excludes; None if no γ is compared with."""
+        """Count the starts that pass γ, or return None if there is no threshold."""
         if self.motion is None or self.motion.threshold <= 0:
             return None
         rows = range(len(self.reader.index))
@@ -126,16 +128,16 @@ class PairedClips(Dataset[Batch]):
         return StartCounts(len(allowed), allowed.count(0), allowed.count(1), starts, sum(allowed))
 
     def motion_requests(self, row: int, sample: int) -> list[ClipRequest]:
-        """The motion clips of both views (the query's, the key's), different ones if the video has two starts."""
+        """Sample the query and key motion clips, with different starts if possible."""
         assert self.motion is not None
         video, starts = self.reader.index.video(row), self.motion_starts(row).starts
         chosen: list[int] = []
         for view in range(NUM_VIEWS):
-            random = generator(self.seed, MOTION_VIEW, sample, view)
-            start = int(starts[int(random.random() * len(starts))])
+            rng = generator(self.seed, MOTION_VIEW, sample, view)
+            start = int(starts[int(rng.random() * len(starts))])
             if start in chosen and len(starts) > 1:
-                others = starts[starts != start]
-                start = int(others[int(random.random() * len(others))])
+                remaining = starts[starts != start]
+                start = int(remaining[int(rng.random() * len(remaining))])
             chosen.append(start)
         short_side = self.sampling.short_side
         return [
@@ -154,7 +156,7 @@ class PairedClips(Dataset[Batch]):
         ]
 
     def visual_request(self, video: int, sample: int, view: int) -> ClipRequest:
-        """The visual clip of a view (0 the query's, 1 the key's)."""
+        """Sample the RGB clip of the query (``view=0``) or key (``view=1``)."""
         index = self.reader.index
         labels = index.labels[video]
         uniform = generator(self.seed, AUGMENTATION, sample, 1 + view).random(num_uniform(self.sampling))
@@ -162,26 +164,26 @@ class PairedClips(Dataset[Batch]):
         return random_request(self.sampling, uniform, index.video(video), sample, label, self.horizontal_flip)
 
     def requests(self, sample: int) -> tuple[list[ClipRequest], list[ClipRequest]]:
-        """Visual and motion clips of a sample, each of both views; no motion clips if the reader has none."""
+        """Return the (RGB, motion) requests for both views of a sample. The latter is empty for RGB only."""
         video = self.orders.video(sample)
         visual = [self.visual_request(video, sample, view) for view in range(NUM_VIEWS)]
         if self.motion is None:
             return visual, []
         motion = self.motion_requests(video, sample)
         if not self.motion.jitter:
-            visual = [replace(own, start=motion[1 - view].start) for view, own in enumerate(visual)]
+            visual = [replace(request, start=motion[1 - view].start) for view, request in enumerate(visual)]
         return visual, motion
 
     def __getitem__(self, sample: int) -> Batch:
         return self.__getitems__([sample])
 
     def __getitems__(self, samples: Sequence[int]) -> Batch:
-        """A micro-batch of B videos.
+        """Load a micro-batch of B videos.
 
         Returns:
-            ``rgb`` uint8 (2B, T, H, W, 3), the B queries before the B keys, with ``flip`` (2B,); ``flow`` and
-            ``flow_scale`` in the same order (never mirrored: ``flow_flip``); ``colors``; ``labels``, ``videos`` and
-            ``samples`` (B,).
+            ``rgb`` uint8 (2B, T, H, W, 3), with the B queries before the B keys, and ``flip`` (2B,). ``flow``,
+            ``flow_scale``, ``flow_flip`` (all False) and ``colors`` use the same order. ``labels``, ``videos`` and
+            ``samples`` are (B,).
         """
         pairs = [self.requests(sample) for sample in samples]
         visual = [views[view] for view in range(NUM_VIEWS) for views, _ in pairs]
@@ -190,11 +192,11 @@ class PairedClips(Dataset[Batch]):
             batch[name] = batch[name][: len(samples)]
         if self.motion is not None:
             motion = [views[view] for view in range(NUM_VIEWS) for _, views in pairs]
-            read = self.reader.read(motion, ["flow"])
-            batch |= {name: tensor for name, tensor in read.items() if name.startswith("flow")}
-            batch["flow_flip"] = read["flip"]
+            motion_batch = self.reader.read(motion, ["flow"])
+            batch |= {name: tensor for name, tensor in motion_batch.items() if name.startswith("flow")}
+            batch["flow_flip"] = motion_batch["flip"]
         colors = self.sampling.colors
         if colors is not None:
-            streams = [generator(self.seed, COLORS, s, 1 + view) for view in range(NUM_VIEWS) for s in samples]
-            batch["colors"] = torch.tensor([draw_colors(random, colors) for random in streams], dtype=torch.float32)
+            rngs = [generator(self.seed, COLORS, s, 1 + view) for view in range(NUM_VIEWS) for s in samples]
+            batch["colors"] = torch.tensor([draw_colors(rng, colors) for rng in rngs], dtype=torch.float32)
         return batch
