@@ -1,16 +1,16 @@
-"""Flow as colors: direction is hue, length is saturation (the wheel of Baker et al. 2007, Middlebury's flowIO)."""
+"""Flow visualization with the Middlebury color wheel (Baker et al. 2007): hue is direction, saturation magnitude."""
 
 from functools import cache
 
 import numpy as np
 
-# Steps between neighboring primary and secondary colors, as in Middlebury's colorcode.cpp.
+# Number of hues between adjacent primary and secondary colors, as in Middlebury's colorcode.cpp.
 _STEPS = (("red", 15), ("yellow", 6), ("green", 4), ("cyan", 11), ("blue", 13), ("magenta", 6))
 
 
 @cache
 def color_wheel() -> np.ndarray:
-    """The 55 colors of the wheel, float32 (55, 3) RGB in [0, 1]."""
+    """Return the color wheel as float32 (55, 3) RGB in [0, 1]."""
     corners = {
         "red": (1, 0, 0),
         "yellow": (1, 1, 0),
@@ -29,21 +29,21 @@ def color_wheel() -> np.ndarray:
 
 
 def flow_to_rgb(flow: np.ndarray, maximum: float | None = None) -> np.ndarray:
-    """Color a flow field; no motion is white, motion beyond ``maximum`` is darkened.
+    """Convert a flow field to an RGB image. Zero flow is white, and flow beyond ``maximum`` is darkened.
 
     Args:
-        flow: (2, H, W), pixels.
-        maximum: the length that gets full saturation, pixels; None takes the field's longest vector.
+        flow: (2, H, W) in pixels.
+        maximum: Magnitude at full saturation, in pixels. Defaults to the largest in the field.
 
     Returns:
         uint8 (H, W, 3) RGB.
     """
     u, v = flow[0].astype(np.float32), flow[1].astype(np.float32)
-    length = np.hypot(u, v)
-    scale = float(length.max()) if maximum is None else maximum
-    radius = length / max(scale, 1e-6)
+    magnitude = np.hypot(u, v)
+    scale = float(magnitude.max()) if maximum is None else maximum
+    radius = magnitude / max(scale, 1e-6)
     wheel = color_wheel()
-    # colorcode.cpp: the angle of (−u, −v) in [−1, 1] spans the wheel.
+    # As in colorcode.cpp, the angle of (−u, −v), scaled to [−1, 1], indexes the wheel.
     position = (np.arctan2(-v, -u) / np.pi + 1) / 2 * (len(wheel) - 1)
     lower = np.floor(position).astype(np.int64)
     fraction = (position - lower)[..., None]

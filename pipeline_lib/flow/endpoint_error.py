@@ -1,20 +1,16 @@
-"""The end-point error between two flow fields: the distance between the points to which they send a pixel."""
+"""End-point error (EPE) between optical flow fields."""
 
 import numpy as np
 
 
 def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:
-    """Euclidean distance per pixel.
-
-    Args:
-        flow: (…, 2, H, W), pixels.
-        reference: the same shape.
+    """Compute the per-pixel Euclidean distance between two (…, 2, H, W) flow fields.
 
     Returns:
-        float32 (…, H, W), pixels, ≥ 0.
+        float32 (…, H, W) in pixels.
 
     Raises:
-        ValueError: the shapes differ, or the second last axes are not two components.
+        ValueError: If the shapes differ or there are not two channels.
     """
     if flow.shape != reference.shape or flow.shape[-3] != 2:
         raise ValueError(f"flow of shapes {flow.shape} and {reference.shape} cannot be compared")
@@ -23,9 +19,9 @@ def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:
 
 
 def summarize(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
-    """Mean, median and 99th percentile of the end-point error in pixels, and the share of pixels within 0.1 px.
+    """Compute the mean, median and 99th-percentile EPE in pixels, and the fraction of pixels with EPE ≤ 0.1.
 
-    ``reference_magnitude`` is the mean length of the reference's vectors, to compare an error with.
+    ``reference_magnitude``, the mean magnitude of the reference flow, is included for scale.
     """
     error = endpoint_error(flow, reference)
     return {

@@ -1,8 +1,8 @@
-"""Farneback's optical flow through OpenCV, with the parameters of R(2+1)D's code.
+"""Farneback optical flow via OpenCV, with the parameters used by R(2+1)D.
 
-G. Farneback, "Two-frame motion estimation based on polynomial expansion", SCIA 2003. R(2+1)D (section 4.4) uses it
-because it is fast; its released code (facebookresearch/VMZ) uses a pyramid of √2/2, 5 levels, a Gaussian window of 10,
-2 iterations and polynomials over 7 px with σ 1.5.
+G. Farneback, "Two-frame motion estimation based on polynomial expansion", SCIA 2003. R(2+1)D (section 4.4) uses it for
+speed. The official code (facebookresearch/VMZ) uses a 5-level pyramid with scale √2/2, a Gaussian window of 10, 2
+iterations, and a 7 px polynomial neighborhood with σ = 1.5.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +21,7 @@ MIN_SIDE = 16
 
 
 class Farneback:
-    """Computes each pair of gray frames in a thread."""
+    """Farneback flow on grayscale frames, computed in a thread pool."""
 
     color = False
     versions = ("opencv-contrib-python-headless",)
@@ -33,23 +33,23 @@ class Farneback:
         self._pool = ThreadPoolExecutor(num_threads)
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """64 pairs of any size, because each pair is computed alone."""
+        """Return 64 regardless of frame size, since pairs are processed independently."""
         del height, width
         return 64
 
     def _pair(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
-        values = self._values
+        params = self._values
         flow: np.ndarray = cv2.calcOpticalFlowFarneback(
             first,
             second,
             np.zeros((*first.shape, 2), dtype=np.float32),
-            values.pyramid_scale,
-            values.num_levels,
-            values.window,
-            values.num_iterations,
-            values.polynomial_size,
-            values.polynomial_sigma,
-            cv2.OPTFLOW_FARNEBACK_GAUSSIAN if values.gaussian_window else 0,
+            params.pyramid_scale,
+            params.num_levels,
+            params.window,
+            params.num_iterations,
+            params.polynomial_size,
+            params.polynomial_sigma,
+            cv2.OPTFLOW_FARNEBACK_GAUSSIAN if params.gaussian_window else 0,
         )
         return flow.transpose(2, 0, 1)
 
@@ -63,6 +63,6 @@ class Farneback:
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> Farneback:
-    """See ``methods``; OpenCV's Farneback runs on the CPU."""
+    """Create the Farneback method, which always runs on the CPU."""
     del device
     return Farneback(kind, num_threads)

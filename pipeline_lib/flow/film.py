@@ -1,4 +1,4 @@
-"""Flow of a video file to look at: a film of its colors beside the frames, its numbers, a comparison of methods."""
+"""Visualize, export and compare the optical flow of a video file."""
 
 from collections.abc import Iterator, Sequence
 from fractions import Fraction
@@ -20,20 +20,20 @@ from pipeline_lib.flow.methods import MotionMethod, pair_indices
 
 
 def read_video(path: Path, short_side: int, max_frames: int) -> tuple[np.ndarray, float]:
-    """Frames of a video, scaled down to ``short_side`` (smaller ones stay as they are), all to the first one's size.
+    """Read up to ``max_frames`` frames, downscaled to ``short_side`` and resized to match the first frame.
 
     Returns:
-        uint8 (T, H, W, 3) RGB, and frames per second.
+        uint8 (T, H, W, 3) RGB frames and the fps.
 
     Raises:
-        UserError: the file is absent, is not a video, or has fewer than two frames.
+        UserError: If the file is missing, is not a video or has fewer than two frames.
     """
     frames: list[np.ndarray] = []
     size: tuple[int, int] | None = None
     try:
         with av.open(f"file:{path}", options=READING) as container:
             stream = container.streams.video[0]
-            rate = float(stream.average_rate or 25)
+            fps = float(stream.average_rate or 25)
             for frame in container.decode(stream):
                 rgb = frame.to_ndarray(format="rgb24")
                 turns = (round(getattr(frame, "rotation", 0) / 90)) % 4
@@ -50,25 +50,25 @@ def read_video(path: Path, short_side: int, max_frames: int) -> tuple[np.ndarray
             raise UserError(f"{path} cannot be read as a video: {error}") from error
     if len(frames) < 2:
         raise UserError(f"{path} has {len(frames)} frame(s); flow needs two")
-    return np.stack(frames), rate
+    return np.stack(frames), fps
 
 
 def compute(method: MotionMethod, frames: np.ndarray, gap: int) -> np.ndarray:
-    """Motion of RGB frames (T, H, W, 3), in pieces that fit the device: float32 (T − abs(gap), C, H, W).
+    """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory.
 
     Raises:
-        UserError: there are too few frames for the gap, they are too small, or the device has no room for them.
+        UserError: If there are too few frames, they are too small, or the GPU runs out of memory.
     """
-    reach = abs(gap)
-    num_pairs = len(frames) - reach
+    offset = abs(gap)
+    num_pairs = len(frames) - offset
     if num_pairs < 1:
-        raise UserError(f"{len(frames)} frames; a gap of {gap} needs {reach + 1}")
+        raise UserError(f"{len(frames)} frames; a gap of {gap} needs {offset + 1}")
     source = frames if method.color else np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
-    size = method.pairs_per_call(*frames.shape[1:3])
+    chunk_size = method.pairs_per_call(*frames.shape[1:3])
     try:
-        pieces = [
-            method.motion(source[start : min(start + size, num_pairs) + reach], gap).cpu().numpy()
-            for start in range(0, num_pairs, size)
+        chunks = [
+            method.motion(source[start : min(start + chunk_size, num_pairs) + offset], gap).cpu().numpy()
+            for start in range(0, num_pairs, chunk_size)
         ]
     except ValueError as error:
         raise UserError(str(error)) from error
@@ -78,13 +78,13 @@ def compute(method: MotionMethod, frames: np.ndarray, gap: int) -> np.ndarray:
             f"the GPU has no room for frames of {width}×{height} px. Another process may hold its memory (nvidia-smi "
             "shows which); or use --device cpu, or a smaller --short-side."
         ) from error
-    return np.concatenate(pieces)
+    return np.concatenate(chunks)
 
 
 def picture(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
-    """One motion field (C, H, W) as RGB uint8: the color wheel for flow, gray for one channel.
+    """Render a (C, H, W) motion field as uint8 RGB, using the color wheel for flow and grayscale for one channel.
 
-    Zero is mid-gray where values are ``signed``, else black.
+    In grayscale, zero maps to mid-gray if ``signed`` and to black otherwise.
     """
     if len(field) == 2:
         return flow_to_rgb(field, maximum)
@@ -93,17 +93,17 @@ def picture(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
 
 
 def largest(fields: np.ndarray) -> float:
-    """The length that gets full color in a film: the 99th percentile, so that one outlier does not pale the rest."""
+    """Return the magnitude to render at full saturation: the 99th percentile, which is robust to outliers."""
     return max(float(np.percentile(np.linalg.norm(fields, axis=1), 99)), 0.5)
 
 
 def write_film(path: Path, pictures: Iterator[np.ndarray], fps: float) -> None:
-    """Write RGB pictures (H, W, 3) of one size as an H.264 mp4, atomically."""
+    """Atomically write equally sized (H, W, 3) RGB frames as an H.264 MP4."""
     with atomic_path(path) as temporary:
         with av.open(str(temporary), "w", format="mp4") as container:
             stream: Any = None
             for image in pictures:
-                # 4:2:0 needs even sides.
+                # 4:2:0 chroma subsampling requires even dimensions.
                 even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
                 if stream is None:
                     stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
@@ -118,21 +118,21 @@ def write_film(path: Path, pictures: Iterator[np.ndarray], fps: float) -> None:
 
 
 def side_by_side(frames: np.ndarray, fields: np.ndarray, gap: int) -> Iterator[np.ndarray]:
-    """Each frame beside the colors of its motion."""
+    """Yield each frame next to its motion visualization."""
     maximum, signed = largest(fields), bool((fields < 0).any())
     for (first, _), field in zip(pair_indices(len(frames), gap), fields, strict=True):
         yield np.concatenate([frames[first], picture(field, maximum, signed)], axis=1)
 
 
 def write_numbers(path: Path, fields: np.ndarray, attributes: dict[str, Any]) -> None:
-    """Write motion (T, C, H, W) float32 as the dataset ``motion`` of an HDF5 file, atomically."""
+    """Atomically write (T, C, H, W) motion to the float32 dataset ``motion`` of an HDF5 file."""
     with atomic_path(path) as temporary, new_hdf5(temporary, 4 * fields.size) as file:
         file.create_dataset("motion", data=fields.astype(np.float32), compression="gzip", compression_opts=4)
         file.attrs.update(attributes)
 
 
 def comparison(names: Sequence[str], fields: Sequence[np.ndarray]) -> list[dict[str, Any]]:
-    """End-point errors of every field but the first against the first."""
+    """Compute EPE statistics for each method, using the first as the reference."""
     return [
         {"method": name, "reference": names[0]} | summarize(field, fields[0])
         for name, field in zip(names[1:], fields[1:], strict=True)
@@ -140,25 +140,25 @@ def comparison(names: Sequence[str], fields: Sequence[np.ndarray]) -> list[dict[
 
 
 def comparison_picture(frame: np.ndarray, fields: Sequence[np.ndarray]) -> np.ndarray:
-    """The frame and the motion of it by each method, side by side (MoDist, Figure 2).
+    """Render a frame next to its motion under each method, as in MoDist's Figure 2.
 
-    Flows (2, H, W) share a scale, so that their colors can be compared; any other motion (1, H, W) has its own. Below
-    several flows stands the end-point error of each against the first (white: ≥ 1 px).
+    Flow fields (2, H, W) use a common color scale, while single-channel fields (1, H, W) are scaled individually. With
+    multiple flow fields, a second row shows their EPE against the first (white is ≥ 1 px).
     """
     flows = [field for field in fields if len(field) == 2]
     maximum = largest(np.stack(flows)) if flows else 0.0
-    longest = [maximum if len(field) == 2 else _brightest(field) for field in fields]
-    drawn = zip(fields, longest, strict=True)
-    top = [frame, *(picture(field, most, bool((field < 0).any())) for field, most in drawn)]
+    scales = [maximum if len(field) == 2 else _brightest(field) for field in fields]
+    scaled_fields = zip(fields, scales, strict=True)
+    top = [frame, *(picture(field, scale, bool((field < 0).any())) for field, scale in scaled_fields)]
     if len(flows) < 2:
         return np.concatenate(top, axis=1)
-    below = [np.zeros_like(frame)]
+    bottom = [np.zeros_like(frame)]
     for field in fields:
         error = np.clip(endpoint_error(field, flows[0]), 0, 1) if len(field) == 2 else np.zeros(field.shape[1:])
-        below.append(np.repeat((error * 255).astype(np.uint8)[..., None], 3, 2))
-    return np.concatenate([np.concatenate(top, axis=1), np.concatenate(below, axis=1)])
+        bottom.append(np.repeat((error * 255).astype(np.uint8)[..., None], 3, 2))
+    return np.concatenate([np.concatenate(top, axis=1), np.concatenate(bottom, axis=1)])
 
 
 def _brightest(field: np.ndarray) -> float:
-    """The value of a field of one channel that gets full brightness: the 99th percentile."""
+    """Return the 99th-percentile magnitude of a single-channel field."""
     return max(float(np.percentile(np.abs(field), 99)), 1e-6)

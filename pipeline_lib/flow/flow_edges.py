@@ -1,7 +1,7 @@
-"""Flow edges: where motion changes, whatever its direction (MoDist, sections 3.2 and 4.1).
+"""Flow edges, a direction-invariant map of motion boundaries (MoDist, sections 3.2 and 4.1).
 
-These are the Sobel filter's responses to the magnitude of the flow from frame t to t − 5, clamped to [0, 10]. The flow
-is that of RAFT trained on synthetic data only, or of another method here (``source``).
+MoDist applies a Sobel filter to the magnitude of the flow from frame t to t − 5 and clamps the result to [0, 10]. Its
+flow comes from RAFT trained on synthetic data only. Use ``source`` to select another flow method.
 """
 
 import numpy as np
@@ -14,21 +14,16 @@ from pipeline_lib.flow.quantization import Quantization
 
 
 def sobel_magnitude(image: torch.Tensor) -> torch.Tensor:
-    """√(Gx² + Gy²) of the 3×3 Sobel responses of (N, 1, H, W), borders repeated."""
-    # Sums instead of a convolution, which a GPU computes with 10 bits of each value (TF32).
-    wide = F.pad(image, (1, 1, 1, 1), mode="replicate")
-    columns = wide[..., :-2, :] + 2 * wide[..., 1:-1, :] + wide[..., 2:, :]
-    rows = wide[..., :-2] + 2 * wide[..., 1:-1] + wide[..., 2:]
+    """Compute the 3×3 Sobel gradient magnitude √(Gx² + Gy²) of (N, 1, H, W) images, with replicate padding."""
+    # Avoid conv2d, which may run in TF32 (10-bit mantissa) on a GPU.
+    padded = F.pad(image, (1, 1, 1, 1), mode="replicate")
+    columns = padded[..., :-2, :] + 2 * padded[..., 1:-1, :] + padded[..., 2:, :]
+    rows = padded[..., :-2] + 2 * padded[..., 1:-1] + padded[..., 2:]
     return torch.hypot(columns[..., 2:] - columns[..., :-2], rows[..., 2:, :] - rows[..., :-2, :])
 
 
 class FlowEdges:
-    """Flow edges as a motion method, one channel. The motion kind's bound (10 in MoDist) clamps them.
-
-    Args:
-        kind: the motion kind.
-        source: the method that computes its flow.
-    """
+    """Single-channel flow edges of the flow from ``source``, clamped to ``kind.bound`` (10 in MoDist) when stored."""
 
     def __init__(self, kind: Motion, source: MotionMethod) -> None:
         self.source = source
@@ -37,11 +32,11 @@ class FlowEdges:
         self.quantization = Quantization(kind.channels, kind.bound, zero=0, scale=255, unit="px/px")
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """The number that the flow method takes."""
+        """Delegate to the flow method."""
         return self.source.pairs_per_call(height, width)
 
     def of_flow(self, flow: torch.Tensor) -> torch.Tensor:
-        """See ``methods.DerivedMethod``; C = 1, values ≥ 0, clamped when they are quantized."""
+        """Compute non-negative, unclamped (N, 1, H, W) edges from (N, 2, H, W) flow."""
         return sobel_magnitude(torch.linalg.vector_norm(flow, dim=1, keepdim=True))
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
@@ -50,11 +45,11 @@ class FlowEdges:
 
 
 def derive(kind: Motion, source: MotionMethod) -> FlowEdges:
-    """See ``methods.with_flow_of``."""
+    """Create flow edges on top of an existing flow method."""
     return FlowEdges(kind, source)
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> FlowEdges:
-    """See ``methods``."""
-    assert kind.flow is not None  # edges have one
+    """Create flow edges and their underlying flow method."""
+    assert kind.flow is not None  # always set for flow edges
     return FlowEdges(kind, create_method(kind.flow, device, num_threads))

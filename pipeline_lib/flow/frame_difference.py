@@ -1,4 +1,4 @@
-"""The difference of two frames: the simplest motion in MoDist's Table 3b."""
+"""Frame differences, the simplest motion representation in MoDist's Table 3b."""
 
 import numpy as np
 import torch
@@ -10,7 +10,7 @@ from pipeline_lib.flow.quantization import Quantization
 
 
 class FrameDifference:
-    """Gray frame t + gap minus gray frame t, in gray levels."""
+    """Computes frame[t + gap] − frame[t] on grayscale frames."""
 
     color = False
     versions: tuple[str, ...] = ()
@@ -21,18 +21,18 @@ class FrameDifference:
         self.quantization = Quantization(kind.channels, kind.bound, unit="gray")
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """256 pairs of any size."""
+        """Return 256 regardless of frame size."""
         del height, width
         return 256
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
-        """See ``methods.MotionMethod``; C = 1, values in [−255, 255]."""
+        """Compute single-channel differences in [−255, 255]. See ``methods.MotionMethod``."""
         gray = torch.from_numpy(frames).float()[:, None]
         later_minus_earlier = gray[abs(gap) :] - gray[: -abs(gap)]
         return later_minus_earlier if gap > 0 else -later_minus_earlier
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> FrameDifference:
-    """See ``methods``; a GPU would take longer to start than to subtract."""
+    """Create the method on the CPU, since initializing a GPU would take longer than the subtraction."""
     del device, num_threads
     return FrameDifference(kind)

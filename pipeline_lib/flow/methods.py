@@ -1,7 +1,7 @@
-"""The motion methods by name, and what the stage expects from each.
+"""Interface and factory for motion methods.
 
-A method is a module with ``create(kind, device, num_threads) -> MotionMethod``. The stage imports only the method that
-its specification names, and its fingerprint (``flow.code``) covers only that one: an edit to RAFT does not rerun TV-L1.
+A method is a module that defines ``create(kind, device, num_threads) -> MotionMethod``. Only the selected method is
+imported and included in the code fingerprint (``flow.code``), so editing RAFT does not invalidate TV-L1 outputs.
 """
 
 import copy
@@ -18,13 +18,13 @@ from pipeline_lib.flow.quantization import Quantization
 
 
 class MotionMethod(Protocol):
-    """Computes the motion of consecutive pairs of frames.
+    """Computes motion between pairs of frames.
 
     Attributes:
-        quantization: how the values are stored.
-        color: whether ``motion`` takes RGB frames (N, H, W, 3) rather than gray ones (N, H, W).
-        versions: packages whose versions can change the values.
-        parameters: every parameter, defaults included, as plain data.
+        quantization: Storage format of the values.
+        color: Whether ``motion`` takes RGB (N, H, W, 3) instead of grayscale (N, H, W) frames.
+        versions: Packages whose version can affect the output.
+        parameters: All parameters, including defaults, as JSON-serializable data.
     """
 
     quantization: Quantization
@@ -33,47 +33,43 @@ class MotionMethod(Protocol):
     parameters: dict[str, object]
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """How many pairs one call should get: enough to keep the device busy, few enough for its memory."""
+        """Return the number of pairs per call that keeps the device busy and fits in its memory."""
         ...
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
-        """Motion between frames ``gap`` apart.
+        """Compute the motion from each frame t to frame t + gap.
 
         Args:
-            frames: uint8 (N, H, W) gray or (N, H, W, 3) RGB, N > abs(gap).
-            gap: from frame t to t + gap; negative looks back.
+            frames: uint8 (N, H, W) grayscale or (N, H, W, 3) RGB, with N > abs(gap).
+            gap: Frame offset. Negative values give backward motion.
 
         Returns:
-            float32 (N − abs(gap), C, H, W) on the method's device, in the quantization's unit. Row i belongs to frame
-            i for a positive gap and to frame i + abs(gap) for a negative one. C = 2 is (u, v): a point at (x, y) of
-            frame t is at (x + u, y + v) in frame t + gap.
+            float32 (N − abs(gap), C, H, W) on the method's device, in ``quantization.unit``. Output i belongs to frame
+            i if ``gap`` is positive, and to frame i + abs(gap) otherwise. For C = 2 the channels are (u, v): point (x,
+            y) in frame t moves to (x + u, y + v) in frame t + gap.
 
         Raises:
-            ValueError: the frames cannot be used (too small).
+            ValueError: If the frames are too small.
         """
         ...
 
 
 @runtime_checkable
 class DerivedMethod(MotionMethod, Protocol):
-    """A method whose motion follows from flow.
-
-    Attributes:
-        source: computes the flow.
-    """
+    """A motion method computed from the optical flow of another method, ``source``."""
 
     source: MotionMethod
 
     def of_flow(self, flow: torch.Tensor) -> torch.Tensor:
-        """The motion (N, C, H, W) of some flow (N, 2, H, W)."""
+        """Compute (N, C, H, W) motion from (N, 2, H, W) flow."""
         ...
 
 
 def create_method(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod:
-    """Make the method that a motion kind names.
+    """Create the method for a motion config.
 
     Raises:
-        UserError: its parameters are wrong, or weights that it needs are missing.
+        UserError: If its parameters are invalid or its pretrained weights are missing.
     """
     module = importlib.import_module(METHODS[kind.method].module)
     method: MotionMethod = module.create(kind, device, num_threads)
@@ -85,24 +81,24 @@ def _source(method: MotionMethod) -> MotionMethod:
 
 
 def with_flow_of(method: MotionMethod, kind: Motion) -> MotionMethod:
-    """The method of another motion kind with the same flow (``Motion.flow``), which takes the flow of ``method``."""
+    """Create the method for ``kind``, reusing the flow estimator of ``method``. Their ``Motion.flow`` must match."""
     source = _source(method)
     if kind.parsed_parameters.sources:
         derived: MotionMethod = importlib.import_module(METHODS[kind.method].module).derive(kind, source)
         return derived
-    other = copy.copy(source)
-    other.quantization = Quantization(kind.channels, kind.bound)
-    return other
+    clone = copy.copy(source)
+    clone.quantization = Quantization(kind.channels, kind.bound)
+    return clone
 
 
 def all_motion(methods: Sequence[MotionMethod], frames: np.ndarray, gap: int) -> list[torch.Tensor]:
-    """The motion of several methods with the same flow, which is computed once; see ``MotionMethod.motion``."""
+    """Run several methods that use the same flow, computing it only once. See ``MotionMethod.motion``."""
     flow = _source(methods[0]).motion(frames, gap)
     return [method.of_flow(flow) if isinstance(method, DerivedMethod) else flow for method in methods]
 
 
 def pair_indices(num_frames: int, gap: int) -> list[tuple[int, int]]:
-    """(from, to) of every pair that ``motion`` computes for ``num_frames`` frames, in order."""
+    """Return the (source, target) frame indices of the pairs that ``motion`` computes, in order."""
     if gap > 0:
         return [(t, t + gap) for t in range(num_frames - gap)]
     return [(t, t + gap) for t in range(-gap, num_frames)]

@@ -1,9 +1,9 @@
-"""Packs flow that was computed elsewhere: 8-bit images beside the frames of a dataset of folders.
+"""Import precomputed optical flow, stored as 8-bit images in a dataset's frame folders.
 
-denseflow, MMAction2's tools and TSN's dense_flow write u and v as images of their own: byte = 255 · (value + bound) /
-(2 · bound), rounded or cut off. So the bytes 127 and 128 both stand for no motion. Here the middle of each byte's
-interval is quantized as ``pipeline_lib.flow.quantization`` says. At the size and bound of the images bytes from 128 on
-stay and those below go up by one: no motion is exactly 128 again, and negating a value is q → 256 − q.
+denseflow, MMAction2 and TSN's dense_flow write u and v as separate images with byte = 255 · (value + bound) / (2 ·
+bound), rounded or truncated, so both 127 and 128 mean zero. We requantize the center of each bin as in
+``pipeline_lib.flow.quantization``. If size and bound are unchanged, values from 128 up are kept and lower values are
+incremented, so zero is exactly 128 and negation is q → 256 − q.
 """
 
 import sys
@@ -35,11 +35,7 @@ from pipeline_lib.media.shards import Shard, ShardPart, ShardVideo
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
-    """Refuse to compute it.
-
-    Raises:
-        UserError: always.
-    """
+    """Raise ``UserError``, since precomputed flow cannot be computed from frames."""
     del kind, device, num_threads
     raise UserError(
         "The network sees flow that was read from files (motion method `precomputed`); no video gives it. "
@@ -48,13 +44,13 @@ def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
 
 
 class _UnusableError(Exception):
-    """A video's flow cannot be used; the message is the reason that the shard stores."""
+    """A video's flow is unusable. The message is stored in the shard as the rejection reason."""
 
 
 def _flow_files(
     video: ShardVideo, listed: Mapping[str, Any] | None, kind: Motion, count: str
 ) -> list[tuple[Path, Path]]:
-    """The images of u and v, as many as the video has rows to be read."""
+    """Return the (u, v) image paths of a video, checking their count against its frames."""
     path = Path("" if listed is None else listed["path"])
     if listed is None or not path.is_dir():
         raise _UnusableError("missing: it is no folder of images")
@@ -67,24 +63,20 @@ def _flow_files(
         raise _UnusableError(
             "missing flow: the folder holds no flow_x_ and flow_y_ images (nor x_ and y_, nor u and v)"
         )
-    wanted = video.num_frames - (abs(kind.gap) if count == "pairs" else 0)
-    if len(folder.flow_x) != wanted:
+    num_expected = video.num_frames - (abs(kind.gap) if count == "pairs" else 0)
+    if len(folder.flow_x) != num_expected:
         raise _UnusableError(
             f"counts disagree: {len(folder.flow_x)} flow images for {video.num_frames} frames; `count: {count}` at gap "
-            f"{kind.gap} means {wanted}"
+            f"{kind.gap} means {num_expected}"
         )
     return list(zip(folder.flow_x, folder.flow_y, strict=True))
 
 
 def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
-    """One flow field: float32 (2, H, W), u and v in pixels of the images.
-
-    Args:
-        files: the images of u and of v.
-        bound: that they were written with.
+    """Read a pair of u and v images, written with the given bound, as float32 (2, H, W) flow in pixels.
 
     Raises:
-        _UnusableError: an image cannot be decoded, or the two differ in size.
+        _UnusableError: If an image cannot be decoded or the two differ in size.
     """
     planes = []
     for file in files:
@@ -99,25 +91,20 @@ def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
 
 
 def resized_flow(flow: np.ndarray, height: int, width: int) -> np.ndarray:
-    """Flow at the size of the stored frames: the area's mean, and vectors in its pixels.
-
-    Args:
-        flow: float32 (2, H, W).
-        height: of the stored frames.
-        width: of the stored frames.
+    """Downscale float32 (2, H, W) flow to the stored frame size by area averaging, and rescale its vectors.
 
     Raises:
-        _UnusableError: the images are smaller than the frames, or have another aspect.
+        _UnusableError: If the flow is smaller than the frames or has a different aspect ratio.
     """
-    own_height, own_width = flow.shape[1:]
-    if (own_height, own_width) == (height, width):
+    flow_height, flow_width = flow.shape[1:]
+    if (flow_height, flow_width) == (height, width):
         return flow
-    # One side is scaled to whole pixels by the factor of the other.
-    misfit = abs(own_width * height - own_height * width)
-    if own_height < height or own_width < width or misfit > max(own_height, own_width):
-        raise _UnusableError(f"unequal sizes: flow of {own_width}×{own_height} for frames of {width}×{height}")
+    # Allow for one side having been rounded to whole pixels.
+    aspect_error = abs(flow_width * height - flow_height * width)
+    if flow_height < height or flow_width < width or aspect_error > max(flow_height, flow_width):
+        raise _UnusableError(f"unequal sizes: flow of {flow_width}×{flow_height} for frames of {width}×{height}")
     planes = [cv2.resize(plane, (width, height), interpolation=cv2.INTER_AREA) for plane in flow]
-    factors = np.array([width / own_width, height / own_height], dtype=np.float32)
+    factors = np.array([width / flow_width, height / flow_height], dtype=np.float32)
     scaled: np.ndarray = np.stack(planes) * factors[:, None, None]
     return scaled
 
@@ -130,58 +117,57 @@ def pack_motion(
     num_threads: int,
     max_failed_fraction: float = 1.0,
 ) -> dict[str, Any]:
-    """Make a motion shard from the flow images beside a shard's frames; continues after the videos that are done.
+    """Build a motion shard from precomputed flow images, resuming a partial shard if there is one.
 
-    Where a video has a flow image for each pair of frames, the rows of the frames without a pair repeat their nearest
-    neighbor, as where flow is computed. Images of u and v become one gray JPEG, so that they are encoded once more, at
-    the kind's ``jpeg_quality``.
+    If there is one flow image per frame pair, frames without a pair repeat the nearest field, as for computed flow. The
+    u and v images are re-encoded as one grayscale JPEG at the configured ``jpeg_quality``.
 
     Args:
-        specification: the motion kind, of the method ``precomputed``.
-        frames: the frames shard, whose rows the motion belongs to.
-        videos: ``shards/{shard}.json`` of the manifest, which says where the images lie.
-        output: path of the motion shard.
-        num_threads: images that are read and encoded at a time.
-        max_failed_fraction: share of the shard's videos that may fail, in [0, 1].
+        specification: Job spec whose motion method is ``precomputed``.
+        frames: Frame shard that the motion is aligned with.
+        videos: The manifest's ``shards/{shard}.json``, which lists the image folders.
+        output: Path of the motion shard.
+        num_threads: Number of threads for reading and encoding.
+        max_failed_fraction: Maximum fraction of videos that may fail, in [0, 1].
 
     Returns:
-        Figures of this run; none if the shard was finished before.
+        Throughput metrics, or an empty dict if the shard is up to date.
 
     Raises:
-        UserError: too many videos fail, or the bound of the images is not named.
+        UserError: If too many videos fail or the bound of the images is not configured.
     """
     kind = specification.motion_kind
-    values = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
+    params = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
     quantization = Quantization(kind.channels, kind.bound)
-    listed = read_shard_list(videos)
-    left_out = judged_only(listed) if kind.training_videos_only else []
-    repeated = abs(kind.gap) if values.count == "pairs" else 0
+    entries = read_shard_list(videos)
+    skipped = judged_only(entries) if kind.training_videos_only else []
+    num_repeated = abs(kind.gap) if params.count == "pairs" else 0
     side = "end" if kind.gap > 0 else "start"
     with Stage("extract_motion", motion_modules(kind), output) as stage:
         shard = Shard(frames)
         if stage.is_finished(
             {
                 "motion": kind.model_dump(),
-                "method_parameters": values.model_dump(),
+                "method_parameters": params.model_dump(),
                 "quantization": quantization.attributes(),
                 "gap": kind.gap,
-                "boundary": {"rows": repeated, "side": side, "rule": "nearest row repeated"},
+                "boundary": {"rows": num_repeated, "side": side, "rule": "nearest row repeated"},
             }
-            | ({"judged_only": digest(left_out)} if kind.training_videos_only else {}),
-            {frames: content_digest(frames), videos: videos_digest(listed)},
+            | ({"judged_only": digest(skipped)} if kind.training_videos_only else {}),
+            {frames: content_digest(frames), videos: videos_digest(entries)},
             distribution_versions(["torch", "simplejpeg", "opencv-contrib-python-headless"]),
         ):
             return {}
         start, num_rows = time.perf_counter(), 0
-        of_id = {video["id"]: video for video in listed}
+        by_id = {video["id"]: video for video in entries}
 
         def row(files: tuple[Path, Path], video: ShardVideo) -> bytes:
-            flow = resized_flow(read_flow(files, values.written_bound), video.height, video.width)
+            flow = resized_flow(read_flow(files, params.written_bound), video.height, video.width)
             image = stack_channels(quantization.quantize(torch.from_numpy(flow[None])))[0].numpy()
             return encode_image(image, kind.jpeg_quality)
 
         with ShardPart(output, stage.record["digest"]) as part:
-            resumed, done = part.resumed, part.done | set(left_out)
+            resumed, done = part.resumed, part.done | set(skipped)
             label = f"{specification.motion} {specification.dataset}"
             with (
                 ThreadPoolExecutor(num_threads) as pool,
@@ -191,19 +177,19 @@ def pack_motion(
                     if video.id in done:
                         continue
                     try:
-                        files = _flow_files(video, of_id.get(video.id), kind, values.count)
+                        files = _flow_files(video, by_id.get(video.id), kind, params.count)
                         rows = list(pool.map(row, files, [video] * len(files)))
                     except _UnusableError as reason:
                         part.reject(video.id, str(reason))
                         print(f"{video.id}: {reason}", file=sys.stderr)
                     except OSError as error:
                         raise UserError(
-                            f"{of_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again "
+                            f"{by_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again "
                             "when the file system answers."
                         ) from error
                     else:
                         num_rows += len(rows)
-                        rows = rows + rows[-1:] * repeated if kind.gap > 0 else rows[:1] * repeated + rows
+                        rows = rows + rows[-1:] * num_repeated if kind.gap > 0 else rows[:1] * num_repeated + rows
                         part.append(video.id, rows, video.height, video.width, video.fps)
                     progress.advance()
             part.check_rejects(
@@ -211,10 +197,10 @@ def pack_motion(
             )
             part.finish(stage.record, [video.id for video in shard.videos])
         seconds = time.perf_counter() - start
-        figures = {
+        metrics = {
             "pairs": num_rows,
             "pairs_per_second": round(num_rows / seconds, 2) if seconds else 0.0,
             "videos_resumed": resumed,
         }
-        stage.finish(figures)
-        return figures
+        stage.finish(metrics)
+        return metrics

@@ -1,11 +1,11 @@
-"""Motion as 8-bit JPEGs, u stacked over v in one gray image with exact zero motion, and back to physical units.
+"""Quantize motion to 8 bits and store it as grayscale JPEGs, with u stacked above v.
 
-The Kinetics convention clips flow to ± 20 px and stores 8 bits (released preprocessing of the I3D authors,
-deepmind/kinetics-i3d; S3D-G paper, section 5.1). Tools differ in the byte of zero (rounding gives 128, truncation 127).
-Here q = round(127 · clip(value / bound, −1, 1)) + 128. So zero is exactly 128, negating a value is q → 256 − q, and a
-still frame is a constant JPEG, which decodes to the same values.
+The Kinetics convention clips flow to ±20 px and stores 8 bits (I3D preprocessing in deepmind/kinetics-i3d; S3D-G paper,
+section 5.1). Tools disagree on the zero point: rounding gives 128 and truncation 127. We use q = round(127 · clip(value
+/ bound, −1, 1)) + 128, so zero is exactly 128, negation is q → 256 − q, and a static frame is a constant image that
+survives JPEG compression exactly.
 
-torch, which takes seconds to import, is imported only where flow is computed: reports read it alone.
+torch is imported lazily because it takes seconds to import and reports only read stored flow.
 """
 
 from collections.abc import Mapping
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Quantization:
-    """How values become bytes, as every motion shard records it (``provenance["parameters"]["quantization"]``).
+    """Quantization parameters, stored in each motion shard under ``provenance["parameters"]["quantization"]``.
 
     Attributes:
-        channels: what is stacked, from the top: ``("u", "v")`` or one name.
-        bound: largest magnitude that is kept, in ``unit``.
-        zero: the byte of the value 0.
-        scale: the byte of ``bound`` minus ``zero``.
-        unit: ``px`` for displacements, ``px/px`` for flow edges, ``gray`` levels for frame differences.
+        channels: Channel names from top to bottom: ``("u", "v")`` or a single name.
+        bound: Clipping magnitude, in ``unit``.
+        zero: Zero point.
+        scale: Number of levels between the zero point and ``bound``.
+        unit: ``px`` for displacements, ``px/px`` for flow edges, ``gray`` for frame differences.
     """
 
     channels: tuple[str, ...]
@@ -40,7 +40,7 @@ class Quantization:
     unit: str = "px"
 
     def attributes(self) -> dict[str, Any]:
-        """Plain data for a shard's attributes."""
+        """Return the parameters as a JSON-serializable dict."""
         return {
             "channels": list(self.channels),
             "bound": self.bound,
@@ -52,21 +52,17 @@ class Quantization:
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> Self:
-        """The quantization of a finished motion shard (``Shard.record``)."""
+        """Load the parameters from a motion shard's provenance (``Shard.record``)."""
         stored = record["parameters"]["quantization"]
         return cls(tuple(stored["channels"]), stored["bound"], stored["zero"], stored["scale"], stored["unit"])
 
     def quantize(self, values: "torch.Tensor") -> "torch.Tensor":
-        """Values to bytes, on the device where they lie.
+        """Quantize float (…, C, H, W) values in ``unit`` to uint8 on the same device.
 
-        Args:
-            values: float (…, C, H, W), in ``unit``.
-
-        Returns:
-            uint8 of the same shape; 1 … 255 for signed values, so that q → 256 − q negates.
+        Signed values map to [1, 255], so that q → 256 − q negates them.
 
         Raises:
-            ValueError: a value is NaN or infinite.
+            ValueError: If a value is NaN or infinite.
         """
         import torch
 
@@ -77,20 +73,20 @@ class Quantization:
         return scaled.to(torch.uint8)
 
     def dequantize(self, quantized: np.ndarray) -> np.ndarray:
-        """Bytes to values in ``unit``, float32, within ± bound. JPEG may have moved a byte beyond the range."""
+        """Convert uint8 to float32 in ``unit``, clipped to ±bound because JPEG artifacts can exceed the range."""
         return self.normalize(quantized) * np.float32(self.bound)
 
     def normalize(self, quantized: np.ndarray) -> np.ndarray:
-        """Bytes to value / bound, float32 in [−1, 1] ([0, 1] where nothing is negative): what networks see."""
+        """Convert uint8 to the model input value / bound, as float32 in [−1, 1] ([0, 1] for unsigned motion)."""
         values = (quantized.astype(np.float32) - np.float32(self.zero)) / np.float32(self.scale)
         clipped: np.ndarray = np.clip(values, -1.0 if self.zero else 0.0, 1.0)
         return clipped
 
 
 def stack_channels(quantized: "torch.Tensor") -> "torch.Tensor":
-    """(N, C, H, W) uint8 to images (N, C · padded(H), W): channels stacked, the last row repeated into the padding.
+    """Stack the channels of uint8 (N, C, H, W) vertically into (N, C · padded(H), W) images.
 
-    Another padding would disturb the rows beside it, because a JPEG block has to show the edge.
+    Padding repeats the last row, since a sharp edge inside a JPEG block would cause ringing.
     """
     import torch
 
@@ -103,7 +99,7 @@ def stack_channels(quantized: "torch.Tensor") -> "torch.Tensor":
 
 
 def encode_image(image: np.ndarray, quality: int) -> bytes:
-    """One gray image (rows, W) uint8 as a JPEG."""
+    """Encode a uint8 (rows, W) grayscale image as JPEG."""
     jpeg: bytes = simplejpeg.encode_jpeg(
         np.ascontiguousarray(image)[..., None],
         quality=quality,
@@ -115,6 +111,6 @@ def encode_image(image: np.ndarray, quality: int) -> bytes:
 
 
 def decode_image(jpeg: bytes | memoryview, height: int) -> np.ndarray:
-    """One motion frame's JPEG to bytes (C, H, W) uint8."""
+    """Decode a motion JPEG to uint8 (C, H, W)."""
     image = simplejpeg.decode_jpeg(jpeg, colorspace="GRAY", fastdct=False)[..., 0]
     return unstack_channels(image, height)

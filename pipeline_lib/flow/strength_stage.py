@@ -1,9 +1,8 @@
-"""The strength of every frame's motion: a small table beside each motion shard, so that training decodes nothing.
+"""Precompute per-frame motion strength for each motion shard, so clip sampling needs no decoding.
 
-MoDist (section 3.1) takes motion clips only from frames whose mean over the pixels of the motion input, Σ P_i / K,
-exceeds a threshold γ (0.02 in section 4.1). A frame's strength in the table is the mean of |value| over its pixels and
-channels as a share of the kind's bound, in [0, 1]: the values that a network sees. The training multiplies it by the
-bound (``pipeline_lib.clips.views``). The table does not depend on γ, so that another threshold computes nothing again.
+MoDist (section 3.1) samples motion clips only from frames whose mean motion, Σ P_i / K, exceeds a threshold γ (0.02 in
+section 4.1). We store the mean of |value| / bound over pixels and channels, in [0, 1], and ``pipeline_lib.clips.views``
+multiplies it by the bound. The table does not depend on γ, so changing the threshold needs no recomputation.
 """
 
 from pathlib import Path
@@ -23,23 +22,19 @@ from pipeline_lib.media.shards import Shard
 
 
 def frame_strength(quantized: np.ndarray, quantization: Quantization) -> float:
-    """Mean of |value| / bound over one decoded motion frame (C, H, W) uint8, in [0, 1]."""
+    """Return the mean of |value| / bound for a uint8 (C, H, W) motion frame, in [0, 1]."""
     return float(np.abs(quantization.normalize(quantized)).mean(dtype=np.float64))
 
 
 def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
-    """Write the table of a motion shard: ``id`` and ``strength`` (list of float32, one per frame), in its order.
-
-    Args:
-        motion: the motion shard.
-        output: the table, Parquet.
+    """Write a Parquet table with the columns ``id`` and ``strength`` (float32 per frame), in shard order.
 
     Returns:
-        Counts for the log; none if the table was finished before.
+        Video and frame counts, or an empty dict if the table is up to date.
 
     Raises:
-        UserError: the shard is missing.
-        DamageError: it is damaged.
+        UserError: If the shard is missing.
+        DamageError: If the shard is corrupt.
     """
     with Stage("motion_strength", STRENGTH, output) as stage:
         shard = Shard(motion)
@@ -65,6 +60,6 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
                 progress.advance()
         columns = {"id": pa.array(ids, pa.string()), "strength": pa.array(strengths, pa.list_(pa.float32()))}
         write_table(output, pa.table(columns), stage.record)
-        figures = {"videos": len(ids), "frames": sum(map(len, strengths))}
-        stage.finish(figures)
-        return figures
+        metrics = {"videos": len(ids), "frames": sum(map(len, strengths))}
+        stage.finish(metrics)
+        return metrics

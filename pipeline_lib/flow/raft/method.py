@@ -1,10 +1,14 @@
-"""RAFT (Teed and Deng, "RAFT: Recurrent All-Pairs Field Transforms for Optical Flow", ECCV 2020) as a motion method.
+"""RAFT optical flow (Teed and Deng, "RAFT: Recurrent All-Pairs Field Transforms for Optical Flow", ECCV 2020).
 
-The networks are torchvision's. What differs from their ``forward`` changes values only by rounding. Each frame of a
-video passes the feature encoder once, though it is in two pairs. The context's share of the update is computed once per
-pair (``raft.update``). Only the last iteration is upsampled. Maps lie in channels-last memory. On a CPU the look-ups
-are compiled (``raft.lookup``). With autocast (the default on a GPU) the encoders and the update block compute in 16
-bits; coordinates and the look-up of correlations stay in float32.
+Uses torchvision's models with a faster forward pass that matches theirs up to rounding:
+
+- Each frame is encoded once, although it belongs to two pairs.
+- The context term of the update is computed once per pair (``raft.update``).
+- Only the last iteration is upsampled.
+- Feature maps are channels-last, and the lookup is JIT-compiled on the CPU (``raft.lookup``).
+
+With autocast (the default on GPUs), the encoders and update block run in 16 bits. Coordinates and the correlation
+lookup stay in float32.
 """
 
 import copy
@@ -29,17 +33,17 @@ from pipeline_lib.flow.raft.lookup import CorrelationPyramid
 from pipeline_lib.flow.raft.update import UpdateStep
 from pipeline_lib.flow.raft.weights import load_weights
 
-# The encoders halve the sides three times, and the coarsest of four correlation levels needs two values a side: below
-# 128 px torchvision refuses (older versions gave NaN, pytorch/vision#7338).
+# The encoders have stride 8 and the coarsest of the four correlation levels must be at least 2×2, so torchvision
+# rejects inputs below 128 px (older versions returned NaN, pytorch/vision#7338).
 STRIDE = 8
 MIN_SIDE = 128
 
 
 def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
-    """Pad (N, 3, H, W) to sides of multiples of 8, of at least 128 px, the border repeated on both ends.
+    """Replicate-pad (N, 3, H, W) frames symmetrically to a multiple of 8 and at least 128 px.
 
     Returns:
-        The padded frames, and the rows and columns that were added at the top and on the left.
+        The padded frames and the (top, left) padding.
     """
     height, width = frames.shape[-2:]
     rows = max(MIN_SIDE, -(-height // STRIDE) * STRIDE) - height
@@ -51,7 +55,7 @@ def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
 
 
 class _FrameNorm(nn.Module):
-    """Instance normalization. For one frame it is batch normalization, which needs no copy in channels-last memory."""
+    """InstanceNorm that runs as BatchNorm for batch size 1, which avoids a copy in channels-last format."""
 
     def __init__(self, eps: float) -> None:
         super().__init__()
@@ -65,7 +69,7 @@ class _FrameNorm(nn.Module):
 
 
 def _norm_frames(module: nn.Module) -> None:
-    """Replace every instance normalization by ``_FrameNorm``."""
+    """Replace every InstanceNorm2d with ``_FrameNorm``, in place."""
     for name, child in module.named_children():
         if isinstance(child, nn.InstanceNorm2d):
             setattr(module, name, _FrameNorm(child.eps))
@@ -74,41 +78,41 @@ def _norm_frames(module: nn.Module) -> None:
 
 
 class RAFT:
-    """Flow between frames of a video; each frame's features are computed once.
+    """RAFT inference on a video, encoding each frame once.
 
     Args:
-        parameters: which network, which weights, how many iterations.
-        device: where to compute.
-        num_threads: on a CPU, each for pairs of its own.
+        parameters: Model size, pretrained weights and number of iterations.
+        device: Device to run on.
+        num_threads: Number of CPU threads, each processing its own pairs.
 
     Raises:
-        UserError: the weights are absent or do not fit.
+        UserError: If the weights are missing or do not match the model.
     """
 
     def __init__(self, parameters: RAFTParameters, device: torch.device, num_threads: int = 1) -> None:
         build = getattr(torchvision.models.optical_flow, f"raft_{parameters.model}")
-        network: Any = build(weights=None)
-        self.digest = load_weights(network, parameters)
-        self.network = network.eval().requires_grad_(False).to(device, memory_format=torch.channels_last)
+        model: Any = build(weights=None)
+        self.digest = load_weights(model, parameters)
+        self.network = model.eval().requires_grad_(False).to(device, memory_format=torch.channels_last)
         self.iterations = parameters.iterations
         self._device = device
         self._autocast = getattr(torch, parameters.autocast if device.type == "cuda" else parameters.autocast_cpu)
-        reduced = device.type == "cpu" and self._autocast == torch.bfloat16
-        if reduced and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
-            told = "this processor does not compute in bfloat16; `autocast_cpu: float32` is some eight times as fast"
-            print(f"warning: {told}", file=sys.stderr, flush=True)
-        self._num_hidden = int(network.update_block.hidden_state_size)
+        cpu_bf16 = device.type == "cpu" and self._autocast == torch.bfloat16
+        if cpu_bf16 and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
+            message = "this processor does not compute in bfloat16; `autocast_cpu: float32` is some eight times as fast"
+            print(f"warning: {message}", file=sys.stderr, flush=True)
+        self._num_hidden = int(model.update_block.hidden_state_size)
         self._encode, self._context = self.network.feature_encoder, self.network.context_encoder
         if device.type == "cpu":
             _norm_frames(self._encode)
         step: Any = UpdateStep(self.network.update_block, self._context.output_dim - self._num_hidden)
         self._fixed, self._update = step.fixed, step
-        # On a CPU each thread computes a pair alone, because torch's own threads would share every small operation and
-        # wait at its end. So the values do not depend on the number of threads. torch.compile needs one thread.
+        # Parallelize over pairs on the CPU, since intra-op threads would synchronize after every small op. This also
+        # makes results independent of the thread count. torch.compile requires a single thread.
         self._has_threads = device.type == "cpu" and not parameters.compile
         self.num_threads = num_threads if self._has_threads else 1
         if parameters.compile:
-            # For all sizes at once: videos have many, and after eight versions of a function torch compiles no more.
+            # Use dynamic shapes, because frame sizes vary and torch stops after eight recompilations.
             self._encode, self._context, self._update = (
                 torch.compile(part, dynamic=True) for part in (self._encode, self._context, self._update)
             )
@@ -117,46 +121,46 @@ class RAFT:
         return torch.autocast(self._device.type, self._autocast, enabled=self._autocast != torch.float32)
 
     def features(self, frames: torch.Tensor) -> torch.Tensor:
-        """Feature maps (N, C, H/8, W/8) float32 of frames (N, 3, H, W) in [−1, 1]."""
+        """Encode (N, 3, H, W) frames in [−1, 1] to float32 (N, C, H/8, W/8) features."""
         with self._reduced():
             features: torch.Tensor = self._encode(frames.contiguous(memory_format=torch.channels_last))
         return features.float().contiguous()
 
     def from_features(self, frames: torch.Tensor, first: torch.Tensor, second: torch.Tensor) -> torch.Tensor:
-        """Flow (N, 2, H, W) float32 between the frames of two feature maps; ``frames`` are the first ones."""
-        network = self.network
-        # A copy, because the network's own block would keep the correlations of a call that runs out of memory.
-        blocks = copy.copy(network.corr_block)
-        look_up = blocks.index_pyramid
+        """Estimate float32 (N, 2, H, W) flow from two feature maps. ``frames`` are the source frames."""
+        model = self.network
+        # Copy the block so the model does not keep the correlation volume alive after an OOM.
+        corr_block = copy.copy(model.corr_block)
+        look_up = corr_block.index_pyramid
         if self._device.type == "cpu":
-            look_up = CorrelationPyramid(first, second, blocks.num_levels, blocks.radius).look_up
+            look_up = CorrelationPyramid(first, second, corr_block.num_levels, corr_block.radius).look_up
         else:
-            blocks.build_pyramid(first, second)
+            corr_block.build_pyramid(first, second)
         with self._reduced():
-            both = self._context(frames.contiguous(memory_format=torch.channels_last))
-            hidden, context = torch.split(both, [self._num_hidden, both.shape[1] - self._num_hidden], dim=1)
-            hidden, fixed = torch.tanh(hidden), self._fixed(F.relu(context))
+            encoded = self._context(frames.contiguous(memory_format=torch.channels_last))
+            hidden, context = torch.split(encoded, [self._num_hidden, encoded.shape[1] - self._num_hidden], dim=1)
+            hidden, context_terms = torch.tanh(hidden), self._fixed(F.relu(context))
         height, width = first.shape[-2:]
-        start = make_coords_grid(len(first), height, width).to(self._device)
-        points = start
+        coords0 = make_coords_grid(len(first), height, width).to(self._device)
+        coords1 = coords0
         for _ in range(self.iterations):
-            correlation = look_up(points)
+            correlation = look_up(coords1)
             with self._reduced():
-                hidden, change = self._update(hidden, fixed, correlation, points - start)
-            points = points + change.float()
-        blocks.corr_pyramid = []
+                hidden, delta_flow = self._update(hidden, context_terms, correlation, coords1 - coords0)
+            coords1 = coords1 + delta_flow.float()
+        corr_block.corr_pyramid = []
         with self._reduced():
-            mask = None if network.mask_predictor is None else network.mask_predictor(hidden)
-        flow: torch.Tensor = upsample_flow(flow=points - start, up_mask=None if mask is None else mask.float())
+            mask = None if model.mask_predictor is None else model.mask_predictor(hidden)
+        flow: torch.Tensor = upsample_flow(flow=coords1 - coords0, up_mask=None if mask is None else mask.float())
         return flow
 
     def pairs(self, frames: torch.Tensor, pairs: list[tuple[int, int]], batch: int) -> torch.Tensor:
-        """Flow of pairs of a video's frames.
+        """Estimate the flow between pairs of frames.
 
         Args:
-            frames: uint8 or float (N, 3, H, W) RGB, 0 … 255, any size.
-            pairs: (from, to) indices.
-            batch: pairs and frames that pass the network together.
+            frames: uint8 or float (N, 3, H, W) RGB in [0, 255], of any size.
+            pairs: (source, target) frame indices.
+            batch: Batch size.
 
         Returns:
             float32 (len(pairs), 2, H, W).
@@ -177,7 +181,7 @@ class RAFT:
         return torch.cat(self._map(field, range(0, len(pairs), batch)))
 
     def _map(self, function: Callable[[int], torch.Tensor], starts: range) -> list[torch.Tensor]:
-        """The results for all starts; on a CPU each thread computes some of them."""
+        """Map ``function`` over batch offsets in inference mode, using a thread pool on the CPU."""
 
         def call(start: int) -> torch.Tensor:
             with torch.inference_mode():
@@ -190,39 +194,39 @@ class RAFT:
 
 
 class RAFTMethod:
-    """RAFT as a motion method of RGB frames."""
+    """RAFT as a ``MotionMethod`` on RGB frames."""
 
     color = True
     versions = ("torchvision",)
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int) -> None:
-        values = parsed(RAFTParameters, kind.parameters, f"motion method {kind.method}: parameters")
-        self._raft = RAFT(values, device, num_threads)
-        self.parameters: dict[str, object] = values.model_dump() | {"weights_sha256": self._raft.digest}
+        params = parsed(RAFTParameters, kind.parameters, f"motion method {kind.method}: parameters")
+        self._raft = RAFT(params, device, num_threads)
+        self.parameters: dict[str, object] = params.model_dump() | {"weights_sha256": self._raft.digest}
         self.quantization = Quantization(kind.channels, kind.bound)
         self._device = device
 
     def _batch(self, height: int, width: int) -> int:
-        """Pairs per pass: on a GPU some 32 of 340×256; on a CPU one, because its data fit into the cache."""
+        """Return the batch size: 32 at 340×256 on a GPU, and 1 on the CPU to stay in cache."""
         if self._device.type == "cpu":
             return 1
-        # The correlation volume grows with the square of the frame's area.
+        # The correlation volume is quadratic in the frame area.
         area = max(height, MIN_SIDE) * max(width, MIN_SIDE) / (340 * 256)
         return max(1, min(64, round(32 / max(area, area**2))))
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """Two passes on a GPU, 16 pairs or more on a CPU; calls that follow each other compute some features twice."""
+        """Return two batches on a GPU and at least 16 pairs on the CPU, to amortize re-encoding boundary frames."""
         return max(16, 4 * self._raft.num_threads) if self._device.type == "cpu" else 2 * self._batch(height, width)
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
         """See ``methods.MotionMethod``."""
         rgb = torch.from_numpy(frames).permute(0, 3, 1, 2)
-        # When memory runs out, the stage halves the call; then the pass must become smaller too.
+        # The caller halves the number of pairs after an OOM, so the batch size must shrink with it.
         num_pairs = len(frames) - abs(gap)
         batch = min(self._batch(*frames.shape[1:3]), num_pairs)
         return self._raft.pairs(rgb, pair_indices(len(frames), gap), batch)
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> RAFTMethod:
-    """See ``methods``. On the CPU each thread computes pairs of its own."""
+    """Create the RAFT method."""
     return RAFTMethod(kind, device, num_threads)

@@ -1,4 +1,4 @@
-"""RAFT's weights: torchvision's by name, or a file in torchvision's or in princeton-vl's original format."""
+"""Load pretrained RAFT weights by torchvision name, or from a torchvision or princeton-vl checkpoint."""
 
 import hashlib
 import re
@@ -10,13 +10,13 @@ from pipeline_lib.configuration.motions import RAFTParameters
 from pipeline_lib.errors import UserError
 from pipeline_lib.named_weights import fetch
 
-# SHA-256 of the checkpoints that princeton-vl/RAFT distributes (its download_models.sh).
+# SHA-256 of the official checkpoints (download_models.sh in princeton-vl/RAFT).
 ORIGINAL_CHECKPOINTS = {
     "fcfa4125d6418f4de95d84aec20a3c5f4e205101715a79f193243c186ac9a7e1": "raft-things.pth",
     "c7d41b9cc88442bb8aa911dbb33086dac55a226394b142937ff22d5578717332": "raft-small.pth",
 }
 
-# The original's names on the left; the first pattern that matches renames the key.
+# princeton-vl key pattern → torchvision key. The first match wins.
 _RENAMES = [
     (r"^(fnet|cnet)\.(layer\d\.\d)\.conv(\d)\.", r"\1.\2.convnormrelu\3.0."),
     (r"^(fnet|cnet)\.(layer\d\.\d)\.norm(\d)\.", r"\1.\2.convnormrelu\3.1."),
@@ -34,7 +34,7 @@ _RENAMES = [
 
 
 def rename_key(key: str) -> str:
-    """Torchvision's name of a parameter of princeton-vl's RAFT (core/raft.py, core/update.py, core/extractor.py)."""
+    """Map a princeton-vl RAFT key (core/raft.py, core/update.py, core/extractor.py) to its torchvision name."""
     key = key.removeprefix("module.")
     for pattern, replacement in _RENAMES:
         key, count = re.subn(pattern, replacement, key)
@@ -44,15 +44,15 @@ def rename_key(key: str) -> str:
 
 
 def from_original(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """A princeton-vl state dictionary under torchvision's names.
+    """Convert a princeton-vl state dict to torchvision's format.
 
-    The original holds the norm of a block's shortcut twice: as ``downsample.1`` and as the block's last ``norm``.
+    The original registers each shortcut norm twice, as ``downsample.1`` and as the block's last ``norm``.
     """
     shortcuts = {key.removeprefix("module.").split(".downsample.")[0] for key in state if ".downsample.1." in key}
     renamed = {}
     for key, value in state.items():
-        plain = key.removeprefix("module.")
-        last_norm = re.match(r"^(.*layer\d\.\d)\.norm([34])\.", plain)
+        name = key.removeprefix("module.")
+        last_norm = re.match(r"^(.*layer\d\.\d)\.norm([34])\.", name)
         if last_norm and last_norm[1] in shortcuts:
             continue
         renamed[rename_key(key)] = value
@@ -60,17 +60,10 @@ def from_original(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 def load_weights(network: torch.nn.Module, parameters: RAFTParameters) -> str:
-    """Load weights into torchvision's RAFT.
-
-    Args:
-        network: ``raft_large`` or ``raft_small``, as the parameters say.
-        parameters: which weights, and the digest that their file must have.
-
-    Returns:
-        SHA-256 of the file.
+    """Load pretrained weights into torchvision's ``raft_large`` or ``raft_small`` and return the file's SHA-256.
 
     Raises:
-        UserError: the file is absent, damaged, for the other size, or not what the digest says.
+        UserError: If the checkpoint is missing, corrupt, for the other model size, or has the wrong SHA-256.
     """
     path, sha256 = parameters.weights_file, parameters.sha256
     if path is None:

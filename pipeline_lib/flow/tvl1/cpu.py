@@ -1,4 +1,4 @@
-"""TV-L1 on the CPU: what ``torch_solver`` defines, in compiled loops, one pair per thread."""
+"""Numba implementation of TV-L1 for the CPU, one pair per thread. ``torch_solver`` is the reference."""
 
 import math
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from pipeline_lib.flow.tvl1.parameters import iteration_bounds, level_sizes, mov
 
 @dataclass(frozen=True)
 class _Level:
-    """Work arrays of one level; ``kernels`` explains their layout."""
+    """Work buffers of one pyramid level. See ``kernels`` for the layout."""
 
     u: np.ndarray
     px: np.ndarray
@@ -27,29 +27,24 @@ class _Level:
 
     @property
     def flow(self) -> np.ndarray:
-        """The pixels of u, (2, H, W)."""
+        """A (2, H, W) view of u without padding."""
         return self.u[:, :, : self.filtered.shape[1]]
 
 
 def _aligned(*shape: int) -> np.ndarray:
-    """Zeros, float32, whose rows of at least ``shape[-1]`` numbers begin at cache lines (64 bytes)."""
+    """Allocate float32 zeros with rows padded and aligned to 64-byte cache lines."""
     *rows, length = shape
-    whole = (*rows, -(-length // 16) * 16)
-    memory = np.zeros(math.prod(whole) + 16, np.float32)
-    first = -(memory.ctypes.data // 4) % 16
-    return memory[first : first + math.prod(whole)].reshape(whole)
+    padded_shape = (*rows, -(-length // 16) * 16)
+    memory = np.zeros(math.prod(padded_shape) + 16, np.float32)
+    offset = -(memory.ctypes.data // 4) % 16
+    return memory[offset : offset + math.prod(padded_shape)].reshape(padded_shape)
 
 
 class TVL1:
-    """TV-L1 of frames of one size. One object serves one thread.
-
-    Args:
-        height: of the frames, pixels.
-        width: of the frames, pixels.
-        parameters: ``mode`` chooses the rule for the iterations.
+    """TV-L1 solver for a fixed frame size. Not thread-safe.
 
     Raises:
-        ValueError: a side is below 16 px.
+        ValueError: If ``height`` or ``width`` is below 16 px.
     """
 
     def __init__(self, height: int, width: int, parameters: TVL1Parameters) -> None:
@@ -72,12 +67,12 @@ class TVL1:
         )
 
     def pyramid(self, frame: np.ndarray) -> list[np.ndarray]:
-        """Packed levels of a gray frame (H, W), values 0 … 255, the finest first.
+        """Build the packed pyramid of an (H, W) grayscale frame in [0, 255], finest level first.
 
-        Compute it once per frame: it is the same for the first and for the second frame of a pair.
+        The same pyramid can be used as either frame of a pair.
 
         Raises:
-            ValueError: the frame has another size, or values that are not finite.
+            ValueError: If the frame has the wrong size or non-finite values.
         """
         if frame.shape != self.sizes[0]:
             raise ValueError(f"a frame of shape {frame.shape}; wanted {self.sizes[0]}")
@@ -97,31 +92,27 @@ class TVL1:
         return levels
 
     def flow(self, first: list[np.ndarray], second: list[np.ndarray]) -> np.ndarray:
-        """Flow between two frames, from their pyramids.
-
-        Returns:
-            float32 (2, H, W): (u, v) in pixels.
-        """
+        """Compute float32 (2, H, W) flow, as (u, v) in pixels, from the pyramids of two frames."""
         self._levels[-1].u[:] = 0
-        few, iterations = iteration_bounds(self.parameters)
+        min_iterations, iterations = iteration_bounds(self.parameters)
         coarsest = len(self.sizes) - 1
         for index in reversed(range(len(self.sizes))):
             self._solve(self._levels[index], first[index], second[index], iterations)
             if index == coarsest and not moves_far(self._levels[index].flow, len(self.sizes), self.parameters):
-                iterations = few
+                iterations = min_iterations
             if index:
                 self._enlarge(self._levels[index], self._levels[index - 1])
         return self._levels[0].flow.copy()
 
     def _enlarge(self, coarse: _Level, fine: _Level) -> None:
-        """Resize u to the next finer level; vectors grow by the pyramid's constant, not by the ratio of the sizes."""
+        """Upsample u to the next level, scaling vectors by the nominal pyramid factor, not the size ratio."""
         (height, width), (rows, columns) = coarse.filtered.shape, fine.filtered.shape
         factor = np.float32(1 / self.parameters.scale_step)
         for i in range(2):
             resize_level(coarse.u[i], height, width, fine.flow[i], height / rows, width / columns, factor)
 
     def _solve(self, level: _Level, first: np.ndarray, second: np.ndarray, iterations: int) -> None:
-        """All warps of one level; the dual variable starts at zero once, not at every warp."""
+        """Run all warps of one level. The dual variable is reset per level, not per warp."""
         parameters = self.parameters
         level.px[:] = 0
         level.py[:] = 0

@@ -1,14 +1,16 @@
-"""TV-L1's inner loops for the CPU, compiled by numba; ``torch_solver`` is the definition, ``cpu`` uses them.
+"""Numba kernels for TV-L1, used by ``cpu``. ``torch_solver`` is the reference implementation.
 
-All iterations of a warp run in one sweep over the rows. Iteration k works one row behind iteration k − 1, which has
-then written all that k needs. The rows in use stay in the L2 cache, so that a level is read from memory once per warp
-instead of once per iteration.
+All iterations of a warp run in a single wavefront sweep, with iteration k one row behind iteration k − 1. The active
+rows stay in L2 cache, so a level is read from memory once per warp instead of once per iteration.
 
-Array conventions, float32: rows begin at cache lines and may be longer than the W pixels, so the caller tells H and
-W. u (2, H, …) with one spare column on the right; px (2, H, …) with a zero column on the left, pixel x at x + ``LEFT``;
-py (2, H + 1, …) with a zero row at the top, pixel y at y + 1. px and py are the dual variable divided by τ / θ, which
-saves two products a pixel. A frame's level is ``packed`` (H + 8, W + 8, 4): intensity, its x and its y gradient, 0,
-inside a margin of 4 zero pixels.
+Arrays are float32 with cache-line-aligned rows that may be longer than W, so callers pass H and W explicitly:
+
+- u: (2, H, …) with one spare column on the right.
+- px: (2, H, …) with a zero column on the left. Pixel x is at x + ``LEFT``.
+- py: (2, H + 1, …) with a zero row on top. Pixel y is at y + 1.
+- packed: (H + 8, W + 8, 4) pyramid level as (intensity, x gradient, y gradient, 0), with a 4 px zero margin.
+
+px and py hold the dual variable divided by τ / θ, which saves two multiplications per pixel.
 """
 
 from typing import Any
@@ -23,7 +25,7 @@ from pipeline_lib.flow.tvl1.parameters import CUBIC_A, FLT_EPSILON
 
 MARGIN = 4
 LEFT = 16
-"""Numbers to the left of px: a cache line, so that rows of pixels begin with one."""
+"""Left padding of px in elements. One cache line, to keep the rows aligned."""
 
 _OPTIONS: dict[str, Any] = {"nogil": True, "fastmath": True, "cache": True, "error_model": "numpy"}
 _INLINED: dict[str, Any] = _OPTIONS | {"forceinline": True}
@@ -36,7 +38,7 @@ _HALF = np.float32(0.5)
 
 @njit(**_OPTIONS)
 def pack_level(image, packed):  # type: ignore[no-untyped-def]
-    """Fill ``packed`` (whose margin is zero already) with an image (H, W) and its centered gradients."""
+    """Write an (H, W) image and its central differences to ``packed``, whose margin must already be zero."""
     height, width = image.shape
     for y in range(height):
         above, below = max(y - 1, 0), min(y + 1, height - 1)
@@ -49,7 +51,7 @@ def pack_level(image, packed):  # type: ignore[no-untyped-def]
 
 @njit(**_INLINED)
 def _tap(position, size, scale):  # type: ignore[no-untyped-def]
-    """Left neighbor and weight of the right one for a half-pixel center, as in ``cv::resize``."""
+    """Return the left index and right weight for linear interpolation with half-pixel centers, as ``cv::resize``."""
     source = np.float32((position + 0.5) * scale - 0.5)
     left = int(np.floor(source))
     weight = source - np.float32(left)
@@ -62,9 +64,9 @@ def _tap(position, size, scale):  # type: ignore[no-untyped-def]
 
 @njit(**_OPTIONS)
 def resize_level(source, height, width, target, scale_y, scale_x, factor):  # type: ignore[no-untyped-def]
-    """``cv::resize`` with INTER_LINEAR of the top left (height, width) of ``source``, times ``factor``.
+    """Resize ``source[:height, :width]`` into ``target`` like ``cv::resize`` (INTER_LINEAR), times ``factor``.
 
-    ``scale_y`` and ``scale_x``: source pixels per target pixel. ``target`` is filled up to its shape.
+    ``scale_y`` and ``scale_x`` are source pixels per target pixel.
     """
     rows, columns = target.shape
     lefts = np.empty(columns, np.int64)
@@ -95,22 +97,22 @@ def _cubic(x):  # type: ignore[no-untyped-def]
 
 @njit(**_INLINED)
 def _within(position, size):  # type: ignore[no-untyped-def]
-    """A position and its floor; beyond these bounds all taps lie in the zero margin."""
+    """Return a clamped position and its floor. Beyond the bounds, all taps fall in the zero margin anyway."""
     position = min(max(position, np.float32(-3)), np.float32(size) + np.float32(1.5))
     return position, np.floor(position)
 
 
 @intrinsic
 def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type: ignore[no-untyped-def]
-    """Write the weighted sum of the 4×4 packed pixels from (row, column) on to ``samples[x]``; a pixel is one vector.
+    """Write the weighted sum of the 4×4 packed pixels at (row, column) to ``samples[x]``, one vector per pixel.
 
-    It is written in LLVM's instructions, because the compiler finds these vectors only with a switch (SLP) that holds
-    for all functions, and with which warp and median take two to four times as long on a Xeon.
+    Written in LLVM IR because auto-vectorizing it requires the global SLP option, which makes the warp and median
+    kernels 2 to 4× slower on a Xeon.
     """
     signature = types.void(packed, row, column, along_y, along_x, samples, x)
 
     def generate(context: Any, builder: Any, _signature: Any, arguments: Any) -> None:
-        source, top, left, of_rows, of_columns, target, place = arguments
+        source, top, left, row_weights, col_weights, target, out_index = arguments
         pixel, index = ir.VectorType(ir.FloatType(), 4), cgutils.intp_t
 
         def address(kind: Any, array: Any, *indices: Any) -> Any:
@@ -121,30 +123,30 @@ def _sample(_typing, packed, row, column, along_y, along_x, samples, x):  # type
         def weighted(pixels: list[Any], weights: Any) -> Any:
             total = pixel([0.0] * 4)
             for tap, values in enumerate(pixels):
-                in_first = builder.insert_element(pixel(ir.Undefined), builder.extract_value(weights, tap), index(0))
-                in_all = builder.shuffle_vector(in_first, in_first, ir.VectorType(ir.IntType(32), 4)([0] * 4))
-                total = builder.fadd(total, builder.fmul(values, in_all, flags=["fast"]), flags=["fast"])
+                lane0 = builder.insert_element(pixel(ir.Undefined), builder.extract_value(weights, tap), index(0))
+                splat = builder.shuffle_vector(lane0, lane0, ir.VectorType(ir.IntType(32), 4)([0] * 4))
+                total = builder.fadd(total, builder.fmul(values, splat, flags=["fast"]), flags=["fast"])
             return total
 
         rows, columns = ([builder.add(first, index(step)) for step in range(4)] for first in (top, left))
         window = [[builder.load(address(packed, source, i, j), align=4) for j in columns] for i in rows]
-        total = weighted([weighted(pixels, of_columns) for pixels in window], of_rows)
-        builder.store(total, address(samples, target, place), align=4)
+        total = weighted([weighted(pixels, col_weights) for pixels in window], row_weights)
+        builder.store(total, address(samples, target, out_index), align=4)
 
     return signature, generate
 
 
 @njit(**_OPTIONS)
 def warp_level(first, packed, u, constants, places, weights, samples):  # type: ignore[no-untyped-def]
-    """Sample the second frame at the points that u leads to, and compute what is constant during the warp.
+    """Warp the second frame by u and compute the per-warp constants.
 
-    ``first`` is the first frame's packed level; ``constants`` (4, H, …): gradient along x and y, constant part of ρ,
-    1 / |gradient|². Scratch: ``places`` int32 (2, W), ``weights`` (8, W), ``samples`` (W, 4). The row is passed three
-    times, because only the middle loop cannot run on several pixels at once.
+    ``first`` is the packed level of the first frame. ``constants`` (4, H, …) receives the x and y gradients, the
+    constant part of ρ and 1 / |gradient|². ``places`` int32 (2, W), ``weights`` (8, W) and ``samples`` (W, 4) are
+    scratch buffers. Each row takes three passes, because only the sampling pass cannot be vectorized across pixels.
     """
     height, width = first.shape[0] - 2 * MARGIN, first.shape[1] - 2 * MARGIN
     for y in range(height):
-        # Two loops, because the compiler does not vectorize one with too many arrays that might overlap.
+        # Split in two, since LLVM does not vectorize a loop with too many possibly aliased arrays.
         for x in range(width):
             position, floor = _within(np.float32(x) + u[0, y, x], width)
             places[0, x] = np.int32(floor) + np.int32(MARGIN - 1)
@@ -167,7 +169,7 @@ def warp_level(first, packed, u, constants, places, weights, samples):  # type: 
 
 @njit(**_INLINED)
 def _primal_row(u, px, py, constants, y, width, limit, theta):  # type: ignore[no-untyped-def]
-    """One row of the threshold step and the update of u; returns the squared change."""
+    """Apply the thresholding step and primal update to one row, and return the squared change in u."""
     change = np.float32(0)
     for x in range(width):
         u0, u1, ix, iy = u[0, y, x], u[1, y, x], constants[0, y, x], constants[1, y, x]
@@ -187,7 +189,7 @@ def _primal_row(u, px, py, constants, y, width, limit, theta):  # type: ignore[n
 
 @njit(**_INLINED)
 def _dual_row(u, px, py, y, below, width, rate):  # type: ignore[no-untyped-def]
-    """One row of the dual update; ``below`` is y in the last row, where the difference is 0."""
+    """Apply the dual update to one row. In the last row, ``below`` is y, so the difference is 0."""
     for i in range(2):
         for x in range(width):
             here = u[i, y, x]
@@ -200,7 +202,7 @@ def _dual_row(u, px, py, y, below, width, rate):  # type: ignore[no-untyped-def]
 
 @njit(**_OPTIONS)
 def iterate(u, px, py, constants, height, width, count, limit, theta, rate):  # type: ignore[no-untyped-def]
-    """``count`` iterations in one sweep; returns the squared change of u of the last one.
+    """Run ``count`` iterations in one sweep and return the squared change in u of the last.
 
     ``limit`` is λθ, ``theta`` θ and ``rate`` τ / θ.
     """
@@ -209,9 +211,9 @@ def iterate(u, px, py, constants, height, width, count, limit, theta, rate):  # 
         for k in range(max(0, front - height), min(count, front + 1)):
             y = front - k
             if y < height:
-                moved = _primal_row(u, px, py, constants, y, width, limit, theta * rate)
+                row_change = _primal_row(u, px, py, constants, y, width, limit, theta * rate)
                 if k == count - 1:
-                    change += np.float64(moved)
+                    change += np.float64(row_change)
             if y > 0:
                 _dual_row(u, px, py, y - 1, min(y, height - 1), width, rate)
     return change

@@ -1,10 +1,9 @@
-"""The 5×5 median as a sorting network, which has no branches and so can run on whole vectors of pixels.
+"""Branch-free, vectorizable 5×5 median filter based on a sorting network.
 
-Columns of five are sorted once per pixel and shared by the five windows that hold them. Sorting the rows of five sorted
-columns leaves a matrix that grows along both axes; an element (i, j) of it is then not below (i+1)(j+1) and not above
-(5−i)(5−j) of the 25, itself included, so that only 13 can be the median, and it is the median of these. The last 19
-comparators were found by a beam search over networks, and checked on all 252 monotone 0-1 matrices (0-1 principle:
-Knuth, The Art of Computer Programming 3, 5.3.4).
+Each column of five is sorted once and reused by the five windows that contain it. Sorting the rows then gives a matrix
+that is monotone along both axes, so element (i, j) is ≥ (i+1)(j+1) and ≤ (5−i)(5−j) of the 25 values, itself included.
+That leaves 13 candidates, whose median is the result. The last 19 comparators were found by beam search and verified on
+all 252 monotone 0-1 matrices (0-1 principle: Knuth, The Art of Computer Programming 3, 5.3.4).
 """
 
 from typing import Any
@@ -12,7 +11,7 @@ from typing import Any
 from numba import njit
 
 _OPTIONS: dict[str, Any] = {"nogil": True, "fastmath": True, "cache": True, "error_model": "numpy"}
-# Inlined, because a loop with a call is not vectorized.
+# Force inlining, since a loop that contains a call is not vectorized.
 _INLINED: dict[str, Any] = _OPTIONS | {"forceinline": True}
 
 
@@ -23,7 +22,7 @@ def _order(a, b):  # type: ignore[no-untyped-def]
 
 @njit(**_INLINED)
 def _sort5(a, b, c, d, e):  # type: ignore[no-untyped-def]
-    """Nine comparators, the fewest for five values."""
+    """Sort five values with the optimal nine-comparator network."""
     a, b = _order(a, b)
     d, e = _order(d, e)
     c, e = _order(c, e)
@@ -38,7 +37,7 @@ def _sort5(a, b, c, d, e):  # type: ignore[no-untyped-def]
 
 @njit(**_INLINED)
 def _median_of_rows(r0, r1, r2, r3, r4):  # type: ignore[no-untyped-def]
-    """Median of five rows whose columns are sorted downwards."""
+    """Return the median of five rows whose columns are already sorted."""
     _, _, _, a3, a4 = _sort5(r0[0], r0[1], r0[2], r0[3], r0[4])
     _, _, b2, b3, b4 = _sort5(r1[0], r1[1], r1[2], r1[3], r1[4])
     _, c1, c2, c3, _ = _sort5(r2[0], r2[1], r2[2], r2[3], r2[4])
@@ -68,12 +67,12 @@ def _median_of_rows(r0, r1, r2, r3, r4):  # type: ignore[no-untyped-def]
 
 @njit(**_OPTIONS)
 def median_5x5(source, target, columns):  # type: ignore[no-untyped-def]
-    """5×5 median with repeated borders, as ``cv2.medianBlur``.
+    """Apply a 5×5 median filter with replicated borders, like ``cv2.medianBlur``.
 
     Args:
-        source: float32 (H, W).
-        target: float32 (H, W), not ``source``; gets the medians.
-        columns: float32 (5, W + 4), scratch.
+        source: float32 (H, W) input.
+        target: float32 (H, W) output. Must not alias ``source``.
+        columns: float32 (5, W + 4) scratch buffer.
     """
     height, width = target.shape
     for y in range(height):

@@ -1,4 +1,4 @@
-"""TV-L1 optical flow as a motion method: compiled loops on the CPU, batches on the GPU, or OpenCV's own code."""
+"""TV-L1 optical flow as a motion method, with Numba (CPU), Triton (GPU) and OpenCV backends."""
 
 import threading
 from collections.abc import Callable
@@ -21,7 +21,7 @@ from pipeline_lib.flow.tvl1.torch_solver import pyramid, tvl1_from_pyramids
 
 
 def opencv_object(parameters: TVL1Parameters) -> "cv2.optflow.DualTVL1OpticalFlow":  # type: ignore[name-defined]
-    """OpenCV's own TV-L1 with these parameters; each image size needs a new object."""
+    """Create OpenCV's TV-L1 solver. Each image size needs its own instance."""
     return cv2.optflow.DualTVL1OpticalFlow_create(  # type: ignore[attr-defined,no-any-return]
         tau=parameters.tau,
         lambda_=parameters.lambda_,
@@ -37,7 +37,7 @@ def opencv_object(parameters: TVL1Parameters) -> "cv2.optflow.DualTVL1OpticalFlo
 
 
 class TVL1OnCPU:
-    """Each thread computes consecutive pairs and makes the pyramid of each of their frames once."""
+    """TV-L1 on the CPU. Each thread handles consecutive pairs so that it can reuse their pyramids."""
 
     color = False
     versions = ("numba", "numpy", "opencv-contrib-python-headless")
@@ -49,17 +49,16 @@ class TVL1OnCPU:
         self._num_threads = num_threads
         self._pool = ThreadPoolExecutor(num_threads)
         self._local = threading.local()
-        # The first time, compiling the loops takes as long as thousands of small pairs, and the first pairs' time tells
-        # the user how long a shard will take.
+        # Trigger JIT compilation now. It costs as much as thousands of small pairs and would skew the ETA.
         self.motion(np.zeros((2, MIN_SIDE, MIN_SIDE), np.uint8), gap=1)
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """64 pairs of any size, because each pair is computed alone."""
+        """Return 64 regardless of frame size, since pairs are processed independently."""
         del height, width
         return 64
 
     def _solver(self, shape: tuple[int, int]) -> TVL1:
-        """This thread's work arrays for frames of one size."""
+        """Return the thread-local solver for a frame size."""
         if getattr(self._local, "shape", None) != shape:
             self._local.solver = TVL1(*shape, self._values)
             self._local.shape = shape
@@ -67,19 +66,19 @@ class TVL1OnCPU:
         return solver
 
     def _run(self, frames: np.ndarray, pairs: list[tuple[int, int]], target: np.ndarray) -> None:
-        """Flow of consecutive pairs into ``target`` (len(pairs), 2, H, W)."""
+        """Write the flow of consecutive pairs to ``target`` (len(pairs), 2, H, W)."""
         if self._values.mode == "library":
             solver = opencv_object(self._values)
             for index, (first, second) in enumerate(pairs):
                 target[index] = solver.calc(frames[first], frames[second], None).transpose(2, 0, 1)  # type: ignore[call-overload]
             return
-        own = self._solver((frames.shape[1], frames.shape[2]))
+        numba_solver = self._solver((frames.shape[1], frames.shape[2]))
         pyramids: dict[int, list[np.ndarray]] = {}
         for index, (first, second) in enumerate(pairs):
             for frame in (first, second):
                 if frame not in pyramids:
-                    pyramids[frame] = own.pyramid(frames[frame])
-            target[index] = own.flow(pyramids[first], pyramids[second])
+                    pyramids[frame] = numba_solver.pyramid(frames[frame])
+            target[index] = numba_solver.flow(pyramids[first], pyramids[second])
             pyramids.pop(min(first, second), None)
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
@@ -88,14 +87,14 @@ class TVL1OnCPU:
         level_sizes(height, width, self._values)
         pairs = pair_indices(len(frames), gap)
         fields = np.empty((len(pairs), 2, height, width), np.float32)
-        cuts = np.linspace(0, len(pairs), min(self._num_threads, len(pairs)) + 1).astype(int).tolist()
-        runs = [(pairs[a:b], fields[a:b]) for a, b in zip(cuts[:-1], cuts[1:], strict=True)]
-        list(self._pool.map(lambda run: self._run(frames, *run), runs))
+        bounds = np.linspace(0, len(pairs), min(self._num_threads, len(pairs)) + 1).astype(int).tolist()
+        chunks = [(pairs[a:b], fields[a:b]) for a, b in zip(bounds[:-1], bounds[1:], strict=True)]
+        list(self._pool.map(lambda chunk: self._run(frames, *chunk), chunks))
         return torch.from_numpy(fields)
 
 
 class TVL1OnGPU:
-    """All pairs of a call in one batch; each frame's pyramid is made once."""
+    """Batched TV-L1 on the GPU, building each frame's pyramid once."""
 
     color = False
     versions = ("torch", "triton")
@@ -108,7 +107,7 @@ class TVL1OnGPU:
         self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
 
     def pairs_per_call(self, height: int, width: int) -> int:
-        """As many as keep the device busy: 64 pairs of 340×256, fewer of larger frames (some 100 bytes a pixel)."""
+        """Return enough pairs to saturate the GPU: 64 at 340×256, scaled by area (about 100 bytes per pixel)."""
         return max(1, min(256, 64 * 340 * 256 // (height * width)))
 
     def motion(self, frames: np.ndarray, gap: int) -> torch.Tensor:
@@ -123,7 +122,7 @@ class TVL1OnGPU:
                 [level[first] for level in levels], [level[second] for level in levels], self._values
             )
         num_pairs = len(frames) - abs(gap)
-        # Each number of pairs needs a graph of its own, so the end of a video is padded to a power of two.
+        # Each batch size needs its own CUDA graph, so pad a video's last batch to a power of two.
         size = max(num_pairs, min(self.pairs_per_call(height, width), 1 << (num_pairs - 1).bit_length()))
         missing = size - num_pairs
         if missing:
@@ -131,13 +130,13 @@ class TVL1OnGPU:
         try:
             return self._solver(len(gray), height, width, gap)(gray)[:num_pairs]
         except RuntimeError:
-            # If memory ran out, the caller tries a smaller call next, which needs what the other graphs hold.
+            # Free the cached graphs, so the caller can retry with a smaller batch after an OOM.
             self._batched.clear()
             raise
 
     def _solver(self, num_frames: int, height: int, width: int, gap: int) -> Callable[[torch.Tensor], torch.Tensor]:
-        """The captured graph for calls of this shape. Graphs hold memory, so only the last four are kept."""
-        # Imported here, because Triton is not installed where there is no GPU.
+        """Return the CUDA graph solver for this shape. Graphs hold memory, so only the last four are cached."""
+        # Imported lazily because CPU-only installs have no Triton.
         from pipeline_lib.flow.tvl1.gpu import BatchedTVL1
 
         key = (num_frames, height, width, gap)
@@ -149,11 +148,7 @@ class TVL1OnGPU:
 
 
 def _start_triton() -> None:
-    """Let Triton compile what starts its kernels, which it does once for each user.
-
-    Raises:
-        UserError: it cannot.
-    """
+    """Initialize Triton's driver, which compiles its launcher once per user, or raise ``UserError``."""
     from triton.runtime import driver
 
     try:
@@ -166,7 +161,7 @@ def _start_triton() -> None:
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> TVL1OnCPU | TVL1OnGPU:
-    """See ``methods``."""
+    """Create the TV-L1 method for the device."""
     if device.type == "cuda" and kind.uses_gpu:
         _start_triton()
         return TVL1OnGPU(kind, device)

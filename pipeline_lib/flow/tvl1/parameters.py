@@ -1,4 +1,4 @@
-"""Parameters of TV-L1, the sizes of its pyramid and the number of its iterations, for every implementation here."""
+"""Constants, pyramid sizes and iteration counts shared by all TV-L1 implementations."""
 
 from typing import TypeVar
 
@@ -10,39 +10,42 @@ from pipeline_lib.configuration.motions import TVL1Parameters
 _Array = TypeVar("_Array", np.ndarray, torch.Tensor)
 
 MIN_SIDE = 16
-"""OpenCV makes no pyramid level with a side below this; smaller frames are refused."""
+"""Minimum side of a pyramid level, as in OpenCV. Smaller frames are rejected."""
 
 FLT_EPSILON = 1.1920929e-07
-"""A smaller gradient has no data term (``std::numeric_limits<float>::epsilon()`` in OpenCV's tvl1flow.cpp)."""
+"""Gradient threshold for the data term (``std::numeric_limits<float>::epsilon()`` in OpenCV's tvl1flow.cpp)."""
 
 CUBIC_A = -0.75
-"""The free parameter of OpenCV's cubic kernel. OpenCV 5 samples float images at exact coordinates; OpenCV 4 rounded
-them to 1/32 px, which moves its flow by some 0.02 px."""
+"""Coefficient of OpenCV's bicubic kernel.
+
+OpenCV 5 samples float images at exact coordinates. OpenCV 4 rounded them to 1/32 px, which shifts the flow by about
+0.02 px.
+"""
 
 FEW_ITERATIONS, MANY_ITERATIONS = 30, 60
-"""Iterations a warp with ``iterations: auto``, of a pair that moves slowly and of another."""
+"""Iterations per warp with ``iterations: auto``, for pairs with small and large motion."""
 
-# Pixels of the frame, and the share of the pixels that may move farther.
+# A pair has large motion if more than this fraction of its pixels moves farther than _FAR full-resolution pixels.
 _FAR = 4.0
 _SHARE = 0.01
 
 
 def iteration_bounds(parameters: TVL1Parameters) -> tuple[int, int]:
-    """The least and the greatest number of iterations a warp that a pair may need."""
+    """Return the minimum and maximum number of iterations per warp."""
     if parameters.iterations == "auto":
         return FEW_ITERATIONS, MANY_ITERATIONS
     return parameters.iterations, parameters.iterations
 
 
 def moves_far(u: _Array, num_levels: int, parameters: TVL1Parameters) -> _Array:
-    """Which pairs need ``MANY_ITERATIONS`` below the coarsest level: those of which more than 1 % moves by over 4 px.
+    """Return which pairs need ``MANY_ITERATIONS`` at finer levels: those where over 1% of pixels move over 4 px.
 
-    The flow of the others hardly changes when their iterations are doubled (docs/flow.md).
+    Doubling the iterations barely changes the flow of the other pairs (docs/flow.md).
 
     Args:
-        u: flow (…, 2, h, w) of the coarsest level, in its own pixels.
-        num_levels: of the pyramid.
-        parameters: their ``scale_step`` says how much smaller that level is.
+        u: (…, 2, h, w) flow at the coarsest level, in that level's pixels.
+        num_levels: Number of pyramid levels.
+        parameters: Provides ``scale_step``.
 
     Returns:
         bool (…).
@@ -54,7 +57,7 @@ def moves_far(u: _Array, num_levels: int, parameters: TVL1Parameters) -> _Array:
 
 
 def level_sizes(height: int, width: int, parameters: TVL1Parameters) -> list[tuple[int, int]]:
-    """(H, W) of the pyramid's levels, the finest first, as ``cv::resize(src, dst, Size(), 0.8, 0.8)`` rounds them.
+    """Return the (H, W) of each pyramid level, finest first, rounded like ``cv::resize(src, dst, Size(), 0.8, 0.8)``.
 
     Raises:
         ValueError: a side is below ``MIN_SIDE``.
@@ -63,7 +66,7 @@ def level_sizes(height: int, width: int, parameters: TVL1Parameters) -> list[tup
         raise ValueError(f"frames of {width}×{height} px; TV-L1 needs at least {MIN_SIDE} px a side")
     sizes = [(height, width)]
     while len(sizes) < parameters.num_scales:
-        # Python's round is half to even, as OpenCV's saturate_cast<int> is.
+        # Python's round and OpenCV's saturate_cast<int> both round half to even.
         height, width = round(height * parameters.scale_step), round(width * parameters.scale_step)
         if min(height, width) < MIN_SIDE:
             break

@@ -1,9 +1,8 @@
-"""TV-L1 in PyTorch over a batch of pairs: the definition that the fast CPU and GPU kernels are tested against.
+"""Batched PyTorch reference implementation of TV-L1, used to test the CPU and GPU kernels.
 
-The algorithm is OpenCV's CPU version (opencv_contrib, modules/optflow/src/tvl1flow.cpp, its γ = 0), step by step, with
-its resizing, its cubic ``remap`` (zero outside) and its median filter. There are two rules for the iterations:
-``opencv`` tests each pair's update after every iteration; ``fixed`` knows the number of a pair's iterations once its
-coarsest level is solved, so that nothing waits for the device.
+Follows OpenCV's CPU version step by step (opencv_contrib, modules/optflow/src/tvl1flow.cpp, with γ = 0), including its
+resizing, zero-padded bicubic ``remap`` and median filter. Mode ``opencv`` checks each pair for convergence after every
+iteration. Mode ``fixed`` sets the iteration count after the coarsest level, which avoids host synchronization.
 """
 
 import torch
@@ -14,7 +13,7 @@ from pipeline_lib.flow.tvl1.parameters import CUBIC_A, FLT_EPSILON, iteration_bo
 
 
 def cubic_weights(offset: torch.Tensor) -> list[torch.Tensor]:
-    """Weights of the taps −1 … 2 for offsets in [0, 1): OpenCV's ``interpolateCubic``."""
+    """Return the weights of taps −1 … 2 for offsets in [0, 1), as OpenCV's ``interpolateCubic``."""
     a, x, y = CUBIC_A, offset, 1 - offset
     w0 = ((a * (x + 1) - 5 * a) * (x + 1) + 8 * a) * (x + 1) - 4 * a
     w1 = ((a + 2) * x - (a + 3)) * x * x + 1
@@ -23,8 +22,8 @@ def cubic_weights(offset: torch.Tensor) -> list[torch.Tensor]:
 
 
 def _linear_axis(size: int, target: int, scale: float, device: torch.device) -> tuple[torch.Tensor, torch.Tensor]:
-    """Left index and weight of the right neighbor for each of ``target`` half-pixel centers, clamped at the ends."""
-    # In double precision, as in cv::resize: single precision gets the weights of a wide image wrong by 1e-5.
+    """Return the left index and right weight for each of ``target`` half-pixel centers, clamped at the borders."""
+    # Use float64 like cv::resize. In float32, the weights of wide images are off by 1e-5.
     position = ((torch.arange(target, device=device, dtype=torch.float64) + 0.5) * scale - 0.5).float()
     left = torch.floor(position)
     weight = position - left
@@ -33,12 +32,12 @@ def _linear_axis(size: int, target: int, scale: float, device: torch.device) -> 
 
 
 def resize_linear(images: torch.Tensor, size: tuple[int, int], scale: tuple[float, float]) -> torch.Tensor:
-    """``cv::resize`` with INTER_LINEAR.
+    """Resize images like ``cv::resize`` with INTER_LINEAR.
 
     Args:
         images: float32 (B, C, H, W).
-        size: (H, W) of the result.
-        scale: source pixels per result pixel, (vertical, horizontal).
+        size: Output (H, W).
+        scale: Source pixels per output pixel, as (vertical, horizontal).
     """
     height, width = images.shape[-2:]
     top, down = _linear_axis(height, size[0], scale[0], images.device)
@@ -50,18 +49,18 @@ def resize_linear(images: torch.Tensor, size: tuple[int, int], scale: tuple[floa
 
 
 def centered_gradient(images: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """½(next − previous) along x and y, indices clamped, of (B, 1, H, W)."""
-    wide = F.pad(images, (1, 1, 0, 0), mode="replicate")
-    high = F.pad(images, (0, 0, 1, 1), mode="replicate")
-    return 0.5 * (wide[..., 2:] - wide[..., :-2]), 0.5 * (high[..., 2:, :] - high[..., :-2, :])
+    """Compute the central differences of (B, 1, H, W) images along x and y, with replicate padding."""
+    padded_x = F.pad(images, (1, 1, 0, 0), mode="replicate")
+    padded_y = F.pad(images, (0, 0, 1, 1), mode="replicate")
+    return 0.5 * (padded_x[..., 2:] - padded_x[..., :-2]), 0.5 * (padded_y[..., 2:, :] - padded_y[..., :-2, :])
 
 
 def warp_cubic(images: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
-    """``cv::remap`` with INTER_CUBIC and zero outside: sample (B, C, H, W) at (x + u, y + v) for u of (B, 2, H, W)."""
+    """Sample (B, C, H, W) images displaced by (B, 2, H, W) flow, like zero-padded ``cv::remap`` with INTER_CUBIC."""
     batch, channels, height, width = images.shape
     xs = torch.arange(width, device=images.device, dtype=torch.float32) + u[:, 0]
     ys = torch.arange(height, device=images.device, dtype=torch.float32)[:, None] + u[:, 1]
-    # Outside everything is zero, so the clamp changes no value; it keeps the integers small.
+    # The clamp keeps the indices small. It does not change the result, since everything outside is zero.
     xs, ys = xs.clamp(-8, width + 8), ys.clamp(-8, height + 8)
     left, top = torch.floor(xs), torch.floor(ys)
     wx, wy = cubic_weights(xs - left), cubic_weights(ys - top)
@@ -80,25 +79,25 @@ def warp_cubic(images: torch.Tensor, u: torch.Tensor) -> torch.Tensor:
 
 
 def median_5x5(u: torch.Tensor) -> torch.Tensor:
-    """``cv::medianBlur(…, 5)``: borders repeated; (B, C, H, W)."""
+    """Apply a 5×5 median filter to (B, C, H, W) with replicate padding, like ``cv::medianBlur``."""
     height, width = u.shape[-2:]
-    wide = F.pad(u, (2, 2, 2, 2), mode="replicate")
-    shifted = [wide[..., j : j + height, i : i + width] for j in range(5) for i in range(5)]
+    padded = F.pad(u, (2, 2, 2, 2), mode="replicate")
+    shifted = [padded[..., j : j + height, i : i + width] for j in range(5) for i in range(5)]
     return torch.stack(shifted).median(dim=0).values
 
 
 def _divergence(px: torch.Tensor, py: torch.Tensor) -> torch.Tensor:
-    """px(x, y) − px(x−1, y) + py(x, y) − py(x, y−1); what lies outside counts as 0."""
+    """Compute px(x, y) − px(x−1, y) + py(x, y) − py(x, y−1), with zero padding."""
     return px - F.pad(px, (1, 0))[..., :-1] + py - F.pad(py, (0, 0, 1, 0))[..., :-1, :]
 
 
 def _forward_gradient(u: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-    """Forward differences, 0 in the last column and row."""
+    """Compute forward differences, which are 0 in the last column and row."""
     return F.pad(u[..., 1:] - u[..., :-1], (0, 1)), F.pad(u[..., 1:, :] - u[..., :-1, :], (0, 0, 0, 1))
 
 
 class _Warped:
-    """What stays the same during one warp: warped gradients, their squared norm and the constant part of ρ."""
+    """Per-warp constants: the warped gradients, their squared norm and the constant part of ρ."""
 
     def __init__(self, first: torch.Tensor, second: torch.Tensor, u: torch.Tensor) -> None:
         warped = warp_cubic(second, u)
@@ -110,40 +109,40 @@ class _Warped:
 def _iterate(
     warped: _Warped, u: torch.Tensor, px: torch.Tensor, py: torch.Tensor, parameters: TVL1Parameters
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """One primal and one dual step; returns the new u, px and py, each (B, 2, H, W)."""
+    """Run one primal-dual step and return the new u, px and py, each (B, 2, H, W)."""
     limit = parameters.lambda_ * parameters.theta
     rho = warped.rho + (warped.gradient * u).sum(1, keepdim=True)
     bound = limit * warped.norm
     inner = torch.where(warped.norm > FLT_EPSILON, -rho / warped.norm.clamp_min(FLT_EPSILON), torch.zeros_like(rho))
     step = torch.where(rho < -bound, torch.full_like(rho, limit), torch.where(rho > bound, -limit, inner))
-    new = u + step * warped.gradient + parameters.theta * _divergence(px, py)
-    ux, uy = _forward_gradient(new)
-    rate = parameters.tau / parameters.theta
-    scale = 1 / (1 + rate * torch.hypot(ux, uy))
-    return new, (px + rate * ux) * scale, (py + rate * uy) * scale
+    new_u = u + step * warped.gradient + parameters.theta * _divergence(px, py)
+    ux, uy = _forward_gradient(new_u)
+    dual_step = parameters.tau / parameters.theta
+    scale = 1 / (1 + dual_step * torch.hypot(ux, uy))
+    return new_u, (px + dual_step * ux) * scale, (py + dual_step * uy) * scale
 
 
 def _level_fixed(
     first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters, all_iterations: torch.Tensor
 ) -> torch.Tensor:
-    """All warps of one level; with few iterations where ``all_iterations`` (B, 1, 1, 1) is not set."""
-    few, many = iteration_bounds(p)
+    """Run all warps of one level, with extra iterations where ``all_iterations`` (B, 1, 1, 1) is True."""
+    min_iters, max_iters = iteration_bounds(p)
     px, py = torch.zeros_like(u), torch.zeros_like(u)
     for _ in range(p.num_warps):
         warped = _Warped(first, second, u)
         if p.median_size > 1:
             u = median_5x5(u)
-        for _ in range(few):
+        for _ in range(min_iters):
             u, px, py = _iterate(warped, u, px, py, p)
-        for _ in range(many - few):
-            new, new_px, new_py = _iterate(warped, u, px, py, p)
-            u = torch.where(all_iterations, new, u)
+        for _ in range(max_iters - min_iters):
+            new_u, new_px, new_py = _iterate(warped, u, px, py, p)
+            u = torch.where(all_iterations, new_u, u)
             px, py = torch.where(all_iterations, new_px, px), torch.where(all_iterations, new_py, py)
     return u
 
 
 def _level_opencv(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters) -> torch.Tensor:
-    """All warps of one level; a pair whose update has become small stays as it is."""
+    """Run all warps of one level, stopping early for each pair that has converged."""
     px, py = torch.zeros_like(u), torch.zeros_like(u)
     threshold = p.epsilon**2 * first.shape[-2] * first.shape[-1]
     for _ in range(p.num_warps):
@@ -155,9 +154,9 @@ def _level_opencv(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p:
             if p.median_size > 1:
                 u = torch.where(active, median_5x5(u), u)
             for _ in range(p.inner_iterations):
-                new, new_px, new_py = _iterate(warped, u, px, py, p)
-                error = ((new - u) ** 2).sum((1, 2, 3), keepdim=True)
-                u = torch.where(active, new, u)
+                new_u, new_px, new_py = _iterate(warped, u, px, py, p)
+                error = ((new_u - u) ** 2).sum((1, 2, 3), keepdim=True)
+                u = torch.where(active, new_u, u)
                 px, py = torch.where(active, new_px, px), torch.where(active, new_py, py)
                 active = active & (error > threshold)
                 if not bool(active.any()):
@@ -166,9 +165,9 @@ def _level_opencv(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p:
 
 
 def pyramid(frames: torch.Tensor, parameters: TVL1Parameters) -> list[torch.Tensor]:
-    """Levels of each frame, the finest first: float32 (N, 3, H, W) of intensity and its gradients along x and y.
+    """Build an image pyramid, finest level first, of float32 (N, 3, H, W) intensity and x and y gradients.
 
-    Compute it once per frame: it is the same for the first and for the second frame of a pair.
+    The same pyramid can be used as either frame of a pair.
     """
     height, width = frames.shape[-2:]
     images = frames.float()
@@ -183,15 +182,15 @@ def pyramid(frames: torch.Tensor, parameters: TVL1Parameters) -> list[torch.Tens
 def tvl1_from_pyramids(
     first: list[torch.Tensor], second: list[torch.Tensor], parameters: TVL1Parameters
 ) -> torch.Tensor:
-    """TV-L1 flow of a batch of pairs.
+    """Compute TV-L1 flow for a batch of frame pairs.
 
     Args:
-        first: ``pyramid`` of B gray frames. Consecutive pairs share their frames' pyramids.
-        second: ``pyramid`` of the frames that the flow leads to.
-        parameters: ``mode`` chooses the rule for the iterations.
+        first: ``pyramid`` of the B grayscale source frames.
+        second: ``pyramid`` of the B target frames.
+        parameters: TV-L1 parameters. ``mode`` selects the stopping rule.
 
     Returns:
-        float32 (B, 2, H, W): (u, v) in pixels.
+        float32 (B, 2, H, W) as (u, v) in pixels.
     """
     u = torch.zeros_like(first[-1][:, :2])
     all_iterations = torch.ones(len(u), 1, 1, 1, dtype=torch.bool, device=u.device)

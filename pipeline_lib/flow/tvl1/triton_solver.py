@@ -1,11 +1,14 @@
-"""TV-L1's inner loops for the GPU in Triton; ``torch_solver`` is the definition, ``gpu`` uses them.
+"""Triton kernels for TV-L1, used by ``gpu``. ``torch_solver`` is the reference implementation.
 
-``iterate_tiles`` keeps a tile and its halo in registers for several iterations. With every iteration, errors from the
-edge reach one pixel further in. So after n iterations the outer n pixels are wrong, and only the middle is written
-back. ``tl.gather`` reads neighbors inside the tile.
+``iterate_tiles`` keeps a tile and its halo in registers for several iterations, reading neighbors with ``tl.gather``.
+Boundary errors spread by one pixel per iteration, so after n iterations the outer n pixels are discarded.
 
-Planes are float32 and contiguous: u (B, 2, H, W); p (B, 4, H, W) with p11, p12, p21, p22; constants (B, 4, H, W) with
-the gradient along x and y, the constant part of ρ, 1 / |gradient|²; levels (N, 3, H, W). ``active`` is int32 (B,).
+``active`` is int32 (B,). All other tensors are contiguous float32:
+
+- u: (B, 2, H, W).
+- p: (B, 4, H, W) as p11, p12, p21, p22.
+- constants: (B, 4, H, W) as x gradient, y gradient, constant part of ρ, 1 / |gradient|².
+- levels: (N, 3, H, W).
 """
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
@@ -34,7 +37,7 @@ def _sort5(a, b, c, d, e):
 
 @triton.jit
 def _column(pointer, x, y, height, width, mask):
-    """Five vertical neighbors in column x (clamped), sorted."""
+    """Load and sort five vertical neighbors in column x, with clamped indices."""
     column = tl.minimum(tl.maximum(x, 0), width - 1)
     a = tl.load(pointer + tl.maximum(y - 2, 0) * width + column, mask=mask, other=0.0)
     b = tl.load(pointer + tl.maximum(y - 1, 0) * width + column, mask=mask, other=0.0)
@@ -46,7 +49,7 @@ def _column(pointer, x, y, height, width, mask):
 
 @triton.jit
 def _median(pointer, x, y, height, width, mask):
-    """5×5 median, borders repeated: the network of ``median_network``."""
+    """Compute the 5×5 median with replicated borders, using the sorting network of ``median_network``."""
     p0, p1, p2, p3, p4 = _column(pointer, x - 2, y, height, width, mask)
     q0, q1, q2, q3, q4 = _column(pointer, x - 1, y, height, width, mask)
     r0, r1, r2, r3, r4 = _column(pointer, x, y, height, width, mask)
@@ -81,7 +84,7 @@ def _median(pointer, x, y, height, width, mask):
 
 @triton.jit
 def _cubic(x, tap: tl.constexpr):
-    """OpenCV's cubic weight (a = −0.75) of tap −1 … 2 (``tap`` 0 … 3) for an offset in [0, 1)."""
+    """Return OpenCV's bicubic weight (a = −0.75) of tap −1 … 2 (``tap`` 0 … 3) for an offset in [0, 1)."""
     if tap == 0:
         z = x + 1.0
         weight = ((-0.75 * z + 3.75) * z - 6.0) * z + 3.0
@@ -110,7 +113,7 @@ def prepare_warp(
     FILTER: tl.constexpr,
     BLOCK: tl.constexpr,
 ):
-    """Fill the constants of a warp from u, and write the median of u to ``u_out``. Grid: (blocks of pixels, pairs)."""
+    """Compute the per-warp constants and write the median-filtered u to ``u_out``. Grid: (pixel blocks, pairs)."""
     pair = tl.program_id(1).to(tl.int64)
     size = height * width
     index = tl.program_id(0) * BLOCK + tl.arange(0, BLOCK)
@@ -120,7 +123,7 @@ def prepare_warp(
     u1 = tl.load(u_pair + index, mask=mask, other=0.0)
     u2 = tl.load(u_pair + size + index, mask=mask, other=0.0)
     second = levels + (pair + second_offset) * 3 * size
-    # Beyond these bounds every tap lies outside, where everything is zero.
+    # Clamping is safe: beyond these bounds, all taps fall in the zero padding.
     xs = tl.minimum(tl.maximum(x + u1, -8.0), width + 8.0)
     ys = tl.minimum(tl.maximum(y + u2, -8.0), height + 8.0)
     x0, y0 = tl.floor(xs), tl.floor(ys)
@@ -134,10 +137,10 @@ def prepare_warp(
             xx, yy = column + (i - 1), row + (j - 1)
             inside = mask & (xx >= 0) & (xx < width) & (yy >= 0) & (yy < height)
             weight = _cubic(fx, i) * _cubic(fy, j)
-            place = second + yy * width + xx
-            value += weight * tl.load(place, mask=inside, other=0.0)
-            ix += weight * tl.load(place + size, mask=inside, other=0.0)
-            iy += weight * tl.load(place + 2 * size, mask=inside, other=0.0)
+            tap_ptr = second + yy * width + xx
+            value += weight * tl.load(tap_ptr, mask=inside, other=0.0)
+            ix += weight * tl.load(tap_ptr + size, mask=inside, other=0.0)
+            iy += weight * tl.load(tap_ptr + 2 * size, mask=inside, other=0.0)
     first = tl.load(levels + (pair + first_offset) * 3 * size + index, mask=mask, other=0.0)
     out = constants + pair * 4 * size + index
     tl.store(out, ix, mask=mask)
@@ -153,7 +156,7 @@ def prepare_warp(
 
 @triton.jit
 def _dual(px, py, u, right, below, has_right, has_below, rate):
-    """The dual update of one component; differences are 0 in the last column and row."""
+    """Apply the dual update to one flow component. Differences are 0 in the last column and row."""
     ux = tl.where(has_right, tl.gather(u, right, 1) - u, 0.0) * rate
     uy = tl.where(has_below, tl.gather(u, below, 0) - u, 0.0) * rate
     scale = 1.0 / (1.0 + tl.sqrt(ux * ux + uy * uy))
@@ -177,9 +180,9 @@ def iterate_tiles(
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
 ):
-    """``COUNT`` iterations of a tile of ROWS × COLUMNS pixels, halo included. Grid: (tiles along x, along y, pairs).
+    """Run ``COUNT`` iterations on a ROWS × COLUMNS tile, including its halo. Grid: (x tiles, y tiles, pairs).
 
-    Nothing is written of a pair that is not active.
+    Nothing is written for inactive pairs.
     """
     pair = tl.program_id(2).to(tl.int64)
     if tl.load(active + pair) == 0:
@@ -190,15 +193,15 @@ def iterate_tiles(
     y = tl.program_id(1) * (ROWS - 2 * COUNT) - COUNT + row
     x = tl.program_id(0) * (COLUMNS - 2 * COUNT) - COUNT + column
     inside = (x >= 0) & (x < width) & (y >= 0) & (y < height)
-    place = y * width + x
-    fixed = constants + pair * 4 * size + place
-    ix = tl.load(fixed, mask=inside, other=0.0)
-    iy = tl.load(fixed + size, mask=inside, other=0.0)
-    rho_constant = tl.load(fixed + 2 * size, mask=inside, other=0.0)
-    inverse = tl.load(fixed + 3 * size, mask=inside, other=0.0)
-    u1 = tl.load(u_in + pair * 2 * size + place, mask=inside, other=0.0)
-    u2 = tl.load(u_in + pair * 2 * size + size + place, mask=inside, other=0.0)
-    dual = p_in + pair * 4 * size + place
+    offsets = y * width + x
+    constants_ptr = constants + pair * 4 * size + offsets
+    ix = tl.load(constants_ptr, mask=inside, other=0.0)
+    iy = tl.load(constants_ptr + size, mask=inside, other=0.0)
+    rho_constant = tl.load(constants_ptr + 2 * size, mask=inside, other=0.0)
+    inverse = tl.load(constants_ptr + 3 * size, mask=inside, other=0.0)
+    u1 = tl.load(u_in + pair * 2 * size + offsets, mask=inside, other=0.0)
+    u2 = tl.load(u_in + pair * 2 * size + size + offsets, mask=inside, other=0.0)
+    dual = p_in + pair * 4 * size + offsets
     p11 = tl.load(dual, mask=inside, other=0.0)
     p12 = tl.load(dual + size, mask=inside, other=0.0)
     p21 = tl.load(dual + 2 * size, mask=inside, other=0.0)
@@ -218,11 +221,11 @@ def iterate_tiles(
         u2 += step * iy + theta * divergence2
         p11, p12 = _dual(p11, p12, u1, right, below, has_right, has_below, rate)
         p21, p22 = _dual(p21, p22, u2, right, below, has_right, has_below, rate)
-    kept = inside & (row >= COUNT) & (row < ROWS - COUNT) & (column >= COUNT) & (column < COLUMNS - COUNT)
-    tl.store(u_out + pair * 2 * size + place, u1, mask=kept)
-    tl.store(u_out + pair * 2 * size + size + place, u2, mask=kept)
-    target = p_out + pair * 4 * size + place
-    tl.store(target, p11, mask=kept)
-    tl.store(target + size, p12, mask=kept)
-    tl.store(target + 2 * size, p21, mask=kept)
-    tl.store(target + 3 * size, p22, mask=kept)
+    interior = inside & (row >= COUNT) & (row < ROWS - COUNT) & (column >= COUNT) & (column < COLUMNS - COUNT)
+    tl.store(u_out + pair * 2 * size + offsets, u1, mask=interior)
+    tl.store(u_out + pair * 2 * size + size + offsets, u2, mask=interior)
+    target = p_out + pair * 4 * size + offsets
+    tl.store(target, p11, mask=interior)
+    tl.store(target + size, p12, mask=interior)
+    tl.store(target + 2 * size, p21, mask=interior)
+    tl.store(target + 3 * size, p22, mask=interior)
