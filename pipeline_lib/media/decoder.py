@@ -1,4 +1,4 @@
-"""Raw frames of a video from one ffmpeg process, over a pipe."""
+"""Decode videos to raw frames through an ffmpeg subprocess."""
 
 import fcntl
 import os
@@ -23,51 +23,58 @@ from pipeline_lib.manifests.damage import clock_gap, is_mp4
 from pipeline_lib.manifests.frame_folders import read_frame_folder
 from pipeline_lib.media.ffmpeg import ffmpeg_executable
 
-# A pipe larger than the kernel's 64 KiB holds several frames, so that decoder and encoder rarely wait for each other.
+# Larger than the default 64 KiB, so the pipe buffers several frames and the decoder and encoder rarely block.
 _PIPE_BYTES = 1 << 20
 _F_SETPIPE_SZ = 1031
-# AV_NOPTS_VALUE, which ffmpeg prints where a packet has no time.
+# AV_NOPTS_VALUE, printed for packets without a timestamp.
 _NO_TIME = -(1 << 63)
 _MARKER = b"FRAME\n"
-# Limited range (ITU-R BT.601): luma 16…235, chroma 128 ± 112. A JPEG has full range: 0…255, 128 ± 127.5. Chroma 16
-# gives exactly 0.5, which processors round differently if they fuse multiply and add; the last term avoids that.
+# Converts limited range (ITU-R BT.601: luma 16…235, chroma 128 ± 112) to JPEG full range (0…255, 128 ± 127.5). Chroma
+# 16 maps to exactly 0.5, which rounds differently on CPUs with FMA. The last term breaks that tie.
 _LUMA_SCALE, _CHROMA_SCALE = 255 / 219, 255 / 224
 _LUMA_SHIFT, _CHROMA_SHIFT = -16 * _LUMA_SCALE, 128 - 128 * _CHROMA_SCALE - 1 / 512
-# ffmpeg wants a rate for images; at the native rate, where nobody knows it, it does not count.
+# ffmpeg requires a frame rate for image sequences. This placeholder has no effect when decoding at the native fps.
 _IMAGES_PER_SECOND = 25.0
-# Below this short side swscale rounds exactly. Its fast way takes levels from the luma wherever the matrix changes: one
-# to two at ordinary sizes, but six where a picture is made twenty times smaller.
+# Use accurate rounding below this short side. swscale's fast path darkens luma when converting the color matrix, by 1
+# to 2 levels at typical sizes but by 6 at 20× downscaling.
 _SMALL_SIDE = 64
-# A hostile file may declare a frame of gigabytes. A decoder of 8K video needs far less; each thread has its own frames.
+# Memory limit against malicious files that declare huge frames. It is ample for 8K, and each thread buffers its own
+# frames.
 _MEMORY_BYTES = 6 << 30
 _MEMORY_BYTES_PER_THREAD = 1 << 29
-# In MP4 and Matroska ffmpeg finds the keyframe before a time. In other containers it may go to any packet and begin at
-# the next keyframe, so there it starts earlier, by more than keyframes usually lie apart (x264: 250 frames at most).
+# In MP4 and Matroska, ffmpeg seeks to the preceding keyframe. In other containers it may skip to the next one, so we
+# seek earlier by more than a typical GOP (at most 250 frames in x264).
 _MATROSKA = b"\x1aE\xdf\xa3"
 _LEAD_SECONDS = 12.0
 
 
 class DecodingError(Exception):
-    """A video cannot be decoded; the message is the reason that the shard stores."""
+    """A video cannot be decoded. The message is stored in the shard as the rejection reason."""
 
 
 class FailedDecoderError(DecodingError):
-    """ffmpeg gives no frame, takes too long or reports an error: because of the video, or of the machine.
+    """ffmpeg produced no frames, timed out or reported an error.
 
-    The disk may have stalled, or all processes were stopped for an hour (Ctrl-Z, a paused container).
+    The cause may be the machine and not the video, e.g. a stalled disk or a suspended job (Ctrl-Z, paused container).
     """
 
 
 @dataclass(frozen=True)
 class DecodingOptions:
-    """How ffmpeg decodes a video.
+    """Options for decoding a video with ffmpeg.
 
-    ``short_side``, pixels: larger videos are scaled down to it. ``fps``: None keeps every frame as it is.
-    ``keep_damaged``: ignore errors and take the frames that decode. ``start`` and ``end``, seconds: decode this
-    interval. ``stall_seconds``: the longest wait for a frame; ``total_seconds``: the longest time for the whole video.
-    ``stream``: which of the file's pictures is the film, covers not counted. ``images_per_second``: the rate of a
-    folder of images, None if it is unknown. ``late``: seconds from the file's beginning to its first frame, of a file
-    that is decoded whole.
+    Attributes:
+        short_side: Larger videos are downscaled to this short side, in pixels.
+        fps: Output frame rate. None keeps every frame.
+        keep_damaged: Whether to ignore errors and keep the frames that decode.
+        start: Start of the segment to decode, in seconds.
+        end: End of the segment to decode, in seconds.
+        num_threads: Number of decoder threads.
+        stall_seconds: Timeout per frame.
+        total_seconds: Timeout for the whole video.
+        stream: Index of the video stream, not counting cover art.
+        images_per_second: Frame rate of an image folder, or None if unknown.
+        late: Start offset of the first frame in seconds, used when decoding the whole file.
     """
 
     short_side: int
@@ -84,7 +91,7 @@ class DecodingOptions:
 
 
 def _seek(path: Path, options: DecodingOptions) -> float:
-    """Where ffmpeg begins to read, seconds, so that it finds the first frame of the wanted interval."""
+    """Return a seek position, in seconds, from which ffmpeg will not miss the segment's first frame."""
     start = options.start or 0.0
     if not start or path.is_dir():
         return start
@@ -99,44 +106,44 @@ def _input(path: Path, options: DecodingOptions, seek: float) -> "ffmpeg.nodes.F
         arguments["ss"] = f"{seek:.3f}"
     if options.end is not None:
         arguments["t"] = f"{options.end - seek:.3f}"
-    # file: keeps a name such as "-x.mp4" or "a:b.mp4" from being read as an option or a protocol.
+    # The file: prefix stops names like "-x.mp4" or "a:b.mp4" from being parsed as options or protocols.
     if not path.is_dir():
         return ffmpeg.input(f"file:{path}", format_whitelist=FORMATS, **arguments)
     frames = read_frame_folder(path).frames
     first = frames[0]
     digits = first.stem[len(first.stem.rstrip("0123456789")) :]
-    before = first.stem.removesuffix(digits)
+    prefix = first.stem.removesuffix(digits)
     for number, image in enumerate(frames, int(digits)):
-        if image.name != f"{before}{number:0{len(digits)}d}{first.suffix}":
-            # ffmpeg would end here, and take the frames so far for the whole.
+        if image.name != f"{prefix}{number:0{len(digits)}d}{first.suffix}":
+            # ffmpeg would stop here and silently truncate the video.
             raise DecodingError(f"unequal names: {image.name} is named otherwise than {first.name}")
     folder = str(path).replace("%", "%%")
-    pattern = f"file:{folder}/{before}%0{len(digits)}d{first.suffix}"
-    rate = options.images_per_second or _IMAGES_PER_SECOND
-    arguments |= {"format": "image2", "format_whitelist": "image2", "framerate": f"{rate:g}"}
+    pattern = f"file:{folder}/{prefix}%0{len(digits)}d{first.suffix}"
+    fps = options.images_per_second or _IMAGES_PER_SECOND
+    arguments |= {"format": "image2", "format_whitelist": "image2", "framerate": f"{fps:g}"}
     return ffmpeg.input(pattern, start_number=int(digits), **arguments)
 
 
 def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
-    """The ffmpeg command that writes the frames to its standard output.
+    """Build the ffmpeg command that writes raw frames to stdout.
 
-    ffmpeg applies rotation flags first (its default), so that the short side is that of the displayed picture. The
-    output is YUV 4:2:0 with BT.601 coefficients, as in a JPEG file (ITU-T T.871), in the video's own range.
-    :class:`RawFrames` expands a limited range in a fifth of ffmpeg's time. Bicubic scaling is ffmpeg's default.
+    ffmpeg applies rotation metadata first, so the short side refers to the displayed frame. Scaling is bicubic,
+    ffmpeg's default. The output is YUV 4:2:0 with BT.601 coefficients, as in JPEG (ITU-T T.871), in the source's color
+    range. :class:`RawFrames` expands limited range 5× faster than ffmpeg does.
 
-    At the native rate each frame passes once, however close two lie. At a fixed rate the filter chooses the frames, and
-    ``cfr`` carries the rate on over a change of the picture's size, at which ffmpeg starts its filters anew.
+    At the native fps, every frame is output exactly once regardless of timestamps. At a fixed fps, the ``fps`` filter
+    selects frames and ``cfr`` maintains the rate across resolution changes, which reinitialize the filter graph.
     """
     side = options.short_side
     seek = _seek(path, options)
     stream = _input(path, options, seek)[f"V:{options.stream}"]
     if options.end is not None:
-        # The input's -t is not exact: it counts from the first frame behind -ss.
+        # -t on the input is inexact, because it counts from the first frame after -ss.
         first, last = (options.start or 0.0) - seek, options.end - seek
         stream = stream.filter("trim", start=f"{first:.3f}", end=f"{last:.3f}").filter("setpts", f"PTS-{first:.3f}/TB")
     if options.fps is not None:
         if options.late and options.end is None:
-            # ffmpeg would fill the time before with copies of the first frame.
+            # Otherwise ffmpeg fills the start offset with duplicates of the first frame.
             stream = stream.filter("setpts", f"PTS-{options.late:.3f}/TB")
         stream = stream.filter("fps", fps=f"{options.fps:g}")
     stream = stream.filter(
@@ -149,7 +156,7 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     timing = {"fps_mode": "passthrough"}
     if options.fps is not None:
         timing = {"fps_mode": "cfr", "r": f"{options.fps:g}"}
-    # The pipe holds no times. Numbers in their place never fall together, which ffmpeg takes for an error of the video.
+    # The pipe carries no timestamps, so use frame numbers to avoid duplicate timestamps, which ffmpeg treats as errors.
     timing["bsf:v"] = "setts=ts=N"
     output = ffmpeg.output(stream, "pipe:1", format="yuv4mpegpipe", strict="-1", **timing)
     arguments = ["-nostdin", "-hide_banner", "-v", "error", "-filter_complex_threads", "1"]
@@ -161,10 +168,10 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
 
 @dataclass
 class RawFrames:
-    """Frames of one size, read one after the other.
+    """A stream of equally sized frames.
 
-    Iterating yields ``(Y, U, V)``: uint8 arrays (H, W) and twice (⌈H/2⌉, ⌈W/2⌉), full range, valid until the next step.
-    ``full_range`` says whether ffmpeg delivers full range.
+    Yields full-range uint8 planes ``(Y, U, V)``, where Y is (H, W) and U and V are (⌈H/2⌉, ⌈W/2⌉). The buffers are
+    reused for the next frame. ``full_range`` is True if ffmpeg's output is already full range.
     """
 
     height: int
@@ -175,7 +182,7 @@ class RawFrames:
     _clock: "_Clock"
 
     def _planes(self, data: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Y, U and V in one buffer, because libjpeg-turbo reads a column and a row beyond a luma plane of odd size."""
+        """Return Y, U and V views of one buffer, since libjpeg-turbo over-reads odd-sized luma planes."""
         rows, columns = (self.height + 1) // 2, (self.width + 1) // 2
         luma, chroma = self.height * self.width, rows * columns
         return (
@@ -199,11 +206,11 @@ class RawFrames:
                     break
                 filled += count
             if filled < len(buffer):
-                # Only whole frames count. If a frame is cut off, ffmpeg also ends with an error status.
+                # Drop a truncated frame. ffmpeg also exits with an error in that case.
                 return
             assert buffer.startswith(_MARKER), "the stream of frames is out of step"
             if not self.full_range:
-                # addWeighted with the same picture twice scales, shifts and saturates in one vectorized pass.
+                # addWeighted scales, shifts and saturates in one vectorized pass.
                 cv2.addWeighted(planes[0], _LUMA_SCALE, planes[0], 0, _LUMA_SHIFT, expanded[0])
                 cv2.addWeighted(planes[1], _CHROMA_SCALE, planes[1], 0, _CHROMA_SHIFT, expanded[1])
                 cv2.addWeighted(planes[2], _CHROMA_SCALE, planes[2], 0, _CHROMA_SHIFT, expanded[2])
@@ -211,7 +218,7 @@ class RawFrames:
 
 
 class _Clock:
-    """Waits until a pipe can be read, never longer than a video may take."""
+    """Polls a pipe, enforcing the per-frame and per-video timeouts."""
 
     def __init__(self, descriptor: int, options: DecodingOptions) -> None:
         self._poll = select.poll()
@@ -220,32 +227,28 @@ class _Clock:
         self._deadline = time.monotonic() + options.total_seconds
 
     def wait(self) -> None:
-        """Return when there is something to read.
-
-        Raises:
-            DecodingError: nothing comes, or the video as a whole takes too long.
-        """
+        """Block until the pipe is readable, or raise ``FailedDecoderError`` on timeout."""
         stall, total = self._options.stall_seconds, self._options.total_seconds
-        left = self._deadline - time.monotonic()
-        if left > 0 and self._poll.poll(min(stall, left) * 1000):
+        remaining = self._deadline - time.monotonic()
+        if remaining > 0 and self._poll.poll(min(stall, remaining) * 1000):
             return
-        if left < stall:
+        if remaining < stall:
             raise FailedDecoderError(f"decoding timed out: not finished within {total:g} s")
         raise FailedDecoderError(f"decoding timed out: no frame within {stall:g} s")
 
 
 def _limit_memory(process: "subprocess.Popen[bytes]", num_threads: int) -> None:
-    """Bound the address space of a decoder; a smaller limit of the machine's own stays."""
-    wanted = _MEMORY_BYTES + num_threads * _MEMORY_BYTES_PER_THREAD
-    # It may have ended already.
+    """Limit the decoder's address space, respecting a lower hard limit."""
+    limit = _MEMORY_BYTES + num_threads * _MEMORY_BYTES_PER_THREAD
+    # The process may have exited already.
     with suppress(ProcessLookupError):
         hard = resource.prlimit(process.pid, resource.RLIMIT_AS)[1]
-        soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+        soft = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
         resource.prlimit(process.pid, resource.RLIMIT_AS, (soft, hard))
 
 
 def _read_header(descriptor: int, clock: _Clock) -> dict[str, str]:
-    """The parameters of the YUV4MPEG2 header by their letter, XNAME=VALUE by XNAME; empty if ffmpeg wrote nothing."""
+    """Parse the YUV4MPEG2 header into a dict keyed by tag letter or XNAME. Empty if ffmpeg wrote nothing."""
     line = bytearray()
     while not line.endswith(b"\n"):
         clock.wait()
@@ -258,12 +261,12 @@ def _read_header(descriptor: int, clock: _Clock) -> dict[str, str]:
 
 
 def check_clock(path: Path, options: DecodingOptions) -> None:
-    """Look for a gap of the clock in a file's packets, without decoding.
+    """Check the packet timestamps for large gaps, without decoding.
 
-    At a fixed rate ffmpeg fills a gap of hours with one frame, and sometimes with all its copies in memory at once.
+    At a fixed fps, ffmpeg fills an hours-long gap with duplicate frames, sometimes holding them all in memory.
 
     Raises:
-        DecodingError: the clock stands still for longer than ``CLOCK_GAP_SECONDS``, or reading the file takes too long.
+        DecodingError: If a gap exceeds ``CLOCK_GAP_SECONDS`` or reading times out.
     """
     stream = _input(path, options, _seek(path, options))[f"V:{options.stream}"]
     listing = ffmpeg.output(stream, "pipe:1", format="framecrc", codec="copy").global_args("-copyinkf", "-v", "quiet")
@@ -277,35 +280,31 @@ def check_clock(path: Path, options: DecodingOptions) -> None:
     finally:
         process.kill()
         process.wait()
-    tick = 0.0
+    time_base = 0.0
     times = []
     for line in text.splitlines():
-        # "#tb 0: 1/12800", and of each packet "0, dts, pts, duration, size, checksum".
+        # The header has "#tb 0: 1/12800", and each packet is "0, dts, pts, duration, size, checksum".
         if line.startswith("#tb"):
             numerator, denominator = line.rpartition(" ")[2].split("/")
-            tick = int(numerator) / int(denominator)
+            time_base = int(numerator) / int(denominator)
         elif line.startswith("0,"):
-            # With B-frames AVI and MPEG have no time of presentation for the frames between which those lie.
-            known = [time for time in map(int, line.split(",")[1:3]) if time != _NO_TIME]
-            times += known[-1:]
+            # With B-frames, AVI and MPEG have no PTS for reference frames, so fall back to the DTS.
+            valid_times = [time for time in map(int, line.split(",")[1:3]) if time != _NO_TIME]
+            times += valid_times[-1:]
     times.sort()
-    for number, (one, next_one) in enumerate(pairwise(times), 1):
-        if gap := clock_gap((next_one - one) * tick, number):
+    for frame_index, (current, following) in enumerate(pairwise(times), 1):
+        if gap := clock_gap((following - current) * time_base, frame_index):
             raise DecodingError(gap)
 
 
 @contextmanager
 def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
-    """Run ffmpeg on one video and give its frames.
-
-    Args:
-        path: a video file, or a folder of numbered images.
-        options: size, rate, interval.
+    """Run ffmpeg on a video file or a folder of numbered images, and yield its frame stream.
 
     Raises:
-        DecodingError: ffmpeg gives no frame, stalls, or reports an error (not with ``keep_damaged``). Errors after the
-            first frame are raised at the end of the block.
-        UserError: something killed ffmpeg. That says nothing about the video.
+        DecodingError: If ffmpeg produces no frames, stalls or reports an error (unless ``keep_damaged`` is set). Errors
+            after the first frame are raised when the context exits.
+        UserError: If ffmpeg was killed, which does not mean the video is bad.
     """
     command = decoding_command(path, options)
     process = subprocess.Popen(
@@ -315,16 +314,16 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
     _limit_memory(process, options.num_threads)
     descriptor = process.stdout.fileno()
     clock = _Clock(descriptor, options)
-    # If the user's limit of pipe memory is reached, the pipe keeps its size.
+    # This fails harmlessly if the user's pipe memory limit is reached.
     with suppress(OSError):
         fcntl.fcntl(descriptor, _F_SETPIPE_SZ, _PIPE_BYTES)
     try:
         header = _read_header(descriptor, clock)
         if header:
             numerator, denominator = map(int, header["F"].split(":"))
-            rate = numerator / denominator if numerator and denominator else 0.0
-            full = header.get("XCOLORRANGE") == "FULL"
-            yield RawFrames(int(header["H"]), int(header["W"]), rate, full, descriptor, clock)
+            fps = numerator / denominator if numerator and denominator else 0.0
+            full_range = header.get("XCOLORRANGE") == "FULL"
+            yield RawFrames(int(header["H"]), int(header["W"]), fps, full_range, descriptor, clock)
         status = process.wait()
         if status == -signal.SIGKILL:
             raise UserError(
@@ -334,7 +333,7 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
         if not header:
             raise FailedDecoderError("undecodable: ffmpeg gives no frame")
         if status != 0 and not options.keep_damaged:
-            # ffmpeg's own messages contain addresses and come in any order, so an artifact must not hold them.
+            # ffmpeg's messages contain addresses and vary in order, so storing them would break reproducibility.
             raise FailedDecoderError("damaged packet: ffmpeg reports an error while decoding")
     finally:
         process.kill()

@@ -1,6 +1,6 @@
-"""How the channels of a motion frame lie in its one gray image: over each other, each padded to whole JPEG blocks.
+"""Layout of a stored motion frame: channels stacked vertically in one grayscale image, padded to whole JPEG blocks.
 
-Who writes motion and who reads clips of it agree on this alone: an edit to a flow's code retrains no RGB network.
+This is the only code that motion writers and clip readers share, so editing flow code does not invalidate RGB models.
 """
 
 import numpy as np
@@ -9,15 +9,10 @@ JPEG_BLOCK = 8
 
 
 def padded(size: int) -> int:
-    """``size`` rounded up to whole JPEG blocks, so that no block mixes two channels."""
+    """Round ``size`` up to whole JPEG blocks, so that no block spans two channels."""
     return -(-size // JPEG_BLOCK) * JPEG_BLOCK
 
 
 def unstack_channels(image: np.ndarray, height: int) -> np.ndarray:
-    """One stored image (C · padded(H), W) to (C, H, W), the padding dropped.
-
-    Args:
-        image: uint8, as decoded.
-        height: rows of the frame (``ShardVideo.height``).
-    """
+    """Convert a uint8 (C · padded(H), W) image to (C, H, W), where H is the unpadded ``height``."""
     return image.reshape(-1, padded(height), image.shape[-1])[:, :height]

@@ -1,13 +1,17 @@
-"""Packed shards: the encoded frames of many videos in one HDF5 file, in which a clip is one contiguous read.
+"""HDF5 shards that pack the JPEG frames of many videos, so that a clip is one contiguous read.
 
-Layout of ``{shard}.h5``: ``blob`` uint8 (bytes of all encoded frames, video after video), ``offsets`` int64
-(num_frames + 1) into it, ``checksums`` uint32 (num_frames; CRC-32 of each frame's bytes), the tables ``videos`` (id,
-first_frame, num_frames, height, width, fps, sha256 of its frames) and ``rejected`` (id, reason), and the
-attribute ``provenance`` (JSON). There is no HDF5 compression (the frames are JPEGs) and no time in the file, so that
-equal content gives equal bytes.
+Layout of ``{shard}.h5``:
 
-Whoever reads frames gets them checked: a training reads few frames of a video, so each has its own checksum. Whoever
-reads the tables gets them checked by the digest of the content in the record.
+- ``blob``: uint8, all encoded frames concatenated video by video.
+- ``offsets``: int64 (num_frames + 1,) offsets into ``blob``.
+- ``checksums``: uint32 (num_frames,) CRC-32 of each frame.
+- ``videos``: table of id, first_frame, num_frames, height, width, fps and the sha256 of the frames.
+- ``rejected``: table of id and reason.
+- ``provenance``: JSON attribute.
+
+Shards use no HDF5 compression and contain no timestamps, so they are byte-for-byte reproducible. All reads are
+verified. Frames have individual checksums because training reads only a few per video, and the tables are checked
+against the content digest in the provenance.
 """
 
 import hashlib
@@ -34,16 +38,15 @@ from pipeline_lib.errors import UserError
 _COPY_BYTES = 1 << 24
 _FRAMES_AT_A_TIME = 64
 _MAKER = "the rules extract_frames and extract_motion make it"
-# The columns of the table of videos beside ``id``, in the order of ``ShardVideo``.
+# Columns of the video table other than ``id``, in ``ShardVideo`` field order.
 _COLUMNS = ("first_frame", "num_frames", "height", "width", "fps")
 
 
 @dataclass(frozen=True)
 class ShardVideo:
-    """One row of a shard's table of videos.
+    """A row of a shard's video table.
 
-    ``height`` and ``width`` are those of the stored frames in pixels; ``fps`` is that of the stored
-    frames; ``first_frame`` counts from the start of the shard.
+    ``height``, ``width`` (pixels) and ``fps`` describe the stored frames. ``first_frame`` is relative to the shard.
     """
 
     id: str
@@ -55,7 +58,7 @@ class ShardVideo:
 
 
 def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
-    """Create the dataset ``blob``, the first one, with space behind HDF5's first block but without content."""
+    """Allocate the uninitialized ``blob`` dataset right after HDF5's first block. Must be created first."""
     creation = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     creation.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
     creation.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
@@ -67,14 +70,14 @@ def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
 
 
 def _copy(source: int, source_offset: int, target: int, target_offset: int, length: int) -> None:
-    """Copy bytes between files inside the kernel if it can, because a shard's blob has gigabytes."""
+    """Copy a byte range between files, in the kernel if possible, since blobs are gigabytes in size."""
     while length:
         try:
             count = os.copy_file_range(source, target, length, source_offset, target_offset)
         except OSError:
-            # The kernel cannot copy between these file systems (EXDEV, EINVAL, ENOSYS), so this process does.
-            piece = os.pread(source, min(length, _COPY_BYTES), source_offset)
-            count = os.pwrite(target, piece, target_offset)
+            # Fall back to a user-space copy (EXDEV, EINVAL, ENOSYS).
+            chunk = os.pread(source, min(length, _COPY_BYTES), source_offset)
+            count = os.pwrite(target, chunk, target_offset)
         if count == 0:
             raise OSError("the part ended before its journal says")
         source_offset += count
@@ -89,28 +92,28 @@ def _write_text(group: h5py.Group, name: str, values: Sequence[str]) -> None:
 def _content(
     ids: Sequence[str], digests: Sequence[str], columns: Sequence[list[Any]], rejected: Sequence[Any], record: Record
 ) -> str:
-    """Digest of a shard's content: its tables with the digest of each video's frames, and how motion is quantized."""
-    meaning = record.get("parameters", {}).get("quantization")
-    return digest([ids, digests, columns, rejected, meaning])
+    """Hash a shard's tables, per-video digests and quantization parameters."""
+    quantization = record.get("parameters", {}).get("quantization")
+    return digest([ids, digests, columns, rejected, quantization])
 
 
 class ShardPart(Part):
-    """An unfinished shard; see ``Part``.
+    """Resumable shard writer. See ``Part``.
 
-    The journal's blob becomes the shard itself: HDF5's tables are written around the frames, which stay where they are.
-    Videos that were not appended in the shard's order are copied once.
+    The journal's blob becomes the shard: HDF5 metadata is written around the frames in place. The frames are copied
+    only if videos were appended out of order.
     """
 
     num_reserved = FIRST_BLOCK_BYTES
 
     @property
     def rejected(self) -> dict[str, str]:
-        """Reasons of the rejected videos, by id."""
+        """Rejection reasons by video ID."""
         items = [entry.item for entry in self.journal.entries]
         return {item["id"]: item["reason"] for item in items if "reason" in item}
 
     def append(self, id: str, frames: Sequence[bytes], height: int, width: int, fps: float) -> None:
-        """Store one video's encoded frames; when this returns, a kill of the process does not lose them."""
+        """Append a video's encoded frames. Once this returns, they survive the process being killed."""
         if not frames:
             raise ValueError(f"{id}: no frames; reject it instead")
         item = {"id": id, "height": height, "width": width, "fps": fps}
@@ -118,22 +121,22 @@ class ShardPart(Part):
         self.journal.append(item, frames)
 
     def reject(self, id: str, reason: str) -> None:
-        """Note that a video cannot be used, and why."""
+        """Mark a video as unusable."""
         self.journal.append({"id": id, "reason": reason})
 
     def check_rejects(self, num_listed: int, max_fraction: float, key: str) -> None:
-        """Refuse to finish a shard with too many unusable videos; the stored videos stay in the part.
+        """Raise if too many videos were rejected, keeping those already stored.
 
-        One bad video never fails a shard, however small it is. The rejected videos are forgotten, so that the next
-        run tries them again: their disk may have been absent.
+        A single rejection never fails a shard. On failure the rejections are cleared so that the next run retries them,
+        since their disk may have been unavailable.
 
         Args:
-            num_listed: videos that the shard should hold.
-            max_fraction: of them may be rejected, in [0, 1].
-            key: the configuration's key of that share, for the message.
+            num_listed: Number of videos assigned to the shard.
+            max_fraction: Maximum fraction of rejected videos, in [0, 1].
+            key: Config key of ``max_fraction``, for the error message.
 
         Raises:
-            UserError: too many videos are rejected; the message has counts and examples.
+            UserError: If too many videos were rejected.
         """
         rejected = self.rejected
         if len(rejected) <= 1 or len(rejected) <= max_fraction * num_listed:
@@ -147,45 +150,44 @@ class ShardPart(Part):
         )
 
     def finish(self, record: Record, order: Sequence[str]) -> None:
-        """Write the final ``.h5`` atomically, its videos in the given order, and remove the part.
+        """Atomically write the final ``.h5`` file and remove the partial one.
 
         Args:
-            record: stored as the attribute ``provenance``, with the digest of the shard's content. The quantization
-                counts as content, because a reader needs it to understand the bytes.
-            order: every id of the shard, in the order of the file, so that an interrupted run, or one whose workers
-                finished in another order, gives the same bytes.
+            record: Provenance, stored together with the content digest. The digest includes the quantization
+                parameters, which are needed to interpret the bytes.
+            order: All video IDs in output order, so that the file does not depend on interruptions or scheduling.
         """
         rank = {id: index for index, id in enumerate(order)}
         entries = [entry for entry in self.journal.entries if "lengths" in entry.item]
         entries.sort(key=lambda entry: rank[entry.item["id"]])
         items = [entry.item for entry in entries]
         counts = [len(item["lengths"]) for item in items]
-        firsts = np.concatenate([[0], np.cumsum(counts, dtype=np.int64)]).astype(np.int64)
-        offsets = np.zeros(firsts[-1] + 1, dtype=np.int64)
+        first_frames = np.concatenate([[0], np.cumsum(counts, dtype=np.int64)]).astype(np.int64)
+        offsets = np.zeros(first_frames[-1] + 1, dtype=np.int64)
         np.cumsum([length for item in items for length in item["lengths"]], dtype=np.int64, out=offsets[1:])
         rejected = sorted(self.rejected.items(), key=lambda pair: rank[pair[0]])
         table = {
-            "first_frame": firsts[:-1],
+            "first_frame": first_frames[:-1],
             "num_frames": np.array(counts, dtype="i8"),
             "height": np.array([item["height"] for item in items], dtype="i4"),
             "width": np.array([item["width"] for item in items], dtype="i4"),
             "fps": np.array([item["fps"] for item in items], dtype="f8"),
         }
         ids, checksums = [item["id"] for item in items], [entry.sha256 for entry in entries]
-        told = {
+        summary = {
             "content": _content(ids, checksums, [column.tolist() for column in table.values()], rejected, record),
             "counts": {"videos": len(ids), "rejected": len(rejected)},
         }
-        # A video's row has six numbers and two texts, each with its place and length.
-        texts = sum(len(id) for id in ids) + 2 * sum(len(id) + len(reason) for id, reason in rejected)
-        num_bytes = offsets.nbytes + 200 * (len(ids) + len(rejected)) + 2 * texts + 2 * len(json.dumps(record))
+        # Estimate the metadata size. A row has six numbers and two strings, each with an offset and a length.
+        text_bytes = sum(len(id) for id in ids) + 2 * sum(len(id) + len(reason) for id, reason in rejected)
+        num_bytes = offsets.nbytes + 200 * (len(ids) + len(rejected)) + 2 * text_bytes + 2 * len(json.dumps(record))
         with named_faults(self.final):
             tables = self.journal.folder / "tables"
             with new_hdf5(tables, num_bytes, self.journal.num_bytes) as file:
                 _allocate_blob(file, self.journal.num_bytes)
                 file.create_dataset("offsets", data=offsets)
-                each = [value for item in items for value in item["checksums"]]
-                file.create_dataset("checksums", data=np.array(each, dtype="u4"))
+                frame_checksums = [value for item in items for value in item["checksums"]]
+                file.create_dataset("checksums", data=np.array(frame_checksums, dtype="u4"))
                 group = file.create_group("videos")
                 _write_text(group, "id", ids)
                 for name, column in table.items():
@@ -194,41 +196,41 @@ class ShardPart(Part):
                 group = file.create_group("rejected")
                 _write_text(group, "id", [id for id, _ in rejected])
                 _write_text(group, "reason", [reason for _, reason in rejected])
-                file.attrs["provenance"] = json.dumps(sealed(record | told), sort_keys=True)
-            # Folders shared from Windows do not let an open file be renamed.
+                file.attrs["provenance"] = json.dumps(sealed(record | summary), sort_keys=True)
+            # Windows shares do not allow renaming an open file.
             self.journal.close()
             publish(self._around(tables, self._ordered(entries)), self.final)
         self.journal.remove()
 
     def _ordered(self, entries: Sequence[Entry]) -> Path:
-        """A file that has the frames of these videos one after the other: the blob, or a copy in their order."""
-        held = [entry for entry in self.journal.entries if entry.num_bytes]
-        if held == list(entries):
+        """Return a file with the frames in the given order: the blob itself, or a reordered copy."""
+        stored = [entry for entry in self.journal.entries if entry.num_bytes]
+        if stored == list(entries):
             return self.journal.blob
-        places, path = self.places(), self.journal.folder / "ordered"
+        extents, path = self.places(), self.journal.folder / "ordered"
         with open(self.journal.blob, "rb") as blob, open(path, "wb") as file:
             position = self.num_reserved
             for entry in entries:
-                _copy(blob.fileno(), places[entry.item["id"]][0], file.fileno(), position, entry.num_bytes)
+                _copy(blob.fileno(), extents[entry.item["id"]][0], file.fileno(), position, entry.num_bytes)
                 position += entry.num_bytes
         return path
 
     def _around(self, tables: Path, frames: Path) -> Path:
-        """Write HDF5's own bytes before and behind the frames; a kill leaves the journal's bytes as they are."""
+        """Write the HDF5 metadata before and after the frames. The journal stays intact if this is interrupted."""
         end = self.num_reserved + self.journal.num_bytes
         with open(tables, "rb") as source, open(frames, "r+b") as target:
             os.ftruncate(target.fileno(), end)
-            num_behind = os.fstat(source.fileno()).st_size - end
-            for start, length in ((0, self.num_reserved), (end, num_behind)):
+            trailer_bytes = os.fstat(source.fileno()).st_size - end
+            for start, length in ((0, self.num_reserved), (end, trailer_bytes)):
                 _copy(source.fileno(), start, target.fileno(), start, length)
         return frames
 
 
 class _Places(NamedTuple):
-    """Where the frames lie in the file, in bytes from its start, and how many there are.
+    """Byte offsets and sizes of the frame datasets.
 
-    The datasets are contiguous, so that a frame is read by its place, without HDF5. A handle of HDF5 takes 0.5 MB,
-    which a training with thousands of shards would pay in every worker.
+    The datasets are contiguous, so frames are read without HDF5. An HDF5 handle costs 0.5 MB, which adds up over
+    thousands of shards in every worker.
     """
 
     offsets: int
@@ -239,7 +241,7 @@ class _Places(NamedTuple):
 
 
 class _Tables(NamedTuple):
-    """A shard's small tables."""
+    """A shard's metadata tables."""
 
     videos: list[ShardVideo]
     digests: list[str]
@@ -247,17 +249,14 @@ class _Tables(NamedTuple):
 
 
 class Shard:
-    """A finished shard. Between two reads of frames it holds one file descriptor, which may cross a fork.
+    """Reader for a finished ``.h5`` shard. Holds a single file descriptor, which is fork-safe.
 
-    Everything that it gives has been checked; of what has changed since it was written, a ``DamageError`` says the
-    shard and the video.
-
-    Args:
-        path: the ``.h5`` file.
+    All returned data is verified against its checksums.
 
     Raises:
-        UserError: the file is missing, or the disk does not answer.
-        DamageError: it is not a packed shard, or is damaged; the message says how to make it again.
+        UserError: If the file is missing or an I/O error occurs.
+        DamageError: If the file is not a shard or is corrupt. The message names the shard and video, and explains how
+            to rebuild it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -269,7 +268,6 @@ class Shard:
 
     @contextmanager
     def _hdf5(self) -> Iterator[h5py.File]:
-        """The file, to read its tables."""
         with damage_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
             yield file
 
@@ -279,56 +277,53 @@ class Shard:
             if "checksums" not in file and "offsets" in file:
                 raise DamageError(self.path, "its frames have no checksums; an earlier version made it")
             offsets, checksums, blob = (file[name] for name in ("offsets", "checksums", "blob"))
-            # An empty dataset has no place.
-            first, second, third = (int(data.id.get_offset() or 0) for data in (offsets, checksums, blob))
-            return _Places(first, second, third, len(checksums), len(blob))
+            # Empty datasets have no offset.
+            offsets_start, checksums_start, blob_start = (
+                int(data.id.get_offset() or 0) for data in (offsets, checksums, blob)
+            )
+            return _Places(offsets_start, checksums_start, blob_start, len(checksums), len(blob))
 
     @cached_property
     def _tables(self) -> _Tables:
-        record = self.record
+        provenance = self.record
         with self._hdf5() as file:
             table, rejected = file["videos"], file["rejected"]
             ids, digests = table["id"].asstr()[:].tolist(), table["sha256"].asstr()[:].tolist()
             columns = [table[name][:].tolist() for name in _COLUMNS]
             rejects = list(zip(rejected["id"].asstr()[:], rejected["reason"].asstr()[:], strict=True))
             rows = [ShardVideo(*row) for row in zip(ids, *columns, strict=True)]
-        if _content(ids, digests, columns, rejects, record) != record.get("content"):
+        if _content(ids, digests, columns, rejects, provenance) != provenance.get("content"):
             raise DamageError(self.path, "its tables do not agree with the digest of its content")
         return _Tables(rows, digests, dict(rejects))
 
     @property
     def videos(self) -> list[ShardVideo]:
-        """The table of videos, in the order of the blob."""
+        """The video table, in storage order."""
         return self._tables.videos
 
     @cached_property
     def index(self) -> dict[str, int]:
-        """Position of each video id in ``videos``."""
+        """Mapping from video ID to index in ``videos``."""
         return {video.id: position for position, video in enumerate(self.videos)}
 
     @property
     def rejected(self) -> dict[str, str]:
-        """Reasons of the rejected videos, by id."""
+        """Rejection reasons by video ID."""
         return self._tables.rejected
 
     @cached_property
     def record(self) -> Record:
-        """What the shard was made from, and the digest of its content."""
+        """The shard's provenance, including its content digest."""
         with self._hdf5() as file:
             stored = json.loads(file.attrs["provenance"])
         return unsealed(stored, self.path, "its record")
 
     def read(self, video: int, start: int, stop: int) -> list[memoryview]:
-        """Encoded frames ``start`` … ``stop − 1`` of a video, in one contiguous read.
-
-        Args:
-            video: position in ``videos``.
-            start: first frame within the video, ≥ 0.
-            stop: one past the last frame, ≤ num_frames.
+        """Read the encoded frames [start, stop) of ``videos[video]`` in one contiguous read.
 
         Raises:
-            IndexError: the frames lie outside the video.
-            DamageError: a frame is not as it was written.
+            IndexError: If the range is outside the video.
+            DamageError: If a frame is corrupt.
         """
         entry = self.videos[video]
         if not 0 <= start < stop <= entry.num_frames:
@@ -336,61 +331,60 @@ class Shard:
         return self.read_frames(range(entry.first_frame + start, entry.first_frame + stop))
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
-        """Encoded frames in one contiguous read; only these are checked, not those between them.
+        """Read encoded frames by shard-level index in one contiguous read, verifying only the requested ones.
 
-        This is for readers that know where their videos lie. It loads neither the table of videos nor all of the
-        frames' offsets (8 bytes a frame, half a gigabyte for Kinetics).
+        This loads neither the video table nor the full offset array (8 bytes per frame, 0.5 GB for Kinetics).
 
         Args:
-            positions: ascending, counted from the start of the shard, at least one.
+            positions: Non-empty ascending frame indices, relative to the shard.
 
         Raises:
-            DamageError: a frame is not as it was written.
+            DamageError: If a frame is corrupt.
         """
-        places, first, count = self._places, positions[0], positions[-1] + 1 - positions[0]
-        if first < 0 or first + count > places.num_frames:
-            raise self._damaged(first, f"the shard has {places.num_frames} frames")
-        bounds = np.frombuffer(self._bytes(places.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
-        # Before the read, because a damaged offset may ask for the whole blob.
-        if bounds[0] < 0 or bounds[-1] > places.num_bytes or np.any(np.diff(bounds) < 0):
+        layout, first, count = self._places, positions[0], positions[-1] + 1 - positions[0]
+        if first < 0 or first + count > layout.num_frames:
+            raise self._damaged(first, f"the shard has {layout.num_frames} frames")
+        bounds = np.frombuffer(self._bytes(layout.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
+        # Validate first, since a corrupt offset could request the entire blob.
+        if bounds[0] < 0 or bounds[-1] > layout.num_bytes or np.any(np.diff(bounds) < 0):
             raise self._damaged(first, "their offsets are not those that were written")
-        expected = np.frombuffer(self._bytes(places.checksums + 4 * first, 4 * count), dtype="<u4").tolist()
-        piece = memoryview(self._bytes(places.blob + int(bounds[0]), int(bounds[-1] - bounds[0])))
-        cuts = (bounds - bounds[0]).tolist()
-        found = []
+        expected = np.frombuffer(self._bytes(layout.checksums + 4 * first, 4 * count), dtype="<u4").tolist()
+        buffer = memoryview(self._bytes(layout.blob + int(bounds[0]), int(bounds[-1] - bounds[0])))
+        offsets = (bounds - bounds[0]).tolist()
+        frames = []
         for position in positions:
-            frame = piece[cuts[position - first] : cuts[position - first + 1]]
+            frame = buffer[offsets[position - first] : offsets[position - first + 1]]
             if checksum([frame]) != expected[position - first]:
                 raise self._damaged(position, "its bytes do not agree with their checksum")
-            found.append(frame)
-        return found
+            frames.append(frame)
+        return frames
 
     def _bytes(self, place: int, length: int) -> bytes:
-        """Bytes of the file from a place on."""
+        """Read ``length`` bytes at a file offset."""
         with damage_named(self.path, _MAKER):
             if self._descriptor is None:
                 self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
-            found = os.pread(self._descriptor, length, place)
-        if len(found) != length:
+            data = os.pread(self._descriptor, length, place)
+        if len(data) != length:
             raise DamageError(self.path, "it ends before its frames do")
-        return found
+        return data
 
     def _damaged(self, position: int, what: str) -> DamageError:
-        """The error for a frame of the shard, by the name of its video if the table can still be read."""
+        """Build the error for a corrupt frame, naming its video if the table is still readable."""
         try:
-            owners = (video for video in self.videos if 0 <= position - video.first_frame < video.num_frames)
-            video = next(owners)
-            where = f"video {video.id}, frame {position - video.first_frame}"
+            matches = (video for video in self.videos if 0 <= position - video.first_frame < video.num_frames)
+            video = next(matches)
+            location = f"video {video.id}, frame {position - video.first_frame}"
         except (UserError, StopIteration):
-            where = f"frame {position} of the shard"
-        return DamageError(self.path, f"{where}: {what}")
+            location = f"frame {position} of the shard"
+        return DamageError(self.path, f"{location}: {what}")
 
     def verify(self) -> None:
-        """Read everything, some frames at a time, and check it.
+        """Verify the whole shard, reading it in chunks.
 
         Raises:
-            UserError: the file is missing, or the disk does not answer.
-            DamageError: something is not as it was written.
+            UserError: If the file is missing or an I/O error occurs.
+            DamageError: If any data is corrupt.
         """
         for video, expected in zip(self.videos, self._tables.digests, strict=True):
             hasher = hashlib.sha256()
@@ -402,7 +396,7 @@ class Shard:
                 raise DamageError(self.path, f"video {video.id}: its bytes do not agree with their digest")
 
     def close(self) -> None:
-        """Close the file; a later read opens it again."""
+        """Close the file. The next read reopens it."""
         if self._descriptor is not None:
             os.close(self._descriptor)
         self._descriptor = None
