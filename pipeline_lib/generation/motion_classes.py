@@ -1,10 +1,9 @@
-"""The classes of the generated datasets: how an object moves, so that no single frame tells its class.
+"""Motion classes of the synthetic datasets, designed so that a single frame carries no class information.
 
-In every class an object's pose is a stationary process with the same distribution in a single frame. Its position is
-uniform on a torus of the frame's size: what leaves the frame on one side enters it on the other. Its angle is uniform
-on the circle, and the logarithm of its radius uniform on an interval. A uniform position that moves stays uniform. The
-radius of an approaching object grows steadily and falls back within a few frames, which is uniform too if the phase is.
-So a single frame has the same distribution in all classes, and only two frames together tell the class.
+In every class, the pose is a stationary process with the same marginal distribution. Position is uniform on a torus
+(objects wrap around the frame) and stays uniform under translation. The angle is uniform on the circle, and the log
+radius is uniform on an interval. An approaching object grows steadily and resets within a few frames, which is also
+uniform given a uniform phase. Classification therefore needs at least two frames.
 """
 
 from dataclasses import dataclass
@@ -42,23 +41,23 @@ CLASSES = {
         "swing_upright",
     ),
 }
-"""Class names per family, in the order of their labels. The place of a family is a part of its random seeds."""
+"""Class names per family, in label order. A family's position in this dict is part of its random seed."""
 
 SPEEDS = {"motions": 1.0, "trajectories": 1.0, "directions": 1.5}
-"""How fast objects move, per family; the faster, the sooner a network sees that movement counts."""
+"""Speed multiplier per family. Models pick up faster motion earlier in training."""
 
 MIN_RADIUS, MAX_RADIUS = 0.19, 0.36
-"""Range of the object's radius, in units of the frame's short side."""
+"""Range of the object radius, as a fraction of the frame's short side."""
 RETURN_FRAMES = 2.0
-"""Number of frames in which an object that has grown (or shrunk) over the whole range returns."""
+"""Number of frames an object takes to reset after growing or shrinking through the full range."""
 
 
 @dataclass(frozen=True)
 class Pose:
-    """Where an object is in each of T frames.
+    """An object's trajectory over T frames.
 
-    ``x`` and ``y`` are pixels, not wrapped (so that differences are displacements); ``angle`` is in radians,
-    clockwise as seen; ``radius`` in pixels.
+    ``x`` and ``y`` are in pixels and unwrapped, so differences are displacements. ``angle`` is in radians, clockwise on
+    screen, and ``radius`` is in pixels.
     """
 
     x: Doubles
@@ -76,19 +75,19 @@ def pose(
     generator: np.random.Generator,
     size: float | None = None,
 ) -> Pose:
-    """Draw the poses of one video, with the same random numbers in every class.
+    """Sample an object's trajectory, consuming the same random numbers for every class.
 
     Args:
-        label: one of ``CLASSES``, or empty for an object that only drifts a little.
-        num_frames: T.
-        height: of the frame, pixels; positions wrap at it.
-        width: of the frame, pixels.
-        speed_factor: multiplies the drawn speed of every class.
-        generator: source of place, phase and speed.
-        size: length of which radius and speed are shares, pixels; by default the frame's short side.
+        label: A class from ``CLASSES``, or an empty string for an object that only drifts.
+        num_frames: Number of frames T.
+        height: Frame height in pixels.
+        width: Frame width in pixels.
+        speed_factor: Multiplier for the sampled speed.
+        generator: RNG for position, phase and speed.
+        size: Reference length for radius and speed, in pixels. Defaults to the frame's short side.
 
     Raises:
-        ValueError: an unknown label.
+        ValueError: If the label is unknown.
     """
     short = min(height, width) if size is None else size
     time = np.arange(num_frames, dtype=np.float64)
@@ -98,8 +97,8 @@ def pose(
     drift = short * 0.0015 * generator.standard_normal(2)
     spin = 0.008 * generator.standard_normal()
 
-    # Typical speeds at a factor of 1 and a short side of 64: 2 px per frame, 0.11 rad (1.9 px at a radius of 17 px),
-    # 7.6 % of growth (1.3 px there). From objects half as fast a small RGB network learns nothing in 400 steps.
+    # Typical per-frame motion at factor 1 and short side 64: 2 px translation, 0.11 rad rotation (1.9 px at a 17 px
+    # radius), 7.6% growth (1.3 px). At half this speed, a small RGB model learns nothing in 400 steps.
     step = speed * short * 0.0323
     x, y = start_x + drift[0] * time, start_y + drift[1] * time
     angle = start_angle + spin * time
@@ -123,9 +122,9 @@ def pose(
         angle = angle + (1 if label == "rotate_clockwise" else -1) * 0.11 * speed * time
     elif label in ("approach", "recede"):
         growth_frames = span / (0.0765 * speed)
-        share = growth_frames / (growth_frames + RETURN_FRAMES)
+        growth_fraction = growth_frames / (growth_frames + RETURN_FRAMES)
         cycle = np.mod(phase + (1 if label == "approach" else -1) * time / (growth_frames + RETURN_FRAMES), 1.0)
-        level = np.where(cycle < share, cycle / share, (1 - cycle) / (1 - share))
+        level = np.where(cycle < growth_fraction, cycle / growth_fraction, (1 - cycle) / (1 - growth_fraction))
     elif label in ("diagonal_rising", "diagonal_falling"):
         x = x + step * time * np.sqrt(0.5)
         y = y + (-1 if label == "diagonal_rising" else 1) * step * time * np.sqrt(0.5)

@@ -1,4 +1,4 @@
-"""The objects of a generated video: what each looks like, how it moves, and the box around it."""
+"""Appearance and motion of the objects in synthetic videos."""
 
 from dataclasses import dataclass, replace
 
@@ -10,28 +10,28 @@ from pipeline_lib.generation.motion_classes import CLASSES, MAX_RADIUS, SPEEDS, 
 from pipeline_lib.generation.textures import PATTERNS, SHAPES, Floats, colorize, mask, pattern
 
 STILL = ""
-"""How an object moves that does nothing which has a class: it only drifts a little, as all objects do."""
+"""Label of an object with no action. It only has the slight drift that all objects have."""
 STILL_FRACTION = 0.2
-"""Share of the objects that keep another one company and stand still."""
+"""Probability that an additional object has no action."""
 TURNS: dict[str, tuple[str, ...]] = {
     "directions": (),
     "motions": ("rotate_clockwise", "rotate_counterclockwise"),
     "trajectories": ("rock",),
 }
-"""Classes per family that only turn an object, so that it can do something else at the same time."""
+"""Rotation-only classes per family, which can be combined with another action."""
 TURNING_FRACTION = 0.3
-"""Share of the objects that turn while they do something else, in scenes in which nobody else turns."""
+"""Probability that a moving object also rotates, if no object has rotation as its main action."""
 
 
 @dataclass(frozen=True)
 class MovingObject:
-    """One object of a scene.
+    """An object in a scene.
 
     Attributes:
-        labels: its classes; none if it stands still.
-        sprite: float32 (S, S, 4), RGB premultiplied by the opacity, and the opacity.
-        sprite_radius: pixels of the sprite that are one unit of the object's outline.
-        pose: where it is in each frame.
+        labels: Action classes. Empty for a still object.
+        sprite: float32 (S, S, 4) RGBA with premultiplied alpha.
+        sprite_radius: Radius of the outline's unit disc, in sprite pixels.
+        pose: Per-frame pose.
     """
 
     labels: tuple[str, ...]
@@ -41,37 +41,32 @@ class MovingObject:
 
 
 def draw_sprite(family: str, size: float, generator: np.random.Generator) -> tuple[Floats, float]:
-    """Draw what an object looks like.
+    """Sample an object's shape, texture and color.
 
     Args:
-        family: of the patterns and shapes.
-        size: length of which the object's radius is a share, pixels.
-        generator: source of shape, pattern and colors.
+        family: Dataset family, which determines the available patterns and shapes.
+        size: Reference length for the radius, in pixels.
+        generator: RNG.
 
     Returns:
-        ``sprite`` and ``sprite_radius`` of :class:`MovingObject`.
+        The ``sprite`` and ``sprite_radius`` of a :class:`MovingObject`.
     """
     patterns, shapes = PATTERNS[family], SHAPES[family]
     radius = int(np.ceil(size * MAX_RADIUS))
-    opacity = mask(shapes[generator.integers(len(shapes))], radius)
+    alpha = mask(shapes[generator.integers(len(shapes))], radius)
     kind = patterns[generator.integers(len(patterns))]
-    gray = pattern(kind, opacity.shape[0], opacity.shape[1], size * generator.uniform(0.2, 0.3), generator)
+    gray = pattern(kind, alpha.shape[0], alpha.shape[1], size * generator.uniform(0.2, 0.3), generator)
     values = (generator.uniform(0.4, 0.6), generator.uniform(0.9, 1.0))
     colors = colorize(gray, generator.random(), generator.uniform(0.5, 0.95), values)
-    return np.concatenate([colors * opacity[..., None], opacity[..., None]], axis=2).astype(np.float32), float(radius)
+    return np.concatenate([colors * alpha[..., None], alpha[..., None]], axis=2).astype(np.float32), float(radius)
 
 
 def centers(
     moving: MovingObject, frame: int, shift: npt.NDArray[np.float64], height: int, width: int
 ) -> list[tuple[float, float]]:
-    """Centers of an object in a frame, pixels: those of its copies on the torus that reach into the frame.
+    """Return the (x, y) centers, in pixels, of an object's wrapped copies that overlap the frame.
 
-    Args:
-        moving: the object.
-        frame: number of the frame.
-        shift: (2,) displacement of the whole picture in x and y, pixels.
-        height: of the frame, pixels.
-        width: of the frame, pixels.
+    ``shift`` is the (x, y) camera offset in pixels.
     """
     x, y = moving.pose.x[frame] + shift[0], moving.pose.y[frame] + shift[1]
     reach = moving.pose.radius[frame] + 2
@@ -84,7 +79,7 @@ def centers(
 
 
 def layer(moving: MovingObject, frame: int, center: tuple[float, float], height: int, width: int) -> Floats:
-    """An object at ``center`` as float32 (H, W, 4), RGB premultiplied by the opacity, and the opacity."""
+    """Render an object at ``center`` as float32 (H, W, 4) RGBA with premultiplied alpha."""
     factor = moving.pose.radius[frame] / moving.sprite_radius
     cos, sin = factor * np.cos(moving.pose.angle[frame]), factor * np.sin(moving.pose.angle[frame])
     middle = (moving.sprite.shape[0] - 1) / 2
@@ -94,8 +89,8 @@ def layer(moving: MovingObject, frame: int, center: tuple[float, float], height:
             [sin, cos, center[1] - sin * middle - cos * middle],
         ]
     )
-    picture = cv2.warpAffine(moving.sprite, matrix, (width, height), flags=cv2.INTER_LINEAR)
-    return picture.astype(np.float32, copy=False)
+    image = cv2.warpAffine(moving.sprite, matrix, (width, height), flags=cv2.INTER_LINEAR)
+    return image.astype(np.float32, copy=False)
 
 
 def draw_others(
@@ -107,40 +102,45 @@ def draw_others(
     width: int,
     generator: np.random.Generator,
 ) -> tuple[MovingObject, ...]:
-    """Give an object company: several objects, of which each moves in its own way.
+    """Sample a multi-object scene in which each object has a different motion.
 
-    Some do nothing that has a class, and some that go their way also turn, which gives them a second class. All start
-    at equal distances along the frame's long side, so that few cover each other; the place of each alone is still
-    uniform on the torus.
+    Some objects have no action, and some also rotate, which gives them a second label. Objects start evenly spaced
+    along the long side to reduce occlusion, while each position remains marginally uniform.
 
     Args:
-        family: of the classes and textures.
-        first: the object that is there already; it keeps its class.
-        most: objects of the scene, at most; at least two are there.
-        size: length of which an object's radius is a share, pixels.
-        height: of the frame, pixels.
-        width: of the frame, pixels.
-        generator: source of everything that is drawn.
+        family: Dataset family.
+        first: Existing object, which keeps its class and sprite.
+        most: Maximum number of objects. The minimum is two.
+        size: Reference length for the radius, in pixels.
+        height: Frame height in pixels.
+        width: Frame width in pixels.
+        generator: RNG.
     """
     count = int(generator.integers(2, most + 1))
-    free = [label for label in CLASSES[family] if label not in first.labels]
-    labels = [first.labels[0], *generator.permutation(free)[: count - 1].tolist()]
+    unused_labels = [label for label in CLASSES[family] if label not in first.labels]
+    labels = [first.labels[0], *generator.permutation(unused_labels)[: count - 1].tolist()]
     num_frames = len(first.pose.x)
-    begin = generator.uniform(0, 1, 2)
+    origin = generator.uniform(0, 1, 2)
     objects = []
-    for number, label in enumerate(labels):
-        if number and generator.random() < STILL_FRACTION:
+    for i, label in enumerate(labels):
+        if i and generator.random() < STILL_FRACTION:
             label = STILL
-        path = pose(label, num_frames, height, width, SPEEDS[family], generator, size)
+        trajectory = pose(label, num_frames, height, width, SPEEDS[family], generator, size)
         names: tuple[str, ...] = (label,) if label else ()
         turns = TURNS[family]
         turn = turns[generator.integers(len(turns))] if turns else STILL
         if label and turn and generator.random() < TURNING_FRACTION and not set(labels) & set(turns):
-            path = replace(path, angle=pose(turn, num_frames, height, width, SPEEDS[family], generator, size).angle)
+            trajectory = replace(
+                trajectory, angle=pose(turn, num_frames, height, width, SPEEDS[family], generator, size).angle
+            )
             names = (label, turn)
-        place = begin + generator.uniform(-0.05, 0.05, 2)
-        place[0 if width >= height else 1] += number / count
-        path = replace(path, x=path.x - path.x[0] + place[0] * width, y=path.y - path.y[0] + place[1] * height)
-        sprite, radius = (first.sprite, first.sprite_radius) if not number else draw_sprite(family, size, generator)
-        objects.append(MovingObject(names, sprite, radius, path))
+        position = origin + generator.uniform(-0.05, 0.05, 2)
+        position[0 if width >= height else 1] += i / count
+        trajectory = replace(
+            trajectory,
+            x=trajectory.x - trajectory.x[0] + position[0] * width,
+            y=trajectory.y - trajectory.y[0] + position[1] * height,
+        )
+        sprite, radius = (first.sprite, first.sprite_radius) if not i else draw_sprite(family, size, generator)
+        objects.append(MovingObject(names, sprite, radius, trajectory))
     return tuple(objects)

@@ -1,4 +1,4 @@
-"""Procedural textures, shapes and colors of the generated datasets."""
+"""Procedural textures, shapes and colors for the synthetic datasets."""
 
 import colorsys
 
@@ -14,56 +14,55 @@ PATTERNS = {
     "trajectories": ("cells", "rings", "bricks"),
 }
 PATTERNS["directions"] = PATTERNS["motions"]
-"""Patterns per family: trajectories share no texture with the others."""
+"""Patterns per family. ``trajectories`` has no texture in common with the others."""
 
 SHAPES = {
     "motions": ("ellipse", "triangle", "rectangle", "star"),
     "trajectories": ("hexagon", "cross", "flower"),
 }
 SHAPES["directions"] = SHAPES["motions"]
-"""Outlines per family."""
+"""Shapes per family."""
 
 
 def _smooth_noise(height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
-    """Gaussian noise, low-passed to features of about ``wavelength`` pixels, in [0, 1]."""
-    rough = generator.standard_normal((height, width)).astype(np.float32)
-    noise: Floats = cv2.GaussianBlur(rough, (0, 0), max(wavelength / 4, 0.6), borderType=cv2.BORDER_REFLECT).astype(
-        np.float32
-    )
+    """Sample Gaussian noise in [0, 1], low-pass filtered to a feature size of about ``wavelength`` pixels."""
+    white_noise = generator.standard_normal((height, width)).astype(np.float32)
+    noise: Floats = cv2.GaussianBlur(
+        white_noise, (0, 0), max(wavelength / 4, 0.6), borderType=cv2.BORDER_REFLECT
+    ).astype(np.float32)
     noise -= noise.mean()
     scaled: Floats = np.clip(0.5 + noise / (4 * noise.std() + 1e-6), 0, 1).astype(np.float32)
     return scaled
 
 
 def _ramp(values: npt.NDArray[np.floating]) -> Floats:
-    """A soft step from 0 to 1 around zero, because optical flow needs antialiased edges."""
+    """Apply a smooth step at zero, since optical flow needs antialiased edges."""
     ramp: Floats = (0.5 + 0.5 * np.tanh(2.5 * values)).astype(np.float32)
     return ramp
 
 
 def pattern(kind: str, height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
-    """Draw a gray pattern.
+    """Sample a grayscale texture.
 
     Args:
-        kind: one of ``PATTERNS``.
-        height: pixels.
-        width: pixels.
-        wavelength: size of the pattern's features, pixels.
-        generator: source of the orientation, the phase and the noise.
+        kind: A pattern from ``PATTERNS``.
+        height: Height in pixels.
+        width: Width in pixels.
+        wavelength: Feature size in pixels.
+        generator: RNG for orientation, phase and noise.
 
     Returns:
         float32 (height, width) in [0, 1].
 
     Raises:
-        ValueError: an unknown kind.
+        ValueError: If the pattern is unknown.
     """
     angle, phase_u, phase_v = generator.uniform(0, 2 * np.pi, size=3)
     y, x = np.mgrid[0:height, 0:width].astype(np.float32)
     u = (np.cos(angle) * x + np.sin(angle) * y) * (2 * np.pi / wavelength) + phase_u
     v = (-np.sin(angle) * x + np.cos(angle) * y) * (2 * np.pi / wavelength) + phase_v
     noise = _smooth_noise(height, width, wavelength, generator)
-    # Noise bends regular patterns, so that every spot looks different and the aperture problem leaves no motion
-    # undetermined.
+    # Warp regular patterns with noise to make them locally distinctive and avoid the aperture problem.
     u_bent, v_bent = u + 3 * (noise - 0.5), v - 3 * (noise - 0.5)
     if kind == "noise":
         gray = noise
@@ -92,27 +91,27 @@ def pattern(kind: str, height: int, width: int, wavelength: float, generator: np
 
 
 def colorize(gray: Floats, hue: float, saturation: float, values: tuple[float, float]) -> Floats:
-    """Map a gray pattern to the shades of one hue.
+    """Map a grayscale texture to shades of one hue.
 
     Args:
         gray: (H, W) in [0, 1].
-        hue: in turns.
-        saturation: in [0, 1].
-        values: brightness (HSV value) at gray 0 and at gray 1.
+        hue: Hue as a fraction of the color circle.
+        saturation: Saturation in [0, 1].
+        values: HSV values for gray levels 0 and 1.
 
     Returns:
         float32 (H, W, 3) RGB in [0, 1].
     """
     dark, bright = (np.array(colorsys.hsv_to_rgb(hue % 1.0, saturation, value), dtype=np.float32) for value in values)
-    mixed: Floats = dark + gray[..., None] * (bright - dark)
-    return mixed
+    rgb: Floats = dark + gray[..., None] * (bright - dark)
+    return rgb
 
 
 def outline(kind: str, num_points: int = 180) -> Doubles:
-    """The closed outline of a shape in the unit disc, as (num_points, 2) pairs of x and y.
+    """Return a shape's closed outline within the unit disc, as (num_points, 2) (x, y) coordinates.
 
     Raises:
-        ValueError: an unknown kind.
+        ValueError: If the shape is unknown.
     """
     theta = np.linspace(0, 2 * np.pi, num_points, endpoint=False)
     cos, sin = np.cos(theta), np.sin(theta)
@@ -140,11 +139,11 @@ def outline(kind: str, num_points: int = 180) -> Doubles:
 
 
 def mask(kind: str, radius: int) -> Floats:
-    """Opacity of a shape whose unit disc has ``radius`` pixels: float32 (2·radius + 4, 2·radius + 4) in [0, 1]."""
+    """Render a shape's alpha mask as float32 (2·radius + 4, 2·radius + 4) in [0, 1], with ``radius`` in pixels."""
     side, factor = 2 * radius + 4, 8
     center = side / 2
     points = (center + radius * outline(kind)) * factor
-    large = np.zeros((side * factor, side * factor), dtype=np.uint8)
-    cv2.fillPoly(large, [np.round(points).astype(np.int32)], 255)
-    small: Floats = (cv2.resize(large, (side, side), interpolation=cv2.INTER_AREA) / 255).astype(np.float32)
-    return small
+    supersampled = np.zeros((side * factor, side * factor), dtype=np.uint8)
+    cv2.fillPoly(supersampled, [np.round(points).astype(np.int32)], 255)
+    alpha: Floats = (cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255).astype(np.float32)
+    return alpha
