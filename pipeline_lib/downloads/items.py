@@ -1,4 +1,4 @@
-"""What a download consists of: one item per video or archive, from a list of URLs or a template with the id."""
+"""Parse URL lists and annotation files into download items, one per video or archive."""
 
 import csv
 import re
@@ -13,20 +13,20 @@ from pipeline_lib.downloads.session import FailedError, relative_path
 from pipeline_lib.errors import UserError
 from pipeline_lib.manifests.annotation_files import WHOLE_NUMBER
 
-# A video's file name in CVDF's copies of Kinetics and in the crawlers' folders.
+# File name format used by the CVDF Kinetics mirror and the crawlers.
 CLIP_PATH = "{id}_{start:06d}_{end:06d}.mp4"
 WATCH_PAGE = "https://www.youtube.com/watch?v={id}"
 
 
 @dataclass(frozen=True)
 class Item:
-    """One thing to fetch.
+    """A file to download.
 
     Attributes:
-        path: its place below the destination; also its key in the ledger.
-        url: its address.
-        times: ``start`` and ``end`` of the annotated interval in seconds, if they are known.
-        expected: ``sha256`` and ``md5`` (hexadecimal) and ``size`` (bytes), if the list has them.
+        path: Path relative to the destination, also used as the ledger key.
+        url: Source URL.
+        times: Optional ``start`` and ``end`` of the annotated segment, in seconds.
+        expected: Optional ``sha256`` and ``md5`` (hex) and ``size`` (bytes) to verify.
     """
 
     path: PurePosixPath
@@ -58,7 +58,7 @@ def _annotated(row: dict[str, str], split: str, download: Download) -> Item:
     for name in ("start", "end"):
         if text := row.get(f"time_{name}"):
             times[name] = int(float(text)) if float(text).is_integer() else float(text)
-    # Ids and labels are quoted, so that a space or a slash in them does not change the URL's structure.
+    # Percent-encode the fields so that spaces and slashes cannot alter the URL structure.
     quoted = {name: quote(text, safe="") for name, text in texts.items()}
     path = download.path or (CLIP_PATH if len(times) == 2 else "{id}.mp4")
     template, fields = path, texts | times
@@ -67,26 +67,25 @@ def _annotated(row: dict[str, str], split: str, download: Download) -> Item:
         template, fields = download.template or WATCH_PAGE, quoted | times
         return Item(relative_path(path), template.format(**fields), times)
     except ValueError as error:
-        # Kinetics' names have whole seconds.
+        # Kinetics file names require integer seconds.
         raise ValueError(f"{template!r} cannot hold the times {times} ({error}): set `path` and `template`") from error
     except (LookupError, AttributeError) as error:
         raise ValueError(f"{template!r} cannot be filled ({error}); its fields are {', '.join(fields)}") from error
 
 
 def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str, Item]:
-    """All items of a download by their paths, in the order of the lists.
+    """Return the items of a download keyed by path, in file order.
 
     Args:
-        download: what to fetch.
-        read_text: gives the text of a list by its path or URL.
+        download: Download config.
+        read_text: Returns the contents of a URL list or annotation file, given its path or URL.
 
     Raises:
-        UserError: a list or annotation file is missing or malformed, a path would lie outside the destination, or
-            two different URLs would write one file.
+        UserError: If a file is missing or malformed, a path escapes the destination, or two URLs map to one path.
     """
-    found: dict[str, Item] = {}
+    items: dict[str, Item] = {}
     for source in download.annotations if download.urls is None else [download.urls]:
-        lines, place = read_text(source).splitlines(), source
+        lines, location = read_text(source).splitlines(), source
         rows: Any = csv.DictReader(lines)
         if download.urls is not None:
             lines = [line for line in lines if line.strip() and not line.lstrip().startswith("#")]
@@ -94,12 +93,12 @@ def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str,
             rows = csv.DictReader(lines, skipinitialspace=True) if is_table else ({"url": line} for line in lines)
         try:
             for number, row in enumerate(rows, start=1):
-                place = f"{source}, entry {number}"
+                location = f"{source}, entry {number}"
                 item = _annotated(row, Path(source).stem, download) if download.urls is None else _listed(row)
-                if (other := found.setdefault(str(item.path), item)).url != item.url:
-                    raise ValueError(f"{item.url} and {other.url} would both become {item.path}: give each a `path`")
+                if (existing := items.setdefault(str(item.path), item)).url != item.url:
+                    raise ValueError(f"{item.url} and {existing.url} would both become {item.path}: give each a `path`")
         except (ValueError, FailedError, csv.Error) as error:
-            raise UserError(f"{place}: {error}.") from error
-    if not found:
+            raise UserError(f"{location}: {error}.") from error
+    if not items:
         raise UserError(f"{download.urls or ', '.join(download.annotations)}: the list is empty.")
-    return found
+    return items

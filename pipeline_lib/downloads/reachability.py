@@ -1,4 +1,4 @@
-"""Whether a host answers, asked before hours of work depend on it."""
+"""Connectivity checks, to fail early before long jobs."""
 
 import functools
 import socket
@@ -7,12 +7,12 @@ import urllib.parse
 import urllib.request
 
 TIMEOUT = 2.0
-"""Seconds that a host has to answer."""
+"""Connection timeout in seconds."""
 _KNOWN_SECONDS = 20
 
 
 def proxy_of(url: str) -> str | None:
-    """The proxy that the environment names for an address (``https_proxy``, ``no_proxy`` …), with its scheme."""
+    """Return the proxy URL that the environment (``https_proxy``, ``no_proxy``, …) sets for ``url``, if any."""
     parts = urllib.parse.urlsplit(url)
     if not parts.hostname or urllib.request.proxy_bypass(parts.hostname):
         return None
@@ -21,11 +21,11 @@ def proxy_of(url: str) -> str | None:
 
 
 def unreachable(host: str) -> str | None:
-    """Why a host does not answer on port 443, or None if it does; asked once in a few seconds.
+    """Return the reason a host is unreachable on port 443, or None if it is reachable.
 
-    Where the environment names a proxy, the proxy must answer.
+    If a proxy is configured, it is checked instead. Results are cached for up to 20 seconds.
     """
-    # A notebook may get its network back.
+    # The cache must expire, since a long-lived process such as a notebook may regain connectivity.
     return _unreachable(host, int(time.monotonic() / _KNOWN_SECONDS))
 
 

@@ -1,4 +1,4 @@
-"""What the workers of a download share (settings, connections, rates, disk space), and how an item fails."""
+"""Download errors and state shared between workers: connection pools, rate limits and disk space checks."""
 
 import os
 import shutil
@@ -16,53 +16,53 @@ from pipeline_lib.configuration.download import Download
 from pipeline_lib.downloads.reachability import proxy_of
 
 ANSWER_SECONDS = 5.0
-"""How long a server may take to answer when only that is asked."""
+"""Timeout for connectivity checks."""
 
 
 class OutcomeError(Exception):
-    """Why an item was not fetched; ``status`` says what that means for it."""
+    """Base class for download failures. ``status`` is the resulting status of the item."""
 
     status = "failed"
 
 
 class FailedError(OutcomeError):
-    """This item cannot be fetched; the message is the listed cause. Later runs try it only on request."""
+    """Permanent failure. The message is logged as the cause, and later runs retry only on request."""
 
 
 class NotNowError(OutcomeError):
-    """The item could not be fetched now (it does not fit on the disk). The others continue; a later run tries again."""
+    """Temporary failure, such as insufficient disk space. Other items continue and the next run retries."""
 
     status = "left"
 
 
 class RefusedError(OutcomeError):
-    """The site refuses this client (too many requests, a check for robots); that says nothing about the item."""
+    """The site is blocking this client (rate limit or bot check). The item itself may be fine."""
 
     status = "refused"
 
 
 class UnreachableError(OutcomeError):
-    """Nobody answered at the item's address; that says something about the item only if others answer."""
+    """No connection to the server. The item counts as failed only if other servers are reachable."""
 
     status = "unreachable"
 
 
 class StoppedError(OutcomeError):
-    """The stage ends because of a signal or a full disk. Incomplete files stay for the next run."""
+    """The download was interrupted by a signal or a full disk. Partial files are kept for resuming."""
 
     status = "stopped"
 
 
 class Session:
-    """One run of a download.
+    """State shared by the workers of one download.
 
     Args:
-        settings: what to fetch, and at which rates.
-        stop: ends every wait and every transfer when it is set.
+        settings: Download config.
+        stop: Event that cancels all waits and transfers.
 
     Attributes:
-        ended: why the stage ends early, or "".
-        refusals: how often in a row the site has refused this client.
+        ended: Reason for stopping early, or "".
+        refusals: Number of consecutive refusals by the site.
     """
 
     def __init__(self, settings: Download, stop: threading.Event) -> None:
@@ -75,7 +75,7 @@ class Session:
         self.ended, self.refusals = "", 0
 
     def pool(self, url: str) -> urllib3.PoolManager:
-        """The connections for an address: through the proxy that the environment names for it, if there is one."""
+        """Return the connection pool for a URL, honoring the proxy environment variables."""
         proxy = proxy_of(url)
         with self._lock:
             if proxy not in self._pools:
@@ -89,12 +89,12 @@ class Session:
             return self._pools[proxy]
 
     def wait(self, seconds: float = 0.0) -> None:
-        """Wait; raise StoppedError as soon as the stage ends."""
+        """Sleep, raising ``StoppedError`` as soon as the download is stopped."""
         if self.stop.wait(max(0.0, seconds)):
             raise StoppedError("It was stopped")
 
     def spend(self, unit: str, amount: int = 1) -> None:
-        """Wait until all workers together may spend ``amount`` more ``requests`` or ``bytes``."""
+        """Block until the shared rate limit allows ``amount`` more ``requests`` or ``bytes``."""
         rate, now = self.rates[unit], time.monotonic()
         with self._lock:
             begin = max(now, self._free_at[unit])
@@ -102,27 +102,27 @@ class Session:
         self.wait(begin - now)
 
     def require_room(self, num_bytes: int = 0) -> None:
-        """Check that ``num_bytes`` more fit on the disk without using its reserve.
+        """Check that ``num_bytes`` fit on the disk while keeping ``min_free_gigabytes`` free.
 
         Raises:
-            StoppedError: the disk is full already.
-            FailedError: not even the whole disk could hold so much, so the claimed size is wrong.
-            NotNowError: there is no room now.
+            StoppedError: If the disk is already full.
+            FailedError: If the size exceeds the disk's capacity and so must be bogus.
+            NotNowError: If there is currently not enough space.
         """
         disk, reserve = shutil.disk_usage(self.root), int(self.settings.min_free_gigabytes * 1e9)
-        room = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
+        space_info = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
         if disk.free < reserve:
-            raise StoppedError(f"{self.root}: {room}. Make room")
+            raise StoppedError(f"{self.root}: {space_info}. Make room")
         if num_bytes > disk.total - reserve:
             raise FailedError(f"it claims {num_bytes} bytes, more than the whole disk of {self.root} can hold")
         if num_bytes > disk.free - reserve:
-            raise NotNowError(f"{num_bytes / 1e9:.2f} GB are needed, {room}. Make room")
+            raise NotNowError(f"{num_bytes / 1e9:.2f} GB are needed, {space_info}. Make room")
 
     def place(self, path: PurePosixPath) -> Path:
-        """The final path of an item or an archive's member; its folder is made.
+        """Return the absolute path for an item or archive member, creating its parent directory.
 
         Raises:
-            FailedError: ``path`` leads through a link, which an archive may have made.
+            FailedError: If ``path`` goes through a symlink, which an archive could have planted.
         """
         folder = Path(os.path.realpath(self.root)) / path.parent
         if os.path.realpath(folder) != str(folder):
@@ -132,7 +132,7 @@ class Session:
 
 
 def server_of(url: str) -> tuple[str, int]:
-    """Name and port of an address's server, or of the proxy before it; port 0 if its port is none."""
+    """Return the (host, port) of a URL's server or its proxy. An invalid port is returned as 0."""
     parts = urlsplit(proxy_of(url) or url)
     try:
         return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80)
@@ -141,7 +141,7 @@ def server_of(url: str) -> tuple[str, int]:
 
 
 def someone_answers(servers: Iterable[tuple[str, int]]) -> bool:
-    """Whether one of the servers can be reached now."""
+    """Return True if any of the servers accepts a connection."""
     for server in servers:
         try:
             socket.create_connection(server, timeout=ANSWER_SECONDS).close()
@@ -152,10 +152,10 @@ def someone_answers(servers: Iterable[tuple[str, int]]) -> bool:
 
 
 def relative_path(text: str) -> PurePosixPath:
-    """A relative path that stays below the folder that it is joined to.
+    """Parse a relative path, rejecting path traversal.
 
     Raises:
-        FailedError: it is empty, absolute, climbs with ``..``, or holds a NUL.
+        FailedError: If the path is empty, absolute, or contains ``..`` or NUL.
     """
     path = PurePosixPath(text)
     if not path.parts or path.is_absolute() or ".." in path.parts or "\0" in text:

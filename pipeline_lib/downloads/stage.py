@@ -1,4 +1,4 @@
-"""The stage ``download``: every item once, by several workers, with a list of what failed and why."""
+"""The ``download`` stage: resumable parallel downloads with a report of failures."""
 
 import errno
 import json
@@ -31,52 +31,48 @@ from pipeline_lib.downloads.youtube import fetch_clip
 from pipeline_lib.errors import UserError, is_full
 from pipeline_lib.plain_data import parse_json
 
-# Refusals in a row after which the stage asks a site no more.
+# Stop after this many consecutive refusals.
 REFUSALS_BEFORE_STOP = 3
 OF_THE_ITEM = (errno.ENAMETOOLONG, errno.EILSEQ, errno.EINVAL, errno.EISDIR, errno.ENOTDIR, errno.EEXIST)
-"""Errors of a file's name; any other (a stale handle, no permission) is the disk's, and would meet every item."""
+"""Errors caused by an item's file name. Others (stale handle, permissions) would affect every item."""
 MOST_SERVERS = 8
-"""Servers of a list that are asked whether there is a network."""
+"""Maximum number of servers to probe when checking for a network outage."""
 
 
 def _fetch(item: Item, session: Session, ffmpeg: Callable[[], str]) -> dict[str, Any]:
     settings, target = session.settings, session.place(item.path)
     if settings.kind == "youtube":
         return {"bytes": fetch_clip(item, target, session, ffmpeg())}
-    # If the file exists already, it is an archive that an earlier run could not extract.
+    # An existing file is an archive that a previous run did not finish extracting.
     size = target.stat().st_size if target.is_file() else fetch(item, target, session)
     if settings.kind == "files":
         return {"bytes": size}
     try:
         members = extract(target, session)
     except FailedError:
-        target.unlink()  # the next try fetches it again
+        target.unlink()  # download it again on retry
         raise
     if not settings.keep_archives:
         target.unlink()
-    # A few members tell later runs whether the destination still holds them.
+    # Log a few members, so later runs can check that the extracted files still exist.
     return {"bytes": size, "members": len(members), "some": members[:: -(-len(members) // 4)]}
 
 
 def _without_answer(item: Item, servers: Iterable[tuple[str, int]]) -> str:
-    """What it means that an item's server did not answer: a lost network is no fault of the item.
+    """Classify a connection failure, so that a network outage does not mark items as failed.
 
-    Returns:
-        ``failed`` if another server of the list answers; ``left`` if this one does again; else ``stopped``.
+    Returns ``left`` if the item's server is back, ``failed`` if only other servers respond, and ``stopped`` otherwise.
     """
-    own = server_of(item.url)
-    if someone_answers([own]):
+    item_server = server_of(item.url)
+    if someone_answers([item_server]):
         return "left"
-    return "failed" if someone_answers(server for server in servers if server != own) else "stopped"
+    return "failed" if someone_answers(server for server in servers if server != item_server) else "stopped"
 
 
 def _settle(
     item: Item, session: Session, ffmpeg: Callable[[], str], servers: Sequence[tuple[str, int]]
 ) -> dict[str, Any]:
-    """Fetch an item; return its line for the ledger, or why it gets none (``left``, ``refused``, ``stopped``).
-
-    ``servers`` are some of the list.
-    """
+    """Download an item and return its outcome. Only ``done`` and ``failed`` outcomes go into the ledger."""
     status, details = "done", {}
     try:
         session.wait()
@@ -91,7 +87,7 @@ def _settle(
         status = "failed" if error.errno in OF_THE_ITEM else "stopped"
         details = {"cause": f"{error}{'. Make room' if is_full(error) else ''}"}
     if status == "failed" and session.stop.is_set():
-        # A signal to the whole group ends ffmpeg too, which says nothing about the video.
+        # A process-group signal also kills ffmpeg, which does not mean the video is bad.
         status, details = "stopped", {"cause": "It was stopped"}
     session.refusals = session.refusals + 1 if status == "refused" else 0
     if session.refusals >= REFUSALS_BEFORE_STOP:
@@ -121,84 +117,86 @@ def run_download(
     retry_failed: bool = False,
     stop: threading.Event | None = None,
 ) -> dict[str, Any]:
-    """Run the stage; write its summary; return it.
+    """Download all items, then write and return the summary.
 
     Args:
-        name: the download's name in the configuration.
-        download: what to fetch.
-        output: ``summary.json``. The ledger lies in the destination, so that another output fetches nothing again.
-        ffmpeg: gives the executable that cuts clips; asked for only by kind ``youtube``.
-        retry_failed: try again what failed in earlier runs.
-        stop: set from outside to end the stage.
+        name: Name of the download in the config.
+        download: Download config.
+        output: Path of ``summary.json``. The ledger is kept in the destination, so changing ``output`` does not trigger
+            new downloads.
+        ffmpeg: Returns the ffmpeg executable. Only called for kind ``youtube``.
+        retry_failed: Whether to retry items that failed in previous runs.
+        stop: Event that interrupts the download.
 
     Raises:
-        UserError: a list is malformed, the disk is full, items do not fit on it, the site refuses, or the stage was
-            stopped. What was fetched stays, and the same command continues. The summary is not written then.
+        UserError: If a URL list is malformed, disk space runs out, the site blocks the client or the download is
+            interrupted. No summary is written, and rerunning the command resumes.
     """
     session = Session(download, stop or threading.Event())
-    path, earlier = session.root / f".{name}.outcomes.jsonl", output.with_name("outcomes.jsonl")
+    ledger_path, legacy_path = session.root / f".{name}.outcomes.jsonl", output.with_name("outcomes.jsonl")
     with (
         artifact_lock(output),
-        # Others may fetch the same to the same folder from an output of their own.
+        # Jobs with different outputs may download to the same destination.
         artifact_lock(session.root / name),
         ExitStack() as files,
     ):
-        if earlier.is_file() and not path.exists():
-            # An earlier version kept it there; to fetch its archives again would cost days.
-            shutil.move(earlier, path)
-        ledger = files.enter_context(open(path, "a+", encoding="utf-8", errors="replace"))
+        if legacy_path.is_file() and not ledger_path.exists():
+            # Migrate the ledger from its old location, since downloading the archives again could take days.
+            shutil.move(legacy_path, ledger_path)
+        ledger = files.enter_context(open(ledger_path, "a+", encoding="utf-8", errors="replace"))
         items = read_items(download, lambda source: _text_of(source, session, output.with_name("urls.txt")))
-        # The ledger holds what the destination does not show: extracted archives, and failures with their causes.
-        known: dict[str, dict[str, Any]] = {}
+        # The ledger tracks what the files alone do not show: extracted archives and failure causes.
+        outcomes: dict[str, dict[str, Any]] = {}
         ledger.seek(0)
         for line in ledger:
-            # A killed run leaves an incomplete last line, a power cut zeros, a disk changed bits: such an item is
-            # fetched again.
+            # Skip lines corrupted by a kill, power loss or bit rot. Those items are downloaded again.
             with suppress(ValueError, KeyError, TypeError):
                 outcome = parse_json(line)
-                # An earlier version wrote no checksums.
+                # Older ledgers have no checksums.
                 if is_sealed(outcome) or CHECKSUM not in outcome:
-                    known[outcome["key"]] = outcome
+                    outcomes[outcome["key"]] = outcome
 
         def is_there(key: str) -> bool:
             if download.kind != "archives":
                 return (session.root / key).is_file()
-            outcome = known.get(key, {})
-            # The destination may be another one by now, or may have been emptied. An earlier version named no members.
-            some = outcome.get("some", [])
+            outcome = outcomes.get(key, {})
+            # The destination may have been changed or emptied. Older ledgers list no members.
+            sample_members = outcome.get("some", [])
             return outcome.get("status") == "done" and (
-                not some or any((session.root / member).is_file() for member in some)
+                not sample_members or any((session.root / member).is_file() for member in sample_members)
             )
 
-        failed = {key for key in known if known[key]["status"] == "failed"} - (set(items) if retry_failed else set())
-        waiting = [item for key, item in items.items() if key not in failed and not is_there(key)]
+        failed = {key for key in outcomes if outcomes[key]["status"] == "failed"} - (
+            set(items) if retry_failed else set()
+        )
+        pending = [item for key, item in items.items() if key not in failed and not is_there(key)]
         servers = list(dict.fromkeys(server_of(item.url) for item in items.values()))[:MOST_SERVERS]
         with (
-            Progress(f"download {name}", len(items), "items", initial=len(items) - len(waiting)) as progress,
+            Progress(f"download {name}", len(items), "items", initial=len(items) - len(pending)) as progress,
             ThreadPoolExecutor(download.workers) as pool,
         ):
-            left = []
+            deferred = []
             try:
-                for future in as_completed([pool.submit(_settle, item, session, ffmpeg, servers) for item in waiting]):
+                for future in as_completed([pool.submit(_settle, item, session, ffmpeg, servers) for item in pending]):
                     outcome = future.result()
                     if outcome["status"] in ("done", "failed"):
-                        known[outcome["key"]] = outcome
-                        ledger.write(f"\n{json.dumps(sealed(outcome))}\n")  # begin a new line after an incomplete one
+                        outcomes[outcome["key"]] = outcome
+                        ledger.write(f"\n{json.dumps(sealed(outcome))}\n")  # the previous line may be truncated
                         ledger.flush()
                         os.fsync(ledger.fileno())
                     else:
-                        left.append(f"{outcome['key']}: {outcome['cause']}")
+                        deferred.append(f"{outcome['key']}: {outcome['cause']}")
                     progress.advance()
             finally:
-                session.stop.set()  # after an error the other workers end at their next chunk
+                session.stop.set()  # on error, stop the other workers at their next chunk
         num_done = sum(map(is_there, items))
-        if left:
+        if deferred:
             raise UserError(
-                f"download {name}: {num_done} of {len(items)} items are there. {session.ended or left[0]}. "
+                f"download {name}: {num_done} of {len(items)} items are there. {session.ended or deferred[0]}. "
                 "Run the same command again: it goes on from here."
             )
         failures = [
-            {"path": key, "url": item.url, "cause": known[key]["cause"]}
+            {"path": key, "url": item.url, "cause": outcomes[key]["cause"]}
             for key, item in sorted(items.items())
             if not is_there(key)
         ]
