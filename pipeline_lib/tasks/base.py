@@ -1,9 +1,8 @@
-"""A task: what is predicted for a sample, how predictions are stored, and how they are judged.
+"""The task interface: how predictions are computed, stored and evaluated.
 
-The trainer, the loader, the stage `evaluate` and the report know only this interface. Everything that belongs to a task
-is in its folder: ``task.py`` predicts, ``metrics.py`` judges a file of predictions, ``combination.py`` combines several
-files to an ensemble, ``presentation.py`` shows the results. ``configuration.tasks`` declares what it needs from the
-rest of the pipeline.
+The trainer, the data loader, the `evaluate` stage and the report use only this interface. Each task has its own folder:
+``task.py`` runs inference, ``metrics.py`` evaluates a predictions file, ``combination.py`` builds ensembles and
+``presentation.py`` formats results. ``configuration.tasks`` declares what a task needs from the pipeline.
 """
 
 import importlib
@@ -21,69 +20,64 @@ from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 
 
 class PredictionPart(AbstractContextManager["PredictionPart"], Protocol):
-    """An unfinished file of predictions, which continues after the videos that an interrupted run had finished.
+    """A partially written predictions file that can be resumed after an interruption.
 
     Attributes:
-        done: ids of the videos that it holds.
-        resumed: how many an interrupted run had finished.
+        done: ids of the videos stored so far.
+        resumed: number of videos recovered from an interrupted run.
     """
 
     done: set[str]
     resumed: int
 
     def append(self, id: str, found: VideoOutputs) -> None:
-        """Store the predictions for one video; when this returns, a kill of the process does not lose them."""
+        """Store one video's predictions. Once this returns, they survive a killed process."""
         ...
 
     def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
-        """Write the final file atomically, with what the index says is true of its videos; remove the part."""
+        """Write the final file atomically, with ground truth from ``index``, and remove the partial file."""
         ...
 
 
 class Task(Protocol):
-    """One task."""
+    """Interface that every task implements."""
 
     name: str
 
     def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
-        """The samples of some videos; the arguments are those of ``ProtocolClips``."""
+        """Build the evaluation dataset. Arguments are passed to ``ProtocolClips``."""
         ...
 
     def forward(self, network: nn.Module, seen: str) -> Forward:
-        """From a batch of clips to one prediction per clip, on the CPU.
+        """Return a function that maps a batch to one prediction per clip, on the CPU.
 
-        Args:
-            network: in evaluation mode.
-            seen: the modality that it sees.
+        ``network`` must be in eval mode, and ``seen`` is its input modality.
         """
         ...
 
     def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
-        """Refuse videos that a network cannot be judged on.
+        """Raise ``UserError`` if the model cannot be evaluated on these videos.
 
         Args:
-            known: the classes that the network was trained on.
-            index: the videos.
-            origin: the weights and the dataset, for the message.
-
-        Raises:
-            UserError: the network was not trained to predict this.
+            known: classes the model was trained on.
+            index: videos to evaluate.
+            origin: description of the weights and dataset, for the error message.
         """
         ...
 
     def open_part(self, final: Path, origin: str, classes: Sequence[str]) -> PredictionPart:
-        """The unfinished file of predictions; ``origin`` is the digest of what it is made from."""
+        """Open or resume a partial predictions file. ``origin`` is the cache key of its inputs."""
         ...
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
-        """Figures of a validation during training, summed over videos, by the code that judges a file.
+        """Compute validation metrics, summed over videos, with the same code as the final evaluation.
 
-        ``loss`` decides which checkpoint is the best. ``videos`` is how many were judged, if some could not be.
+        ``loss`` selects the best checkpoint. Tasks that may skip videos return the number evaluated as ``videos``.
         """
         ...
 
 
 def load_task(name: str) -> Task:
-    """A task by its name, which is that of a folder in ``pipeline_lib/tasks``."""
+    """Load a task by the name of its folder in ``pipeline_lib/tasks``."""
     task: Task = importlib.import_module(f"pipeline_lib.tasks.{name}.task").TASK
     return task

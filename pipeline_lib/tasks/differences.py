@@ -1,4 +1,4 @@
-"""The difference between two experiments, and how much of it may be chance."""
+"""The difference in a metric between two experiments, with its confidence interval."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -11,16 +11,16 @@ from scipy.special import ndtri, stdtrit
 NUM_RESAMPLES = 10_000
 DRAWS_AT_ONCE = 1 << 24
 LEAST_GROUPS = 3
-"""Two groups often gain equally many videos by chance, which would give an interval without any width."""
+"""With only two groups, equal gains are common by chance and would give a zero-width interval."""
 
 
 @dataclass(frozen=True)
 class ResampledGroups:
-    """What a bootstrap draws: whole groups of videos, because videos of one source are recognized or mistaken together.
+    """Units of a cluster bootstrap. Videos from one source have correlated errors, so they form a group.
 
     Attributes:
-        names: of the groups; a video without one is a group of its own, under its id.
-        of_videos: int (N,), the place of each video's group among the names.
+        names: group names. An ungrouped video is its own group, named by its id.
+        of_videos: int (N,), index of each video's group in ``names``.
     """
 
     names: tuple[str, ...]
@@ -28,41 +28,36 @@ class ResampledGroups:
 
     @classmethod
     def of(cls, ids: Sequence[str], groups: Mapping[str, str] | None = None) -> "ResampledGroups":
-        """Those of some videos. With fewer than ``LEAST_GROUPS`` groups each video is drawn alone.
-
-        Args:
-            ids: of the videos.
-            groups: id → group, of the videos that have one.
-        """
-        own = [groups.get(id, id) for id in ids] if groups else ids
-        if len(set(own)) < LEAST_GROUPS:
-            own = ids
-        places = {name: place for place, name in enumerate(dict.fromkeys(own))}
-        return cls(tuple(places), np.array([places[name] for name in own], dtype=np.int64))
+        """Group ``ids`` by ``groups`` (id → group), or use single videos if there are fewer than ``LEAST_GROUPS``."""
+        names = [groups.get(id, id) for id in ids] if groups else ids
+        if len(set(names)) < LEAST_GROUPS:
+            names = ids
+        indices = {name: i for i, name in enumerate(dict.fromkeys(names))}
+        return cls(tuple(indices), np.array([indices[name] for name in names], dtype=np.int64))
 
 
 @dataclass(frozen=True)
 class Difference:
-    """The mean over the runs of the first minus that of the second, with its 95 % interval, in the figure's unit.
+    """Difference of two experiments' means over runs (first − second) with its 95% CI, in the metric's unit.
 
-    Videos and training runs are two sources of chance. What the videos do is known from a bootstrap, what the runs do
-    from their standard deviation; the two are added as Zou and Donner do ("Construction of confidence intervals about
-    effect measures", Statistics in Medicine 2008). A bootstrap over two or three runs would call a difference clear
-    where there is none in one of five cases.
+    There are two sources of variance: videos, estimated by bootstrap, and training runs, estimated from their standard
+    deviation. They are combined following Zou and Donner ("Construction of confidence intervals about effect measures",
+    Statistics in Medicine 2008). Bootstrapping over two or three runs instead would give a false positive rate of about
+    20%.
 
     Attributes:
         mean: the difference.
-        below: from the mean to the lower end of the bootstrap's interval over the videos, ≥ 0.
-        above: from the mean to its upper end, ≥ 0.
-        num_videos: that both judged, of all splits.
-        num_first: runs of the first, on a split.
-        num_second: those of the second.
-        paired: whether they have the same seeds.
-        error: standard error of the mean over the runs; 0 where nothing is known of it: with one run each.
-        degrees: of freedom of ``error``.
-        num_splits: over which the difference is a mean.
-        degrees_of_groups: of freedom of ``below`` and ``above``; infinite where single videos were drawn.
-        resampled: the names of what the bootstrap drew; empty where they are not known.
+        below: distance from the mean to the lower end of the bootstrap interval over videos, ≥ 0.
+        above: distance from the mean to its upper end, ≥ 0.
+        num_videos: number of videos evaluated by both, summed over splits.
+        num_first: runs of the first experiment per split.
+        num_second: runs of the second experiment per split.
+        paired: whether the runs have the same seeds.
+        error: standard error over runs, or 0 with one run each.
+        degrees: degrees of freedom of ``error``.
+        num_splits: number of splits averaged.
+        degrees_of_groups: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
+        resampled: names of the resampled groups, or empty if unknown.
     """
 
     mean: float
@@ -88,22 +83,22 @@ class Difference:
         paired: bool = True,
         resampled: ResampledGroups | None = None,
     ) -> "Difference":
-        """That of two experiments on one split.
+        """Compute the difference on one split.
 
         Args:
-            first: (R1,), the figure of each run on all videos.
-            second: (R2,).
-            draws: the difference of the means over the runs in a bootstrap's resamples of the videos.
-            num_videos: N.
-            paired: run k of both has the same seed (R1 = R2), so that what they share is no difference.
-            resampled: what the bootstrap drew; None: single videos, which no other split has.
+            first: (R1,), the metric of each run on all videos.
+            second: (R2,), the same for the other experiment.
+            draws: difference of the means over runs in each bootstrap resample of the videos.
+            num_videos: number of videos.
+            paired: whether run k of both has the same seed (R1 = R2), so that seed effects cancel.
+            resampled: bootstrap groups. None means single videos that no other split contains.
         """
         mean, (low, high) = float(first.mean() - second.mean()), interval(draws)
         samples = [first - second] if paired else [first, second]
-        known = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) > 1]
+        variances = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) > 1]
         names = frozenset(resampled.names if resampled else ())
         degrees = len(names) - 1 if 0 < len(names) < num_videos else math.inf
-        # A bootstrap's variance divides by the number of groups, and the unbiased one by one less.
+        # Bessel's correction: the bootstrap variance divides by n groups instead of n − 1.
         unbiased = math.sqrt(1 + 1 / degrees)
         return cls(
             mean=mean,
@@ -113,98 +108,95 @@ class Difference:
             num_first=len(first),
             num_second=len(second),
             paired=paired,
-            error=math.sqrt(sum(squared for squared, _ in known)),
-            degrees=_degrees_of_sum(known),
+            error=math.sqrt(sum(variance for variance, _ in variances)),
+            degrees=_degrees_of_sum(variances),
             degrees_of_groups=degrees,
             resampled=names,
         )
 
     @classmethod
     def of_splits(cls, found: "Sequence[Difference]") -> "Difference":
-        """The mean over the splits of a dataset, which are all that there are.
+        """Average over a dataset's splits, which are treated as fixed rather than sampled.
 
-        Splits that judge some of the same videos err together. A group is taken to favor the first experiment
-        equally in every split that has it, which is the most that it can do.
+        Splits that share videos have correlated errors. We conservatively assume that a group has the same effect in
+        every split that contains it.
         """
         if len(found) == 1:
             return found[0]
-        names = [one.resampled for one in found]
+        names = [split.resampled for split in found]
         correlation = np.array([[len(a & b) / math.sqrt(len(a) * len(b) or 1) for a in names] for b in names])
         np.fill_diagonal(correlation, 1.0)
-        degrees = _degrees_of_sum([((one.below + one.above) ** 2, one.degrees_of_groups) for one in found])
-        below, above = np.array([[one.below, one.above] for one in found]).T / len(found)
+        degrees = _degrees_of_sum([((split.below + split.above) ** 2, split.degrees_of_groups) for split in found])
+        below, above = np.array([[split.below, split.above] for split in found]).T / len(found)
         return cls(
-            mean=float(np.mean([one.mean for one in found])),
+            mean=float(np.mean([split.mean for split in found])),
             below=math.sqrt(below @ correlation @ below),
             above=math.sqrt(above @ correlation @ above),
-            num_videos=sum(one.num_videos for one in found),
-            num_first=min(one.num_first for one in found),
-            num_second=min(one.num_second for one in found),
-            paired=all(one.paired for one in found),
-            error=math.hypot(*(one.error for one in found)) / len(found),
-            degrees=_degrees_of_sum([(one.error**2, one.degrees) for one in found]),
+            num_videos=sum(split.num_videos for split in found),
+            num_first=min(split.num_first for split in found),
+            num_second=min(split.num_second for split in found),
+            paired=all(split.paired for split in found),
+            error=math.hypot(*(split.error for split in found)) / len(found),
+            degrees=_degrees_of_sum([(split.error**2, split.degrees) for split in found]),
             num_splits=len(found),
-            # Splits that share all their groups know no more than one of them.
+            # Splits that share all their groups have the degrees of freedom of a single split.
             degrees_of_groups=max(1.0, degrees * len(found) / correlation.sum()),
             resampled=frozenset().union(*names),
         )
 
     @property
     def _expansion(self) -> float:
-        """Student's quantile over the normal one, which is that of a bootstrap: few groups say little of others.
+        """Ratio of the t to the normal quantile, which widens the bootstrap interval when there are few groups.
 
-        Hesterberg, "What teachers should know about the bootstrap", The American Statistician 2015: the expanded
-        percentile interval.
+        This is the expanded percentile interval of Hesterberg, "What teachers should know about the bootstrap", The
+        American Statistician 2015.
         """
         degrees = self.degrees_of_groups
         return 1.0 if math.isinf(degrees) else float(stdtrit(degrees, 0.975) / ndtri(0.975))
 
     @property
     def of_training(self) -> float:
-        """Half the interval over the training runs alone: Student's quantile times their standard error."""
+        """Half-width of the t interval over training runs alone."""
         return float(stdtrit(self.degrees, 0.975)) * self.error if self.degrees else 0.0
 
     @property
     def low(self) -> float:
-        """The lower end of the 95 % interval."""
+        """Lower end of the 95% CI."""
         return self.mean - math.hypot(self._expansion * self.below, self.of_training)
 
     @property
     def high(self) -> float:
-        """Its upper end."""
+        """Upper end of the 95% CI."""
         return self.mean + math.hypot(self._expansion * self.above, self.of_training)
 
     @property
     def over(self) -> str:
-        """What the interval is over."""
+        """Description of the sources of variance that the CI covers."""
         fewer, more = sorted((self.num_first, self.num_second))
         videos = "videos" if math.isinf(self.degrees_of_groups) else "groups of videos"
         if more == 1:
-            found = f"{videos}; one training run each"
+            sources = f"{videos}; one training run each"
         elif fewer > 1:
-            found = f"training runs and {videos}"
+            sources = f"training runs and {videos}"
         else:
-            found = f"{videos} and the {more} training runs of one; one run of the other"
-        return found if self.num_splits == 1 else f"{found}; mean of {self.num_splits} splits"
+            sources = f"{videos} and the {more} training runs of one; one run of the other"
+        return sources if self.num_splits == 1 else f"{sources}; mean of {self.num_splits} splits"
 
     def as_data(self) -> dict[str, Any]:
-        """Plain data for JSON."""
+        """Return a JSON-serializable dict."""
         names = ("mean", "low", "high", "num_videos", "num_first", "num_second", "paired", "num_splits")
         return {name: getattr(self, name) for name in names}
 
 
 def _degrees_of_sum(known: Sequence[tuple[float, float]]) -> float:
-    """Welch's and Satterthwaite's degrees of freedom of a sum of squared standard errors, each with its own.
-
-    Of two runs beside five, or of splits on one of which runs differ most, less is known than all runs together say.
-    """
-    total = sum(squared for squared, _ in known)
-    doubt = sum(squared**2 / degrees for squared, degrees in known if squared)
-    return total**2 / doubt if doubt else float(sum(degrees for _, degrees in known))
+    """Return the Welch-Satterthwaite degrees of freedom for (squared standard error, degrees of freedom) pairs."""
+    total = sum(variance for variance, _ in known)
+    denominator = sum(variance**2 / degrees for variance, degrees in known if variance)
+    return total**2 / denominator if denominator else float(sum(degrees for _, degrees in known))
 
 
 def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]:
-    """The percentile interval of a bootstrap's resamples; draws without a figure (NaN) are left out."""
+    """Return the percentile interval of bootstrap resamples, ignoring NaNs."""
     low, high = np.nanquantile(draws, [(1 - confidence) / 2, (1 + confidence) / 2])
     return float(low), float(high)
 
@@ -212,13 +204,13 @@ def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]
 def difference_of_videos(
     first: np.ndarray, second: np.ndarray, paired: bool = True, resampled: ResampledGroups | None = None
 ) -> Difference:
-    """mean(first) − mean(second), with its interval over videos and training runs.
+    """Compute mean(first) − mean(second) with its CI over videos and training runs.
 
     Args:
-        first: (R1, N) one figure per run and video.
-        second: (R2, N) on the same videos.
-        paired: run k of both has the same seed.
-        resampled: of these videos; None draws each alone.
+        first: (R1, N), the metric per run and video.
+        second: (R2, N), on the same videos.
+        paired: whether run k of both has the same seed.
+        resampled: bootstrap groups. None resamples single videos.
     """
     values = first.mean(axis=0) - second.mean(axis=0)
     draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
@@ -226,22 +218,17 @@ def difference_of_videos(
 
 
 def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:
-    """The mean over the videos in bootstrap resamples of their groups, (NUM_RESAMPLES,); the seed is fixed.
-
-    Args:
-        values: (N,) one per video.
-        of_videos: int (N,), the number of each video's group, from 0 and without gaps.
-    """
+    """Return (NUM_RESAMPLES,) cluster-bootstrap means of ``values``, with a fixed seed. Group ids are 0 … G − 1."""
     groups = np.stack([np.bincount(of_videos, values), np.bincount(of_videos)], axis=1)
-    # Groups of equal sum and size are alike, so that memory is needed for the distinct ones alone.
+    # Groups with the same sum and size are interchangeable, so keep only the distinct ones.
     distinct, counts = np.unique(groups, axis=0, return_counts=True)
-    random, shares = np.random.default_rng(0), counts / len(groups)
-    # Some resamples at a time: figures that are no mere right or wrong have a value for each video.
-    at_once = max(1, DRAWS_AT_ONCE // len(distinct))
+    rng, probs = np.random.default_rng(0), counts / len(groups)
+    # Work in chunks to bound memory: a continuous metric has a distinct value per video.
+    chunk_size = max(1, DRAWS_AT_ONCE // len(distinct))
     totals = np.concatenate(
         [
-            random.multinomial(len(groups), shares, size=min(at_once, NUM_RESAMPLES - done)) @ distinct
-            for done in range(0, NUM_RESAMPLES, at_once)
+            rng.multinomial(len(groups), probs, size=min(chunk_size, NUM_RESAMPLES - done)) @ distinct
+            for done in range(0, NUM_RESAMPLES, chunk_size)
         ]
     )
     means: np.ndarray = totals[:, 0] / totals[:, 1]

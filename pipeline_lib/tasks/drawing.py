@@ -1,7 +1,7 @@
-"""Drawings: what one is, and how it becomes inline SVG whose colors follow the page's light or dark theme.
+"""Plot types and their conversion to inline SVG that follows the page's light or dark theme.
 
-Text and axes are drawn in a marker color, nearly black, which ``currentColor`` replaces in a page; the lines' colors
-are readable on light and dark. There are no dates and no random ids, so that equal data gives equal bytes.
+Text and axes use a near-black placeholder color that is replaced with ``currentColor``. Line colors are legible on both
+backgrounds. The SVG has no dates or random ids, so the output is reproducible byte for byte.
 """
 
 import base64
@@ -17,14 +17,14 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 INK = "#010203"
-# Okabe & Ito's colors for the color-blind, made darker or lighter to be readable on white and on near-black.
+# The Okabe-Ito colorblind-safe palette, adjusted to be legible on white and near-black.
 COLORS = ("#3b82d6", "#e0782f", "#2e9e6b", "#c05bb5", "#c9a227", "#d1495b", "#5fb3d9", "#8a8f98")
 
 STYLE: Any = {
     "svg.fonttype": "none",
     "font.family": "sans-serif",
     "font.size": 10,
-    # Names of classes are no formulas, though they may have dollar signs.
+    # Class names may contain dollar signs.
     "text.parse_math": False,
     "axes.edgecolor": INK,
     "axes.labelcolor": INK,
@@ -47,12 +47,12 @@ Source = TypeVar("Source")
 
 
 class Drawn(NamedTuple):
-    """One picture.
+    """A rendered plot.
 
     Attributes:
-        figure: drawn with ``STYLE``.
-        title: what it shows, in a few words, for screen readers.
-        caption: what a reader must know besides; it stands below.
+        figure: created with ``STYLE``.
+        title: short description for screen readers.
+        caption: text shown below the plot.
     """
 
     figure: Figure
@@ -62,13 +62,13 @@ class Drawn(NamedTuple):
 
 @dataclass(frozen=True)
 class Drawing(Generic[Source]):
-    """A kind of picture that is made from results.
+    """A type of plot that can be made from results.
 
     Attributes:
-        name: that ``python -m pipeline_lib figure`` knows it by.
-        place: anchor of the section of the report that it stands in.
-        needs: what the results must have, in words.
-        draw: makes its pictures; none from results that do not have what it needs.
+        name: its name in ``python -m pipeline_lib figure``.
+        place: anchor of the report section it belongs to.
+        needs: description of the results it requires.
+        draw: returns the plots, or none if the required results are missing.
     """
 
     name: str
@@ -78,7 +78,7 @@ class Drawing(Generic[Source]):
 
 
 def _smaller(found: re.Match[str]) -> str:
-    """A picture in a page, as JPEG where that takes half the room: a photograph."""
+    """Re-encode an embedded PNG as JPEG if that at least halves its size, as it does for photos."""
     png = base64.b64decode(found[1])
     buffer = io.BytesIO()
     Image.open(io.BytesIO(png)).convert("RGB").save(buffer, "JPEG", quality=88, subsampling=0)
@@ -87,10 +87,10 @@ def _smaller(found: re.Match[str]) -> str:
 
 
 def svg(figure: Figure, name: str, description: str) -> Markup:
-    """The figure as an SVG element that fits the page's width; screen readers read ``description``."""
+    """Render a figure as a responsive SVG element, with ``description`` as its accessible title."""
     buffer = io.StringIO()
     with mpl.rc_context({"svg.hashsalt": name, "svg.fonttype": "none"}):
-        # Tight, so that a long name at the side is not cut off.
+        # The tight bounding box keeps long labels from being clipped.
         metadata = {"Date": None, "Creator": None}
         figure.savefig(buffer, format="svg", transparent=True, metadata=metadata, bbox_inches="tight", pad_inches=0.05)
     text = buffer.getvalue()

@@ -1,4 +1,4 @@
-"""The modules of a task by its name, and what it does with files of predictions without a network."""
+"""Lookup of task modules by name, and operations on predictions files that need no model."""
 
 import importlib
 from collections.abc import Callable, Mapping
@@ -14,32 +14,28 @@ from pipeline_lib.errors import UserError
 
 
 def task_module(task: str) -> str:
-    """The module of a task that predicts."""
+    """Return the name of a task's inference module."""
     return f"pipeline_lib.tasks.{task}.task"
 
 
 def metrics_module(task: str) -> str:
-    """The module that judges a task's predictions."""
+    """Return the name of a task's metrics module."""
     return f"pipeline_lib.tasks.{task}.metrics"
 
 
 def combination_module(task: str) -> str:
-    """The module that combines a task's predictions."""
+    """Return the name of a task's ensembling module."""
     return f"pipeline_lib.tasks.{task}.combination"
 
 
 def judged_manifest(record: Record) -> str:
-    """Digest of the manifest whose videos a file of predictions judges; empty when unknown."""
-    named = {**record.get("inputs", {}), **record.get("beside", {})}
-    return next((str(value) for name, value in named.items() if name.startswith("manifests/")), "")
+    """Return the digest of the manifest that the predictions were made on, or "" if unknown."""
+    inputs = {**record.get("inputs", {}), **record.get("beside", {})}
+    return next((str(value) for name, value in inputs.items() if name.startswith("manifests/")), "")
 
 
 def task_of(predictions: Path) -> str:
-    """The task whose predictions a file holds.
-
-    Raises:
-        UserError: it is not a file of predictions.
-    """
+    """Return the task of a predictions file. Raise ``UserError`` for any other file."""
     with damage_named(predictions, "the rules evaluate_run and ensemble make it"):
         task = (require_record(predictions).get("parameters") or {}).get("task")
     if task not in TASKS:
@@ -48,56 +44,48 @@ def task_of(predictions: Path) -> str:
 
 
 class Wanted(NamedTuple):
-    """What of some predictions is written as text: ``top`` classes of each video or box.
-
-    ``actions`` is AVA's label map, for its official script.
-    """
+    """Export options: the ``top`` classes per video or box, and AVA's label map ``actions`` for its format."""
 
     top: int
     actions: Path | None = None
 
 
 def write_text(predictions: Path, output: Path, form: str, wanted: Wanted) -> int:
-    """Write a file of predictions as text, in one of the ``FORMS`` of its task; returns for how many videos.
+    """Export predictions in one of their task's ``FORMS`` and return the number of videos written.
 
     Raises:
-        UserError: the task has no such form, or the form needs something that is not given.
+        UserError: the task has no such format, or a required option is missing.
     """
     task = task_of(predictions)
     module = f"pipeline_lib.tasks.{task}.predictions"
-    forms: Mapping[str, Callable[[Path, Path, Wanted], int]] = {}
+    exporters: Mapping[str, Callable[[Path, Path, Wanted], int]] = {}
     if find_spec(module) is not None:
-        forms = importlib.import_module(module).FORMS
-    if form not in forms:
-        known = f"are written as {' or '.join(forms)}" if forms else "have no form as text"
-        raise UserError(f"--form {form}: predictions of the task `{task}` {known}.")
-    return forms[form](predictions, output, wanted)
+        exporters = importlib.import_module(module).FORMS
+    if form not in exporters:
+        supported = f"are written as {' or '.join(exporters)}" if exporters else "have no form as text"
+        raise UserError(f"--form {form}: predictions of the task `{task}` {supported}.")
+    return exporters[form](predictions, output, wanted)
 
 
 def check_predictions(predictions: Path) -> None:
-    """Read a file of predictions as a whole, some at a time.
-
-    Raises:
-        UserError: it is missing.
-        DamageError: it is not as it was written.
-    """
+    """Verify all checksums of a predictions file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
     importlib.import_module(f"pipeline_lib.tasks.{task_of(predictions)}.scores").check(predictions)
 
 
 def figures_of(task: str, predictions: Path) -> dict[str, Any]:
-    """The content of ``metrics.json`` for a file of predictions: ``metrics`` (name → number), counts, and the rest.
+    """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details.
 
     Raises:
-        UserError: the file cannot be read, or holds nothing to judge.
+        UserError: the file is unreadable or has nothing to evaluate.
     """
-    figures: Callable[[Path], dict[str, Any]] = importlib.import_module(metrics_module(task)).figures
-    return figures(predictions)
+    compute_metrics: Callable[[Path], dict[str, Any]] = importlib.import_module(metrics_module(task)).figures
+    return compute_metrics(predictions)
 
 
 def combine(task: str, members: Mapping[str, Path], output: Path, record: Record, average: Averaged) -> None:
-    """Write the predictions of an ensemble from its members' files.
+    """Write an ensemble's predictions from its members' files.
 
     Raises:
-        UserError: the members have other classes, or no sample in common.
+        UserError: the members have different classes or no sample in common.
     """
     importlib.import_module(combination_module(task)).combine(members, output, record, average)

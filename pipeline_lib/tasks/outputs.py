@@ -1,4 +1,4 @@
-"""A network's outputs for the clips of many videos, yielded video by video, for everything that judges a network."""
+"""Batched inference over clips, with the outputs regrouped by video."""
 
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
@@ -11,14 +11,17 @@ from pipeline_lib.clips.protocol_clips import ProtocolClips
 from pipeline_lib.clips.sampling import ClipRequest
 
 Forward = Callable[[dict[str, torch.Tensor]], Any]
-"""A batch as ``to_network_input`` gives it → a sequence (or a tensor) of one output per clip, on the CPU."""
+"""Maps a batch from ``to_network_input`` to a sequence or tensor with one output per clip, on the CPU."""
 
 
 class VideoOutputs(NamedTuple):
-    """A network's outputs for the clips of one video.
+    """Model outputs for the clips of one video.
 
-    ``row`` is the video's in the index; ``requests`` its clips, the ``num_crops`` crops of one start after each other;
-    ``outputs`` one output a clip, in the same order.
+    Attributes:
+        row: row of the video in the index.
+        requests: its clips, with the crops of each start frame consecutive.
+        num_crops: crops per start frame.
+        outputs: one per clip, in the same order.
     """
 
     row: int
@@ -34,24 +37,26 @@ def video_outputs(
     num_workers: int = 0,
     is_done: Callable[[int], bool] = lambda _: False,
 ) -> Iterator[VideoOutputs]:
-    """Compute the clips' outputs, at most a read ahead of the video that is yielded. Equal clips share one output.
+    """Run inference and yield each video as soon as its clips are done. Identical clips are computed once.
 
     Args:
-        clips: which videos, and which clips of each.
-        forward: computes a batch.
-        device: where it computes.
-        num_workers: processes that decode; 0 decodes in this one.
-        is_done: whether a video (by its row) is left out. It is computed all the same if others of its pass are not.
+        clips: the videos and their clips.
+        forward: computes one batch.
+        device: inference device.
+        num_workers: data loader workers. 0 decodes in the main process.
+        is_done: whether to skip the video at a row. It is still computed if it shares a forward pass with others.
     """
-    waiting: dict[int, dict[int, Any]] = {}
-    for places, read in clips.loader(num_workers, device, is_done):
-        for computed, batch in clips.passes(places, decoded(read, device)):
+    pending: dict[int, dict[int, Any]] = {}
+    for keys, loaded in clips.loader(num_workers, device, is_done):
+        for computed, batch in clips.passes(keys, decoded(loaded, device)):
             outputs = forward(to_network_input(batch, device))
             for (row, clip), output in zip(computed, outputs, strict=True):
-                waiting.setdefault(row, {})[clip] = output
-        for row in dict.fromkeys(row for row, _ in places):
-            firsts = clips.firsts(row)
-            if len(waiting[row]) == len(set(firsts)):
-                found = waiting.pop(row)
+                pending.setdefault(row, {})[clip] = output
+        for row in dict.fromkeys(row for row, _ in keys):
+            source_clips = clips.firsts(row)
+            if len(pending[row]) == len(set(source_clips)):
+                by_clip = pending.pop(row)
                 if not is_done(row):
-                    yield VideoOutputs(row, clips.of(row), clips.num_crops, [found[first] for first in firsts])
+                    yield VideoOutputs(
+                        row, clips.of(row), clips.num_crops, [by_clip[source] for source in source_clips]
+                    )

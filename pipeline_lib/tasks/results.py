@@ -1,4 +1,4 @@
-"""How results are shown: an experiment's results over its runs, and what a task writes and draws about them."""
+"""Experiment results aggregated over runs, and the interface through which tasks present them."""
 
 import importlib
 import math
@@ -19,7 +19,7 @@ from pipeline_lib.tasks.drawing import Drawing
 
 @dataclass(frozen=True)
 class EvaluatedRun:
-    """One evaluated run of an experiment under one protocol: ``metrics.json``, and the file of its predictions."""
+    """One run under one protocol: the contents of its ``metrics.json`` and the path of its predictions."""
 
     split: int
     seed: int
@@ -27,13 +27,13 @@ class EvaluatedRun:
     predictions: Path
 
     def figure(self, name: str) -> float:
-        """A figure of ``metrics.json``; NaN if this run has none."""
+        """Return a metric, or NaN if this run lacks it."""
         return float(self.metrics["metrics"].get(name, math.nan))
 
 
 @dataclass
 class Result:
-    """An experiment under one protocol, over its runs."""
+    """All runs of an experiment under one protocol."""
 
     experiment: ReportedExperiment
     protocol: str
@@ -46,7 +46,7 @@ class Result:
 
     @property
     def task(self) -> str:
-        """The task by which the networks were judged."""
+        """The task that the models were evaluated on."""
         return str(self.runs[0].metrics["task"])
 
     @property
@@ -55,67 +55,62 @@ class Result:
         return sorted({run.split for run in self.runs})
 
     def mean(self, figure: str) -> float:
-        """Mean of a figure over the runs."""
+        """Return the mean of a metric over runs."""
         return float(np.mean([run.figure(figure) for run in self.runs]))
 
     def spread(self, figure: str) -> float | None:
-        """Sample standard deviation over the runs; None for a single one."""
+        """Return the sample standard deviation of a metric over runs, or None for a single run."""
         values = [run.figure(figure) for run in self.runs]
         return float(np.std(values, ddof=1)) if len(values) > 1 else None
 
     @property
     def manifest(self) -> str:
-        """Digest of the manifest behind the first run."""
+        """Manifest digest of the first run."""
         return str(self.runs[0].metrics["manifest"])
 
     @property
     def of_splits(self) -> list[EvaluatedRun]:
-        """The first run of each split: splits judge different videos, and runs of one split the same."""
+        """The first run of each split. Runs of the same split share their videos."""
         return list({run.split: run for run in reversed(self.runs)}.values())
 
     @property
     def num_videos(self) -> int:
-        """How many videos were evaluated, in all splits."""
+        """Number of evaluated videos, summed over splits."""
         return sum(int(run.metrics["num_videos"]) for run in self.of_splits)
 
     @property
     def counts(self) -> dict[str, int]:
-        """How many videos were listed, rejected, missing and evaluated, in all splits."""
-        found: Counter[str] = Counter()
+        """Numbers of listed, rejected, missing and evaluated videos, summed over splits."""
+        totals: Counter[str] = Counter()
         for run in self.of_splits:
-            found.update(run.metrics.get("counts", {}))
-        return dict(found)
+            totals.update(run.metrics.get("counts", {}))
+        return dict(totals)
 
 
 def runs_by_split(first: Result, second: Result) -> list[tuple[list[EvaluatedRun], list[EvaluatedRun]]]:
-    """The runs of both on each split that both have, by their seeds: splits judge different videos.
-
-    Raises:
-        UserError: they have no split in common.
-    """
+    """Return both experiments' runs, sorted by seed, for each common split. Raise ``UserError`` if there is none."""
     common = sorted({run.split for run in first.runs} & {run.split for run in second.runs})
     if not common:
         raise UserError(f"{first.name} and {second.name} have no split in common.")
-    ours, theirs = (
-        [sorted((run for run in one.runs if run.split == split), key=lambda run: run.seed) for split in common]
-        for one in (first, second)
+    first_runs, second_runs = (
+        [sorted((run for run in result.runs if run.split == split), key=lambda run: run.seed) for split in common]
+        for result in (first, second)
     )
-    return list(zip(ours, theirs, strict=True))
+    return list(zip(first_runs, second_runs, strict=True))
 
 
 @dataclass(frozen=True)
 class Column:
-    """A figure of ``metrics.json`` as a column of the result table.
+    """A metric as a column of the results table.
 
     Attributes:
-        name: in ``metrics.json``.
-        label: as the papers call it.
-        interval: names of the figures that bound it in one run, or None.
-        printed: whether papers print it.
-        best_of: so many guesses count. Of several guesses among as many classes one is always right, and the figure
-            says nothing.
-        unit: ``%`` of a share in [0, 1]; another figure is shown in its own unit.
-        rising: whether more is better.
+        name: key in ``metrics.json``.
+        label: name used in the papers.
+        interval: keys of the single-run CI bounds, or None.
+        printed: whether papers report it.
+        best_of: k of a top-k metric. It is hidden if there are at most k classes.
+        unit: ``%`` displays a fraction as a percentage. Other units are not scaled.
+        rising: whether higher is better.
     """
 
     name: str
@@ -127,42 +122,42 @@ class Column:
     rising: bool = True
 
     def says_something(self, metrics: Mapping[str, Any]) -> bool:
-        """Whether an evaluation has the figure, and it is worth a column."""
+        """Return whether an evaluation has this metric and it is not trivially 100%."""
         num_classes = int(metrics.get("num_classes", self.best_of + 1))
         return self.name in metrics["metrics"] and (self.best_of == 1 or self.best_of < num_classes)
 
     @property
     def factor(self) -> float:
-        """From the figure to what is shown."""
+        """Scale from stored to displayed values."""
         return 100.0 if self.unit == "%" else 1.0
 
     @property
     def places(self) -> int:
-        """Decimals that are shown."""
+        """Number of decimals displayed."""
         return 1 if self.unit == "%" else 3
 
     @property
     def with_unit(self) -> str:
-        """The label of an axis."""
+        """Axis label with the unit."""
         return f"{self.label}, {self.unit}"
 
     def shown(self, value: float) -> str:
-        """A value in the column's unit, without it; a dash where there is none."""
+        """Format an already scaled value without its unit, or a dash for NaN."""
         return "–" if math.isnan(value) else f"{value:.{self.places}f}"
 
     def signed(self, difference: float) -> str:
-        """A difference of two figures as it is shown, without its unit."""
+        """Scale and format a difference with its sign, without the unit."""
         return signed(self.factor * difference, self.places)
 
     @property
     def unit_of_difference(self) -> str:
-        """Points, of shares; else the unit."""
+        """Percentage points for percentages, otherwise the unit."""
         return "points" if self.unit == "%" else self.unit
 
 
 @dataclass(frozen=True)
 class PredictionComparison:
-    """Two files of predictions side by side: ``data`` for programs, ``text`` with that many details for people."""
+    """Comparison of two predictions files: JSON ``data``, and ``text(n)``, which lists up to n classes."""
 
     data: dict[str, Any]
     text: Callable[[int], str]
@@ -170,14 +165,14 @@ class PredictionComparison:
 
 @dataclass(frozen=True)
 class Mistake:
-    """A video that a network does not recognize.
+    """A misclassified video.
 
     Attributes:
-        id: of the video.
-        truth: what it shows.
-        prediction: what the network takes it for.
-        confidence: probability of that, in [0, 1].
-        of_truth: probability of what it shows, in [0, 1].
+        id: video id.
+        truth: ground-truth labels.
+        prediction: predicted class.
+        confidence: probability of the predicted class.
+        of_truth: highest probability of a ground-truth label.
     """
 
     id: str
@@ -189,7 +184,7 @@ class Mistake:
 
 @dataclass(frozen=True)
 class Mistakes:
-    """The most confident mistakes, how many there are in all, and of how many videos."""
+    """The most confident mistakes, with the total numbers of mistakes and videos."""
 
     most_confident: list[Mistake]
     num_wrong: int
@@ -198,7 +193,7 @@ class Mistakes:
 
 @dataclass(frozen=True)
 class Section:
-    """A part of the report: the anchor and the text of its link, and its HTML."""
+    """A report section with its anchor, link title and HTML."""
 
     anchor: str
     title: str
@@ -207,11 +202,11 @@ class Section:
 
 @dataclass(frozen=True)
 class TaskResults:
-    """What the drawings of a task are made from.
+    """Inputs of a task's plots.
 
     Attributes:
-        results: of the task, in the order of the report.
-        pairs: whose differences the report shows; both judge the same videos.
+        results: the task's results, in report order.
+        pairs: compared results, each pair evaluated on the same videos.
     """
 
     results: Sequence[Result]
@@ -219,22 +214,22 @@ class TaskResults:
 
 
 class Presentation(Protocol):
-    """How the results of a task are shown.
+    """Interface for presenting a task's results.
 
     Attributes:
-        columns: of the result table. The first one ranks and compares rows and stands at the top of the page.
-        drawings: of the task alone; ``reporting/drawings`` has those of every task.
+        columns: columns of the results table. The first is the primary metric, used for ranking and comparisons.
+        drawings: task-specific plots. The shared ones are in ``reporting/drawings``.
     """
 
     columns: tuple[Column, ...]
     drawings: tuple[Drawing[TaskResults], ...]
 
     def legend(self, columns: Sequence[Column]) -> str:
-        """What the columns that are shown mean, in a few sentences."""
+        """Explain the displayed columns in a few sentences."""
         ...
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
-        """The figures of one evaluation in a line, for a log."""
+        """Format the metrics of one evaluation as a log line."""
         ...
 
     def difference(
@@ -245,55 +240,47 @@ class Presentation(Protocol):
         paired: bool,
         groups: Mapping[str, str],
     ) -> Difference:
-        """The difference of the first column between two experiments; each run has a file of predictions.
+        """Compute the difference in the primary metric between two experiments, given one predictions file per run.
 
-        ``paired``: run k of both has the same seed. ``groups``: id → group, of the videos that have one.
+        ``paired`` means that run k of both has the same seed. ``groups`` maps video ids to bootstrap groups.
 
         Raises:
-            UserError: the files do not judge the same videos.
+            UserError: the files do not cover the same videos.
         """
         ...
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """How far a student's predictions are from its teacher's: name → number, in the order of a table's columns.
-
-        Raises:
-            UserError: the files cannot be compared.
-        """
+        """Return student-teacher distances by name, in column order. Raise ``UserError`` if not comparable."""
         ...
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Two files of predictions side by side.
-
-        Raises:
-            UserError: they do not judge the same videos.
-        """
+        """Compare two predictions files. Raise ``UserError`` if they do not cover the same videos."""
         ...
 
     def mistakes(self, predictions: Path, count: int) -> Mistakes:
-        """The most confident mistakes of one run, at most ``count``."""
+        """Return up to ``count`` of a run's most confident mistakes."""
         ...
 
     def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
-        """Which of these videos one run recognizes."""
+        """Return the ids that a run classifies correctly."""
         ...
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
-        """What the report shows beside the table, of the results of this task, in the order of the report."""
+        """Render the task's additional report sections."""
         ...
 
 
 def load_presentation(task: str) -> Presentation:
-    """The presentation of a task, by its name."""
+    """Load a task's ``Presentation`` by task name."""
     presentation: Presentation = importlib.import_module(presentation_module(task)).PRESENTATION
     return presentation
 
 
 def presentation_module(task: str) -> str:
-    """The module of a task's presentation."""
+    """Return the name of a task's presentation module."""
     return f"pipeline_lib.tasks.{task}.presentation"
 
 
 def signed(value: float, places: int = 1) -> str:
-    """A difference with so many decimals and a true minus sign (−, not a hyphen)."""
+    """Format a value with an explicit sign, using a typographic minus (−)."""
     return f"{value:+.{places}f}".replace("-", "−")

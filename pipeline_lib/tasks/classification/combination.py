@@ -1,9 +1,8 @@
-"""Ensembles from score files alone: the mean of the members' softmax scores (D3D, section 5.3), or of their logits.
+"""Ensembling of score files by averaging softmax scores (D3D, section 5.3) or logits.
 
-The result is a score file of the same format: the softmax of its logits is the ensemble's score. If all members hold
-the same clips, it keeps them, and Clip@1 of the ensemble is defined. If the members were evaluated on different clips
-(networks of different clip lengths), it holds one row per video, with start −1. A video that one of the members lacks
-is left out.
+The output is a score file whose logits give the ensemble's scores under softmax. If all members were evaluated on the
+same clips, the clips are kept and Clip@1 is defined. Otherwise (e.g. different clip lengths) there is one row per
+video, with start −1. Videos missing from any member are dropped.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,10 +26,7 @@ from pipeline_lib.tasks.classification.scores import (
 
 
 def _mean_of_logs(logs: Sequence[np.ndarray], average: Averaged) -> np.ndarray:
-    """The members' mean from the logarithms of their scores, float32; log(mean(exp(x))) without underflow.
-
-    The logarithm of a softmax is the logits less a number that all classes share, which changes no softmax.
-    """
+    """Average log-probabilities as logits (equal up to a constant) or with a stable log-mean-exp."""
     stacked = np.stack(logs)
     if average == "logits":
         mean: np.ndarray = stacked.mean(axis=0, dtype=np.float64).astype(np.float32)
@@ -55,37 +51,33 @@ def _check_members(members: Mapping[str, Scores]) -> None:
 
 
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
-    """Write the mean of the members' predictions as a score file, some thousand clips at a time.
+    """Average the members' predictions, chunk by chunk, and write a score file.
 
-    Args:
-        files: name → score file, at least two. A file may occur twice under two names; it then counts twice.
-        output: the score file.
-        record: of the result.
-        average: what is averaged.
+    ``files`` maps at least two member names to score files. A file listed under two names counts twice.
 
     Raises:
-        UserError: members were made from different manifests, have no video in common, or have other classes.
+        UserError: the members have different manifests or classes, or no video in common.
     """
     members: dict[str, Scores] = {name: ScoreFile(path) for name, path in files.items()}
     _check_members(members)
     members = dict(zip(members, of_common_videos(list(members.values()), list(members)), strict=True))
     first, *others = members.values()
-    # Each member's columns in the order of the first one's classes.
+    # Reorder each member's columns to match the first member's classes.
     orders = [[scores.classes.index(label) for label in first.classes] for scores in members.values()]
 
     def of_clips() -> Iterator[Clips]:
-        for parts in zip(*(pieces(scores) for scores in members.values()), strict=True):
-            logs = [log_softmax(part.logits)[:, order] for part, order in zip(parts, orders, strict=True)]
-            yield parts[0]._replace(logits=_mean_of_logs(logs, average))
+        for chunks in zip(*(pieces(scores) for scores in members.values()), strict=True):
+            log_probs = [log_softmax(chunk.logits)[:, order] for chunk, order in zip(chunks, orders, strict=True)]
+            yield chunks[0]._replace(logits=_mean_of_logs(log_probs, average))
 
     def of_videos() -> Iterator[Clips]:
         tiny = np.finfo(np.float64).tiny
-        # The members have different clips but the same videos, so they are combined video by video.
+        # The members share videos but not clips, so average per video.
         for rows in zip(*(_each_video(scores) for scores in members.values()), strict=True):
-            logs = [
+            log_probs = [
                 log_softmax(np.log(np.maximum(row, tiny)))[None, order] for row, order in zip(rows, orders, strict=True)
             ]
-            yield Clips(np.zeros(1, np.int32), np.full(1, -1), np.zeros(1, np.int8), _mean_of_logs(logs, average))
+            yield Clips(np.zeros(1, np.int32), np.full(1, -1), np.zeros(1, np.int8), _mean_of_logs(log_probs, average))
 
     if all(same_clips(first, other) for other in others):
         write_scores(output, first.videos, first.classes, first.counts, of_clips(), record)
@@ -94,6 +86,6 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
 
 
 def _each_video(scores: Scores) -> Iterator[np.ndarray]:
-    """Probabilities of one video after the other, float64 (num_classes,)."""
+    """Yield each video's probabilities, float64 (num_classes,)."""
     for _, probabilities in mean_probabilities(scores):
         yield from probabilities

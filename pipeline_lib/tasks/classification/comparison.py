@@ -1,4 +1,4 @@
-"""Compares two evaluations: difference with its interval, and the distance of student and teacher."""
+"""Comparison of two classifiers: accuracy difference with its CI, and student-teacher distance."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -19,32 +19,31 @@ def paired_difference(
     paired: bool = True,
     groups: Mapping[str, str] | None = None,
 ) -> Difference:
-    """Video@1 of the first minus that of the second on the videos that all have: each the mean over its runs.
+    """Compute the Video@1 difference (first − second) on the common videos, averaged over runs.
 
-    The interval is over the videos and, where there are several, over the runs.
+    The confidence interval covers sampling of videos and, with several runs, run-to-run variance.
 
     Args:
         first: score files of one experiment, one per run.
-        second: those of the other.
-        names: of the experiments, for messages.
-        paired: run k of both has the same seed.
-        groups: id → group; the videos of a group are drawn together.
+        second: score files of the other experiment.
+        names: experiment names, for error messages.
+        paired: whether run k of both experiments has the same seed.
+        groups: video id → group. Videos in a group are resampled together.
 
     Raises:
-        UserError: the files are of different manifests, or have no video in common.
-        ValueError: there are no runs, or paired ones differ in number.
+        UserError: the files have different manifests or no video in common.
     """
     if not first or not second or (paired and len(first) != len(second)):
         raise ValueError(f"{len(first)} runs beside {len(second)}")
-    both = of_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
-    correct = np.stack([Evaluation(one).correct.astype(float) for one in both])
-    resampled = ResampledGroups.of([video.id for video in both[0].videos], groups)
+    runs = of_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
+    correct = np.stack([Evaluation(run).correct.astype(float) for run in runs])
+    resampled = ResampledGroups.of([video.id for video in runs[0].videos], groups)
     return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
 
 
 @dataclass(frozen=True)
 class ClassDifference:
-    """One class in two evaluations: accuracies in [0, 1] and the paired difference of its videos."""
+    """Accuracy of one class in two experiments, in [0, 1], and the 95% CI of the difference."""
 
     name: str
     num_videos: int
@@ -62,47 +61,39 @@ class ClassDifference:
 def per_class_differences(
     first: Sequence[Scores], second: Sequence[Scores], paired: bool = True
 ) -> list[ClassDifference]:
-    """Per-class accuracies of two experiments on the same videos, sorted from the largest gain to the largest loss.
+    """Compare per-class accuracy, averaged over runs, sorted from largest gain to largest loss.
 
-    Each accuracy is the mean over the runs.
-
-    Args:
-        first: score files of one experiment, one per run.
-        second: those of the other.
-        paired: run k of both has the same seed.
-
-    Raises:
-        UserError: the files are of different manifests, or have no video in common.
+    Arguments and errors are as in ``paired_difference``.
     """
-    both = of_common_videos([*first, *second], ["the first"] * len(first) + ["the second"] * len(second))
-    # Predictions by the names of classes, because two networks may number them differently.
-    predicted = np.stack([np.array(one.classes, dtype=object)[Evaluation(one).predictions] for one in both])
-    labels = [set(video.labels) for video in both[0].videos]
+    runs = of_common_videos([*first, *second], ["the first"] * len(first) + ["the second"] * len(second))
+    # Compare class names, because the two models may index classes differently.
+    predicted = np.stack([np.array(run.classes, dtype=object)[Evaluation(run).predictions] for run in runs])
+    labels = [set(video.labels) for video in runs[0].videos]
     entries = []
-    for name in both[0].classes:
-        rows = [row for row, own in enumerate(labels) if name in own]
-        if not rows or name not in both[-1].classes:
+    for name in runs[0].classes:
+        rows = [row for row, video_labels in enumerate(labels) if name in video_labels]
+        if not rows or name not in runs[-1].classes:
             continue
         hits = (predicted[:, rows] == name).astype(float)
-        ours, theirs = hits[: len(first)], hits[len(first) :]
-        found = difference_of_videos(ours, theirs, paired)
+        first_hits, second_hits = hits[: len(first)], hits[len(first) :]
+        delta = difference_of_videos(first_hits, second_hits, paired)
         entries.append(
-            ClassDifference(name, len(rows), float(ours.mean()), float(theirs.mean()), found.low, found.high)
+            ClassDifference(name, len(rows), float(first_hits.mean()), float(second_hits.mean()), delta.low, delta.high)
         )
     return sorted(entries, key=lambda entry: (-entry.difference, entry.name))
 
 
 @dataclass(frozen=True)
 class Distance:
-    """The distance of a student from its teacher, over the clips of both.
+    """Distance between student and teacher outputs on the same clips.
 
-    big_vision's ``evaluators/proj/distill/distance.py`` reports the same three numbers.
+    big_vision's ``evaluators/proj/distill/distance.py`` reports the same three metrics.
 
     Attributes:
-        mse: mean squared difference of the logits over clips and classes (D3D, equation 2 as a mean).
-        kl: mean KL(teacher ‖ student) of the softmax, nats.
-        agreement: share of clips with the same most probable class.
-        num_clips: clips compared.
+        mse: mean squared error of the logits over clips and classes (D3D, equation 2 as a mean).
+        kl: mean KL(teacher ‖ student) of the softmax outputs, in nats.
+        agreement: fraction of clips with the same top-1 class.
+        num_clips: number of clips compared.
     """
 
     mse: float
@@ -111,33 +102,36 @@ class Distance:
     num_clips: int
 
     def as_data(self) -> dict[str, Any]:
-        """Plain data for JSON."""
+        """Return a JSON-serializable dict."""
         return asdict(self)
 
 
 def student_teacher_distance(student: Scores, teacher: Scores) -> Distance:
-    """Distance of two score files that hold the same clips of the same classes.
+    """Compute the distance between two score files with the same clips and classes.
 
     Raises:
-        UserError: manifests, clips or classes differ, or no video is common.
+        UserError: the manifests, clips or classes differ, or there is no video in common.
     """
     student, teacher = of_common_videos([student, teacher], ("the student", "the teacher"))
     if student.classes != teacher.classes:
         raise UserError("the student and the teacher have different classes.")
     if not same_clips(student, teacher):
         raise UserError("the student and the teacher were evaluated on different clips: use one protocol for both.")
-    squared = divergence = 0.0
-    agreeing = num_clips = 0
-    for own, other in zip(pieces(student), pieces(teacher), strict=True):
-        ours, theirs = own.logits.astype(np.float64), other.logits.astype(np.float64)
-        log_ours, log_theirs = log_softmax(ours), log_softmax(theirs)
-        squared += float(((ours - theirs) ** 2).sum())
-        divergence += float((np.exp(log_theirs) * (log_theirs - log_ours)).sum())
-        agreeing += int((ours.argmax(axis=1) == theirs.argmax(axis=1)).sum())
-        num_clips += len(ours)
+    squared_error = divergence = 0.0
+    num_agree = num_clips = 0
+    for student_clips, teacher_clips in zip(pieces(student), pieces(teacher), strict=True):
+        student_logits, teacher_logits = (
+            student_clips.logits.astype(np.float64),
+            teacher_clips.logits.astype(np.float64),
+        )
+        log_p_student, log_p_teacher = log_softmax(student_logits), log_softmax(teacher_logits)
+        squared_error += float(((student_logits - teacher_logits) ** 2).sum())
+        divergence += float((np.exp(log_p_teacher) * (log_p_teacher - log_p_student)).sum())
+        num_agree += int((student_logits.argmax(axis=1) == teacher_logits.argmax(axis=1)).sum())
+        num_clips += len(student_logits)
     return Distance(
-        mse=squared / (num_clips * len(student.classes)),
+        mse=squared_error / (num_clips * len(student.classes)),
         kl=divergence / num_clips,
-        agreement=agreeing / num_clips,
+        agreement=num_agree / num_clips,
         num_clips=num_clips,
     )

@@ -1,8 +1,8 @@
-"""Figures of one evaluation, computed from its score file.
+"""Classification metrics computed from a score file.
 
-A video's score is the mean over its clips of their softmax (R(2+1)D, section 4.1: "average these 10 clip predictions").
-A video with several labels counts as correct when the prediction is one of them (Hit@k of
-Sports-1M); mean class accuracy and the confusion matrix use each label of such a video.
+A video's score is the mean softmax of its clips (R(2+1)D, section 4.1: "average these 10 clip predictions"). A
+multi-label video is correct if the prediction is any of its labels (Hit@k of Sports-1M). Mean class accuracy and the
+confusion matrix count such a video once per label.
 """
 
 from collections.abc import Iterator, Sequence
@@ -24,53 +24,49 @@ from pipeline_lib.tasks.classification.scores import (
 )
 from pipeline_lib.tasks.files import judged_manifest
 
-# Bins of the expected calibration error: 15 of equal width (Guo et al., On Calibration of Modern Neural Networks,
-# ICML 2017, section 5).
+# 15 equal-width bins, as in Guo et al., On Calibration of Modern Neural Networks, ICML 2017, section 5.
 NUM_CALIBRATION_BINS = 15
 
 
 def log_softmax(logits: np.ndarray) -> np.ndarray:
-    """Natural logarithm of the softmax over the last axis, float64."""
+    """Compute the log-softmax over the last axis in float64."""
     shifted = logits.astype(np.float64) - logits.max(axis=-1, keepdims=True)
     result: np.ndarray = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
     return result
 
 
 def softmax(logits: np.ndarray) -> np.ndarray:
-    """Softmax over the last axis, float64."""
+    """Compute the softmax over the last axis in float64."""
     result: np.ndarray = np.exp(log_softmax(logits))
     return result
 
 
 def hits(probabilities: np.ndarray, labels: Sequence[Sequence[int]], k: int) -> np.ndarray:
-    """Whether one of the labels is among the k most probable classes.
+    """Return whether any label of each row is in its top k, bool (N,).
 
-    Ties are broken by the class order, so that the result does not depend on the sorting algorithm.
+    Ties are broken by class index, so the result does not depend on a sorting algorithm.
 
     Args:
-        probabilities: (N, num_classes), or logits.
-        labels: the label indices of each row.
-        k: how many classes count; a number above the number of classes means all.
-
-    Returns:
-        bool (N,).
+        probabilities: (N, num_classes) probabilities or logits.
+        labels: label indices of each row.
+        k: may exceed the number of classes.
     """
     rows = np.repeat(np.arange(len(labels)), [len(row) for row in labels])
     indices = np.array([label for row in labels for label in row], dtype=np.int64)
     columns = np.arange(probabilities.shape[1])
-    found = np.zeros(len(labels), dtype=bool)
+    is_hit = np.zeros(len(labels), dtype=bool)
     for first in range(0, len(rows), CLIPS_AT_A_TIME):
         row, label = rows[first : first + CLIPS_AT_A_TIME], indices[first : first + CLIPS_AT_A_TIME]
         scores = probabilities[row]
-        own = scores[np.arange(len(row)), label][:, None]
-        ahead = (scores > own) | ((scores == own) & (columns < label[:, None]))
-        found[row[ahead.sum(axis=1) < k]] = True
-    return found
+        label_score = scores[np.arange(len(row)), label][:, None]
+        ahead = (scores > label_score) | ((scores == label_score) & (columns < label[:, None]))
+        is_hit[row[ahead.sum(axis=1) < k]] = True
+    return is_hit
 
 
 def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
-    """Wilson's 95 % score interval of a proportion, within [0, 1]."""
-    # Imported here, because scipy.stats takes seconds to load and most commands only read figures.
+    """Return the 95% Wilson score interval of a proportion."""
+    # Lazy import: scipy.stats takes seconds to load, and most commands only read stored metrics.
     from scipy.stats import binomtest
 
     interval = binomtest(num_correct, num_trials).proportion_ci(0.95, method="wilson")
@@ -78,12 +74,12 @@ def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
 
 
 def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_bins: int) -> float:
-    """Mean gap between confidence and accuracy over equal-width bins, weighted by their size, in [0, 1].
+    """Compute the expected calibration error (ECE), in [0, 1].
 
     Args:
-        confidence: (N,) probability of the predicted class, in [0, 1].
+        confidence: (N,) probability of the predicted class.
         correct: bool (N,).
-        num_bins: bins of equal width; bin m holds confidences in ((m − 1)/M, m/M] (Guo et al. 2017, equation 3).
+        num_bins: number M of equal-width bins. Bin m covers ((m − 1)/M, m/M] (Guo et al. 2017, equation 3).
     """
     bins = np.clip(np.ceil(confidence * num_bins).astype(int) - 1, 0, num_bins - 1)
     counts = np.bincount(bins, minlength=num_bins)
@@ -96,7 +92,7 @@ def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_
 
 @dataclass(frozen=True)
 class ClassAccuracy:
-    """One class: how many videos have it as a label, and how many of them are recognized."""
+    """Number of videos of one class, and how many of them are classified correctly."""
 
     name: str
     num_videos: int
@@ -104,24 +100,24 @@ class ClassAccuracy:
 
     @property
     def accuracy(self) -> float | None:
-        """Share of recognized videos; None when there is no video of the class."""
+        """Accuracy in [0, 1], or None if the class has no videos."""
         return self.num_correct / self.num_videos if self.num_videos else None
 
 
 def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
-    """Softmax averaged over each video's clips and crops, float64 (N, num_classes), some videos at a time.
+    """Average the softmax over each video's clips and crops, in chunks of videos.
 
     Yields:
-        The rows of the videos, and their probabilities.
+        A slice of video rows and their probabilities, float64 (N, num_classes).
 
     Raises:
-        UserError: a logit is not finite, so that nothing could rank before any class.
+        UserError: a logit is not finite.
     """
     for rows, clips in video_pieces(scores):
-        broken = clips.video[~np.isfinite(clips.logits).all(axis=1)]
-        if len(broken):
+        nonfinite = clips.video[~np.isfinite(clips.logits).all(axis=1)]
+        if len(nonfinite):
             raise UserError(
-                f"the scores of {scores.videos[broken[0]].id} are not finite numbers: the network's activations "
+                f"the scores of {scores.videos[nonfinite[0]].id} are not finite numbers: the network's activations "
                 "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
             )
         total = np.zeros((rows.stop - rows.start, len(scores.classes)))
@@ -131,15 +127,13 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """The content of ``metrics.json`` for a score file: accuracies of clips, videos and classes, calibration, counts.
-
-    Scores of an unlabeled list have counts alone.
+    """Compute the contents of ``metrics.json`` for a score file. Unlabeled subsets get only counts.
 
     Raises:
-        UserError: the file cannot be read, or holds no video.
+        UserError: the file is unreadable or has no videos.
     """
     scores = ScoreFile(predictions)
-    # A list whose labels are not public is predicted for somebody else to judge.
+    # Subsets with withheld labels are predicted for an external evaluation server.
     is_labeled = any(video.labels for video in scores.videos) or not scores.videos
     evaluation = Evaluation(scores) if is_labeled else None
     return {
@@ -154,20 +148,17 @@ def figures(predictions: Path) -> dict[str, Any]:
 
 
 class Evaluation:
-    """The figures of some scores, from one pass over the clips that keeps a few numbers per video.
-
-    Args:
-        scores: of at least one video.
+    """Classification metrics, computed in one streaming pass that keeps a few values per video.
 
     Attributes:
-        predictions: int64 (num_videos,), the most probable class of each video; the first of equals.
-        correct: bool (num_videos,), whether that is one of the video's labels.
-        among_five: bool (num_videos,), whether a label is among the five most probable classes.
-        confidence: float64 (num_videos,), probability of the prediction, in [0, 1].
-        losses: float64 (num_videos,), negative log likelihood of the label (nats; of the best one of several).
+        predictions: int64 (num_videos,), top-1 class. Ties go to the lowest index.
+        correct: bool (num_videos,), whether the top-1 class is one of the video's labels.
+        among_five: bool (num_videos,), whether a label is in the top 5.
+        confidence: float64 (num_videos,), probability of the top-1 class.
+        losses: float64 (num_videos,), negative log-likelihood of the most probable label, in nats.
 
     Raises:
-        UserError: there is no video, or a video has no label.
+        UserError: there are no videos, or a video has no label.
     """
 
     def __init__(self, scores: Scores) -> None:
@@ -183,36 +174,36 @@ class Evaluation:
         self.confidence, self.losses = np.zeros((2, num_videos))
         tiny = np.finfo(np.float64).tiny
         for rows, probabilities in mean_probabilities(scores):
-            own = self.labels[rows]
+            targets = self.labels[rows]
             self.predictions[rows] = probabilities.argmax(axis=1)
-            self.correct[rows], self.among_five[rows] = hits(probabilities, own, 1), hits(probabilities, own, 5)
+            self.correct[rows], self.among_five[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
             self.confidence[rows] = np.minimum(probabilities.max(axis=1), 1.0)
-            best = [max(row[labels].max(), tiny) for row, labels in zip(probabilities, own, strict=True)]
+            best = [max(row[labels].max(), tiny) for row, labels in zip(probabilities, targets, strict=True)]
             self.losses[rows] = -np.log(best)
 
     @property
     def clip_top1(self) -> float | None:
-        """Clip@1: share of clips whose own prediction is a label of their video; None where rows are whole videos."""
-        found = 0
+        """Clip@1: top-1 accuracy of single clips, or None if the rows are whole videos."""
+        num_correct = 0
         for clips in pieces(self.scores):
             if (clips.starts < 0).any():
                 return None
-            found += int(hits(clips.logits, [self.labels[row] for row in clips.video.tolist()], 1).sum())
-        return found / int(self.scores.counts.sum())
+            num_correct += int(hits(clips.logits, [self.labels[row] for row in clips.video.tolist()], 1).sum())
+        return num_correct / int(self.scores.counts.sum())
 
     @property
     def video_top1(self) -> float:
-        """Video@1: share of videos recognized from the mean of their clips."""
+        """Video@1: top-1 accuracy after averaging over clips."""
         return float(self.correct.mean())
 
     @property
     def video_top5(self) -> float:
-        """Video@5: share of videos with a label among the five most probable classes."""
+        """Video@5: top-5 accuracy after averaging over clips."""
         return float(self.among_five.mean())
 
     @cached_property
     def per_class(self) -> list[ClassAccuracy]:
-        """One entry per class, in the order of the logits."""
+        """Per-class counts, in logit order."""
         num_videos = np.zeros(len(self.scores.classes), dtype=int)
         num_correct = np.zeros(len(self.scores.classes), dtype=int)
         for labels, prediction in zip(self.labels, self.predictions, strict=True):
@@ -224,12 +215,12 @@ class Evaluation:
 
     @property
     def mean_class_accuracy(self) -> float:
-        """Mean of the per-class accuracies over the classes that occur (balanced accuracy)."""
+        """Mean per-class accuracy over the classes present (balanced accuracy)."""
         return float(np.mean([entry.accuracy for entry in self.per_class if entry.accuracy is not None]))
 
     @cached_property
     def confusion(self) -> np.ndarray:
-        """Counts int64 (num_classes, num_classes): row = label, column = prediction."""
+        """Confusion matrix, int64 (num_classes, num_classes). Rows are labels, columns are predictions."""
         from sklearn.metrics import confusion_matrix
 
         labels = np.concatenate(self.labels)
@@ -239,18 +230,18 @@ class Evaluation:
 
     @property
     def calibration_error(self) -> float:
-        """Expected calibration error of the videos' most probable class, in [0, 1]."""
+        """Expected calibration error of the video-level top-1 predictions, in [0, 1]."""
         return expected_calibration_error(self.confidence, self.correct, NUM_CALIBRATION_BINS)
 
     @property
     def log_likelihood(self) -> float:
-        """Mean negative log likelihood of the labels (nats; the best label where there are several)."""
+        """Mean negative log-likelihood in nats, using the most probable label of multi-label videos."""
         return float(np.mean(self.losses))
 
     def summary(self) -> dict[str, Any]:
-        """The figures as plain data for ``metrics.json``: shares in [0, 1], rounded to 6 decimals."""
+        """Return the metrics for ``metrics.json``, rounded to 6 decimals. Accuracies are in [0, 1]."""
         low, high = wilson_interval(int(self.correct.sum()), len(self.correct))
-        figures = {
+        metrics = {
             "clip_top1": self.clip_top1,
             "video_top1": self.video_top1,
             "video_top1_interval_low": low,
@@ -260,10 +251,10 @@ class Evaluation:
             "calibration_error": self.calibration_error,
             "negative_log_likelihood": self.log_likelihood,
         }
-        return {name: round(value, 6) for name, value in figures.items() if value is not None}
+        return {name: round(value, 6) for name, value in metrics.items() if value is not None}
 
     def class_table(self) -> list[dict[str, Any]]:
-        """Per-class accuracy as plain data."""
+        """Return per-class accuracy as JSON-serializable rows."""
         return [
             {
                 "class": entry.name,

@@ -1,4 +1,4 @@
-"""The videos that a network takes for another class with the most confidence."""
+"""The most confident misclassifications of a model."""
 
 from collections.abc import Iterable
 from heapq import nsmallest
@@ -9,22 +9,18 @@ from pipeline_lib.tasks.results import Mistake, Mistakes
 
 
 def confident_mistakes(scores: Scores, count: int) -> Mistakes:
-    """The most confident mistakes, the most confident first; of equals the first by id.
+    """Return the ``count`` most confident misclassifications, by descending confidence and then by id.
 
-    A mistake is a video whose most probable class, after the softmax is averaged over its clips, is none of its labels.
-
-    Args:
-        scores: of labeled videos. They are read some thousand clips at a time.
-        count: how many mistakes are kept.
+    A video is misclassified if the top-1 class of its clip-averaged softmax is none of its labels.
     """
     labels = label_indices(scores)
     kept: list[Mistake] = []
     num_wrong = 0
     for rows, probabilities in mean_probabilities(scores):
         predictions = probabilities.argmax(axis=1)
-        wrong = [row for row, own in enumerate(labels[rows]) if int(predictions[row]) not in own]
+        wrong = [row for row, targets in enumerate(labels[rows]) if int(predictions[row]) not in targets]
         num_wrong += len(wrong)
-        found = [
+        candidates = [
             Mistake(
                 id=scores.videos[rows.start + row].id,
                 truth=", ".join(scores.videos[rows.start + row].labels),
@@ -34,19 +30,19 @@ def confident_mistakes(scores: Scores, count: int) -> Mistakes:
             )
             for row in wrong
         ]
-        kept = nsmallest(count, [*kept, *found], key=lambda one: (-one.confidence, one.id))
+        kept = nsmallest(count, [*kept, *candidates], key=lambda mistake: (-mistake.confidence, mistake.id))
     return Mistakes(kept, num_wrong, len(scores.videos))
 
 
 def recognized(scores: Scores, ids: Iterable[str]) -> set[str]:
-    """Which of these videos a network recognizes; videos that it did not judge are left out."""
-    known = {video.id for video in scores.videos}
-    found = set()
+    """Return the ids that are classified correctly. Ids without scores are ignored."""
+    evaluated = {video.id for video in scores.videos}
+    correct = set()
     for id in ids:
-        if id in known:
-            # One at a time, because videos that lie far apart in the file would be read with all between them.
-            own = SomeVideos(scores, [id])
-            ((_, probabilities),) = mean_probabilities(own)
-            if int(probabilities[0].argmax()) in label_indices(own)[0]:
-                found.add(id)
-    return found
+        if id in evaluated:
+            # Read one video at a time: a joint read would load every video in between.
+            video_scores = SomeVideos(scores, [id])
+            ((_, probabilities),) = mean_probabilities(video_scores)
+            if int(probabilities[0].argmax()) in label_indices(video_scores)[0]:
+                correct.add(id)
+    return correct

@@ -1,4 +1,4 @@
-"""Predicted classes as text files, for people and for servers that judge lists whose labels are not public."""
+"""Text export of predicted classes, for inspection and for submission to evaluation servers."""
 
 import csv
 from collections.abc import Iterator
@@ -12,12 +12,7 @@ from pipeline_lib.tasks.files import Wanted
 
 
 def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tuple[str, float]]]]:
-    """The most probable classes of each video with their probabilities, the first of equals first.
-
-    Args:
-        scores: of the videos.
-        top: classes of each video.
-    """
+    """Yield each video with its ``top`` (class, probability) pairs. Ties are broken by class index."""
     for rows, probabilities in mean_probabilities(scores):
         for video, row in zip(scores.videos[rows], probabilities, strict=True):
             order = np.argsort(-row, kind="stable")[:top]
@@ -25,20 +20,20 @@ def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tup
 
 
 def write_csv(predictions: Path, path: Path, wanted: Wanted) -> int:
-    """Write ``id,rank,class,probability``, ``top`` lines a video; ranks count from 1."""
+    """Write ``id,rank,class,probability`` with ``top`` rows per video. Ranks start at 1."""
     scores = ScoreFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as file:
         writer = csv.writer(file)
         writer.writerow(("id", "rank", "class", "probability"))
         for video, classes in predicted(scores, wanted.top):
-            writer.writerows((video.id, rank, name, f"{share:.6f}") for rank, (name, share) in enumerate(classes, 1))
+            writer.writerows((video.id, rank, name, f"{prob:.6f}") for rank, (name, prob) in enumerate(classes, 1))
     return len(scores.videos)
 
 
 def write_something(predictions: Path, path: Path, _: Wanted) -> int:
-    """Write ``id;class``, a line a video: the form of the lists of Something-something v1, and of what is sent in.
+    """Write ``id;class`` per video, the annotation and submission format of Something-Something v1.
 
-    The server that judged the test list is no longer there; its format is that of ``…-v1-validation.csv``.
+    The test server is offline, so the format follows ``…-v1-validation.csv``.
     """
     scores = ScoreFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as file:
@@ -49,4 +44,4 @@ def write_something(predictions: Path, path: Path, _: Wanted) -> int:
 
 
 FORMS = {"csv": write_csv, "something": write_something}
-"""Each writes a file of predictions as text and returns for how many videos."""
+"""Exporters by format name. Each returns the number of videos written."""

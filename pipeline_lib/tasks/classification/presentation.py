@@ -1,4 +1,4 @@
-"""How results of classification are shown: accuracies, classes, confusion."""
+"""Report content for classification: accuracy, per-class tables and confusion matrices."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -25,7 +25,7 @@ from pipeline_lib.templates import templates
 from pipeline_lib.text_table import text_table
 
 DATA_FILES = ("classes.html.j2", "confusion.html.j2")
-"""Parts of the page, beside this module; the fingerprint covers them."""
+"""Report templates next to this module, included in the code fingerprint."""
 
 MAX_CONFUSION_CLASSES = 24
 NUM_CONFUSED_PAIRS = 15
@@ -33,7 +33,7 @@ MAX_CLASS_ROWS = 40
 
 
 class ClassificationPresentation:
-    """See ``Presentation``."""
+    """``Presentation`` for classification."""
 
     columns = (
         Column("video_top1", "Video@1", ("video_top1_interval_low", "video_top1_interval_high")),
@@ -45,24 +45,24 @@ class ClassificationPresentation:
     drawings = DRAWINGS
 
     def legend(self, columns: Sequence[Column]) -> str:
-        """What the columns mean."""
-        of_videos = " and ".join(column.label for column in columns if column.name in ("video_top1", "video_top5"))
-        verb = "average" if " and " in of_videos else "averages"
+        """Explain the table columns."""
+        labels = " and ".join(column.label for column in columns if column.name in ("video_top1", "video_top5"))
+        verb = "average" if " and " in labels else "averages"
         return (
-            f"Per cent. {of_videos} {verb} the softmax over a video's clips; below Video@1 stands the 95 % interval of "
+            f"Per cent. {labels} {verb} the softmax over a video's clips; below Video@1 stands the 95 % interval of "
             "a share of that many videos (Wilson), or the standard deviation over several runs, of all splits and "
             "seeds. The calibration error is the gap between confidence and accuracy (15 bins). ★ marks the highest "
             "Video@1."
         )
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
-        """The figures of one evaluation in a line, for a log."""
+        """Format the metrics of one evaluation as a log line."""
         printed = [column for column in self.columns if column.printed and column.says_something(metrics)]
-        shown = [column for column in printed if column.name in metrics["metrics"]]
-        if not shown:
+        available = [column for column in printed if column.name in metrics["metrics"]]
+        if not available:
             return f"{metrics['num_videos']} videos, {metrics['num_clips']} clips, without labels to judge them by"
-        figures = ", ".join(f"{column.label} {100 * metrics['metrics'][column.name]:.2f} %" for column in shown)
-        return f"{figures} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
+        summary = ", ".join(f"{column.label} {100 * metrics['metrics'][column.name]:.2f} %" for column in available)
+        return f"{summary} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
 
     def difference(
         self,
@@ -72,12 +72,12 @@ class ClassificationPresentation:
         paired: bool,
         groups: Mapping[str, str],
     ) -> Difference:
-        """The difference of Video@1."""
-        ours, theirs = [ScoreFile(path) for path in first], [ScoreFile(path) for path in second]
-        return paired_difference(ours, theirs, names, paired, groups)
+        """Compute the Video@1 difference."""
+        first_scores, second_scores = [ScoreFile(path) for path in first], [ScoreFile(path) for path in second]
+        return paired_difference(first_scores, second_scores, names, paired, groups)
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """The distance of the logits on the same clips."""
+        """Compute the distance between the logits on the same clips."""
         distance = student_teacher_distance(ScoreFile(student), ScoreFile(teacher))
         return {
             "Mean squared error": round(distance.mse, 3),
@@ -87,17 +87,19 @@ class ClassificationPresentation:
         }
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Video@1, the classes that differ most, and how far the logits are apart."""
-        ours, theirs = ScoreFile(first), ScoreFile(second)
-        difference = paired_difference([ours], [theirs], (str(first), str(second)))
-        classes = sorted(per_class_differences([ours], [theirs]), key=lambda row: (-abs(row.difference), row.name))
+        """Compare Video@1, per-class accuracy and logits."""
+        first_scores, second_scores = ScoreFile(first), ScoreFile(second)
+        difference = paired_difference([first_scores], [second_scores], (str(first), str(second)))
+        classes = sorted(
+            per_class_differences([first_scores], [second_scores]), key=lambda row: (-abs(row.difference), row.name)
+        )
         mean, low, high = (signed(100 * value) for value in (difference.mean, difference.low, difference.high))
         lines = [
             f"Video@1, first − second: {mean} points, 95 % interval {low} … {high} "
             f"(paired bootstrap, {difference.num_videos} videos)"
         ]
         try:
-            distance = student_teacher_distance(ours, theirs)
+            distance = student_teacher_distance(first_scores, second_scores)
             lines.append(
                 f"logits: mean squared difference {distance.mse:.4f}, KL(second ‖ first) {distance.kl:.4f} nats, "
                 f"same top-1 in {100 * distance.agreement:.1f} % of {distance.num_clips} clips"
@@ -121,7 +123,7 @@ class ClassificationPresentation:
         return recognized(ScoreFile(predictions), ids)
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
-        """Accuracy per class, and confusion."""
+        """Render the per-class accuracy and confusion sections."""
         environment = templates(__package__, DATA_FILES)
         classes = environment.get_template("classes.html.j2").render(class_tables=_class_tables(results))
         confusion = environment.get_template("confusion.html.j2").render(
@@ -138,7 +140,7 @@ def _class_lines(rows: Sequence[ClassDifference]) -> list[str]:
             f"{100 * row.first:.1f}",
             f"{100 * row.second:.1f}",
             signed(100 * row.difference),
-            # Videos that all agree, such as a single one, resample to themselves, which is no certainty.
+            # A zero-width bootstrap CI (one video, or all videos agree) is degenerate, so hide it.
             "–" if row.low == row.high else f"{signed(100 * row.low)} … {signed(100 * row.high)}",
         ]
         for row in rows
@@ -148,15 +150,12 @@ def _class_lines(rows: Sequence[ClassDifference]) -> list[str]:
 
 
 def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Accuracy per class and experiment, one table a dataset and protocol.
-
-    Of many classes those that differ most between the experiments, or of a single experiment the worst.
-    """
+    """Build one per-class table per dataset and protocol, keeping the classes that differ most (or are worst)."""
     tables = []
-    places = dict.fromkeys((result.experiment.dataset, result.protocol) for result in results)
-    for dataset, protocol in places:
-        chosen = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
-        by_class = [accuracies(result) for result in chosen]
+    keys = dict.fromkeys((result.experiment.dataset, result.protocol) for result in results)
+    for dataset, protocol in keys:
+        group = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
+        by_class = [accuracies(result) for result in group]
         rows = [
             {"name": name, "num_videos": count, "shares": [other.get(name, (None,))[0] for other in by_class]}
             for name, (_, count) in by_class[0].items()
@@ -165,23 +164,23 @@ def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
         if omitted:
 
             def spread(row: dict[str, Any]) -> float:
-                known = [share for share in row["shares"] if share is not None]
-                return float((max(known) if len(row["shares"]) > 1 else 1.0) - min(known))
+                values = [value for value in row["shares"] if value is not None]
+                return float((max(values) if len(row["shares"]) > 1 else 1.0) - min(values))
 
             kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
             rows = sorted(kept, key=lambda row: str(row["name"]))
-        names = [result.name for result in chosen]
+        names = [result.name for result in group]
         tables.append({"dataset": dataset, "protocol": protocol, "names": names, "rows": rows, "omitted": omitted})
     return tables
 
 
 def _confusion(result: Result) -> dict[str, Any]:
-    """A confusion matrix, or of many classes the pairs that are confused most."""
+    """Build the confusion matrix or, with many classes, the most confused pairs."""
     evaluation = Evaluation(ScoreFile(result.runs[0].predictions))
     matrix, classes = evaluation.confusion, evaluation.scores.classes
-    several = f" ({result.runs[0].split}-{result.runs[0].seed})" if len(result.runs) > 1 else ""
+    run_suffix = f" ({result.runs[0].split}-{result.runs[0].seed})" if len(result.runs) > 1 else ""
     content: dict[str, Any] = {
-        "name": result.name + several,
+        "name": result.name + run_suffix,
         "dataset": result.experiment.dataset,
         "protocol": result.protocol,
         "classes": classes,
@@ -195,15 +194,15 @@ def _confusion(result: Result) -> dict[str, Any]:
             cells = [{"count": count, "share": count / max(int(totals[label]), 1)} for count in counts]
             content["rows"].append({"name": name, "cells": cells})
         return content
-    wrong = matrix - np.diag(np.diag(matrix))
-    order = np.argsort(-wrong, axis=None, kind="stable")[:NUM_CONFUSED_PAIRS]
-    for label, prediction in zip(*np.unravel_index(order, wrong.shape), strict=True):
-        if wrong[label, prediction]:
+    errors = matrix - np.diag(np.diag(matrix))
+    order = np.argsort(-errors, axis=None, kind="stable")[:NUM_CONFUSED_PAIRS]
+    for label, prediction in zip(*np.unravel_index(order, errors.shape), strict=True):
+        if errors[label, prediction]:
             content["pairs"].append(
                 {
                     "label": classes[label],
                     "prediction": classes[prediction],
-                    "count": int(wrong[label, prediction]),
+                    "count": int(errors[label, prediction]),
                     "total": int(totals[label]),
                 }
             )

@@ -1,11 +1,12 @@
-"""Score files: the logits of every evaluated clip and the videos' labels, written and read as streams.
+"""Streaming I/O for score files, which hold per-clip logits and per-video labels.
 
-Layout of ``scores.h5``: ``clips/video`` int32 (row of the video), ``clips/start`` int64 (first frame), ``clips/crop``
-int8, ``clips/logits`` float32 (num_clips, num_classes), sorted by video, start and crop; ``videos/id``,
-``videos/subset`` and the labels as ``videos/label_offsets`` and ``videos/label_indices``; ``classes`` and
-``provenance`` as JSON. ``clips/checksums`` uint32 has the CRC-32 of every ``CLIPS_PER_CHECKSUM`` clips, the record the
-digest of everything else, so that a reader checks what it reads and no more. Sports-1M's logits (100 clips of 226,000
-videos) are 44 GB, so nothing here holds those of more than some thousand clips.
+Layout of ``scores.h5``: ``clips/video`` int32 (video row), ``clips/start`` int64 (first frame), ``clips/crop`` int8 and
+``clips/logits`` float32 (num_clips, num_classes), sorted by video, start and crop; ``videos/id``, ``videos/subset``,
+``videos/label_offsets`` and ``videos/label_indices``; ``classes`` and ``provenance`` as JSON.
+
+``clips/checksums`` uint32 holds a CRC-32 per ``CLIPS_PER_CHECKSUM`` clips and the provenance holds a digest of the
+rest, so readers verify only what they read. Logits are processed in chunks, because those of Sports-1M (226,000 videos
+× 100 clips) take 44 GB.
 """
 
 import json
@@ -34,7 +35,7 @@ _COLUMNS = (("start", "<i8"), ("crop", "i1"), ("logits", "<f4"))
 
 @dataclass(frozen=True)
 class LabeledVideo:
-    """An evaluated video: its id, its subset, and the names of its classes."""
+    """An evaluated video with its subset and class names."""
 
     id: str
     subset: str
@@ -42,10 +43,13 @@ class LabeledVideo:
 
 
 class Clips(NamedTuple):
-    """Some clips, in the order of a score file.
+    """A chunk of clips in score file order.
 
-    ``video`` int32 (N,) row of each clip's video, ``starts`` int64 (N,) first frames (−1 where a row stands for a whole
-    video), ``crops`` int8 (N,), ``logits`` float32 (N, num_classes).
+    Attributes:
+        video: int32 (N,), video row of each clip.
+        starts: int64 (N,), first frame, or −1 if the row represents a whole video.
+        crops: int8 (N,), crop index.
+        logits: float32 (N, num_classes).
     """
 
     video: np.ndarray
@@ -55,13 +59,13 @@ class Clips(NamedTuple):
 
 
 class Scores(Protocol):
-    """The scores of some videos, in memory or in a file.
+    """Per-clip logits of a set of videos, in memory or on disk.
 
     Attributes:
-        videos: the evaluated videos, sorted by id.
-        classes: class names in the order of the logits.
-        counts: int64 (num_videos,), clips of each video.
-        record: what the scores were made from (``artifacts.records``).
+        videos: evaluated videos, sorted by id.
+        classes: class names in logit order.
+        counts: int64 (num_videos,), number of clips per video.
+        record: provenance (see ``artifacts.records``).
     """
 
     videos: tuple[LabeledVideo, ...]
@@ -70,19 +74,19 @@ class Scores(Protocol):
     record: Record
 
     def read(self, first: int, last: int) -> Clips:
-        """Clips ``first`` … ``last − 1``."""
+        """Read clips ``[first, last)``."""
         ...
 
 
 def pieces(scores: Scores) -> Iterator[Clips]:
-    """All clips, some thousand at a time."""
+    """Yield all clips in chunks of ``CLIPS_AT_A_TIME``."""
     num_clips = int(scores.counts.sum())
     for first in range(0, num_clips, CLIPS_AT_A_TIME):
         yield scores.read(first, min(first + CLIPS_AT_A_TIME, num_clips))
 
 
 def video_pieces(scores: Scores) -> Iterator[tuple[slice, Clips]]:
-    """All clips in pieces of some thousand, each of whole videos, with the rows of these videos."""
+    """Yield (video rows, clips) in chunks that never split a video."""
     ends = np.cumsum(scores.counts)
     first = clip = 0
     while first < len(ends):
@@ -92,11 +96,7 @@ def video_pieces(scores: Scores) -> Iterator[tuple[slice, Clips]]:
 
 
 def label_indices(scores: Scores) -> list[list[int]]:
-    """Class indices of each video's labels.
-
-    Raises:
-        UserError: a label is none of the network's classes.
-    """
+    """Return each video's label indices. Raise ``UserError`` for a label that is not a class of the model."""
     index = {name: position for position, name in enumerate(scores.classes)}
     try:
         return [[index[label] for label in video.labels] for video in scores.videos]
@@ -108,7 +108,7 @@ def label_indices(scores: Scores) -> list[list[int]]:
 
 
 def same_clips(first: Scores, second: Scores) -> bool:
-    """Whether both hold the same clips (video, start and crop) in the same order."""
+    """Return whether both hold the same clips (video, start and crop) in the same order."""
     if [video.id for video in first.videos] != [video.id for video in second.videos]:
         return False
     if not np.array_equal(first.counts, second.counts):
@@ -120,16 +120,10 @@ def same_clips(first: Scores, second: Scores) -> bool:
 
 
 class MemoryScores:
-    """Scores in memory, for example of a validation during training.
-
-    Args:
-        videos: sorted by id.
-        classes: class names in the order of the logits.
-        clips: sorted by video.
-        record: what they were made from.
+    """In-memory ``Scores``, used for validation during training. ``videos`` must be sorted by id.
 
     Raises:
-        ValueError: shapes disagree, a video has no clip, or the videos are not sorted by id.
+        ValueError: the shapes disagree or a video has no clips.
     """
 
     def __init__(self, videos: Iterable[LabeledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
@@ -139,7 +133,7 @@ class MemoryScores:
             raise ValueError(
                 f"logits {clips.logits.shape} for {len(self.classes)} classes and {len(clips.video)} clips"
             )
-        # Already sorted, as an evaluation is, the logits are not copied.
+        # Avoid copying the logits if they are already sorted, which is the usual case.
         order: Any = np.lexsort((clips.crops, clips.starts, clips.video))
         order = slice(None) if np.array_equal(order, np.arange(num_clips)) else order
         self._clips = Clips(*(column[order] for column in clips))
@@ -148,16 +142,16 @@ class MemoryScores:
             raise ValueError("every video of a score file has at least one clip")
 
     def read(self, first: int, last: int) -> Clips:
-        """Clips ``first`` … ``last − 1``."""
+        """Read clips ``[first, last)``."""
         return Clips(*(column[first:last] for column in self._clips))
 
 
 class ScoreFile:
-    """A score file, whose logits stay on the disk.
+    """``Scores`` read lazily from a file.
 
     Raises:
-        UserError: the file is missing; the message says which stage makes it.
-        DamageError: it is not a score file, or not as it was written.
+        UserError: the file is missing.
+        DamageError: the file is corrupt or not a score file.
     """
 
     def __init__(self, path: Path) -> None:
@@ -182,11 +176,7 @@ class ScoreFile:
             raise DamageError(path, "its tables do not agree with their digest")
 
     def read(self, first: int, last: int) -> Clips:
-        """Clips ``first`` … ``last − 1``.
-
-        Raises:
-            DamageError: they are not as they were written.
-        """
+        """Read clips ``[first, last)``. Raise ``DamageError`` on a checksum mismatch."""
         begin = first - first % CLIPS_PER_CHECKSUM
         end = min(-(-last // CLIPS_PER_CHECKSUM) * CLIPS_PER_CHECKSUM, int(self.counts.sum()))
         with damage_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
@@ -194,83 +184,71 @@ class ScoreFile:
             video, starts, crops, logits = (clips[name][begin:end] for name in ("video", "start", "crop", "logits"))
         for position in range(begin, end, CLIPS_PER_CHECKSUM):
             rows = slice(position - begin, position - begin + CLIPS_PER_CHECKSUM)
-            found = _clips_checksum(starts[rows], crops[rows], logits[rows])
-            if found != self._checksums[position // CLIPS_PER_CHECKSUM]:
+            actual = _clips_checksum(starts[rows], crops[rows], logits[rows])
+            if actual != self._checksums[position // CLIPS_PER_CHECKSUM]:
                 raise DamageError(self.path, f"the clips from {position} on do not agree with their checksum")
-        place = slice(first - begin, last - begin)
-        return Clips(video[place], starts[place], crops[place], logits[place])
+        span = slice(first - begin, last - begin)
+        return Clips(video[span], starts[span], crops[span], logits[span])
 
 
 def check(path: Path) -> None:
-    """Read a score file as a whole, some thousand clips at a time.
-
-    Raises:
-        UserError: the file is missing.
-        DamageError: it is not as it was written.
-    """
+    """Verify all checksums of a score file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
     for _ in pieces(ScoreFile(path)):
         pass
 
 
 def _clips_checksum(starts: np.ndarray, crops: np.ndarray, logits: np.ndarray) -> int:
     columns = zip((starts, crops, logits), _COLUMNS, strict=True)
-    return checksum(np.ascontiguousarray(column, kind).tobytes() for column, (_, kind) in columns)
+    return checksum(np.ascontiguousarray(column, dtype).tobytes() for column, (_, dtype) in columns)
 
 
 def _tables_digest(
     videos: Sequence[LabeledVideo], classes: Sequence[str], counts: Sequence[int], checksums: Sequence[int]
 ) -> str:
-    """Digest of all that a score file holds beside its clips, and of their checksums."""
+    """Hash the file's metadata and clip checksums."""
     rows = [[video.id, video.subset, list(video.labels)] for video in videos]
     return digest([rows, list(classes), counts, checksums])
 
 
 class SomeVideos:
-    """Some of the videos of other scores, which stay where they are.
-
-    Args:
-        scores: of more videos.
-        ids: of those that are kept, each among them.
-    """
+    """A lazy view of ``scores`` restricted to the videos in ``ids``."""
 
     def __init__(self, scores: Scores, ids: Collection[str]) -> None:
-        wanted = frozenset(ids)
+        kept_ids = frozenset(ids)
         self._scores = scores
-        self._kept = np.array([video.id in wanted for video in scores.videos])
+        self._kept = np.array([video.id in kept_ids for video in scores.videos])
         self._ends = np.cumsum(scores.counts)
-        self.videos = tuple(video for video in scores.videos if video.id in wanted)
+        self.videos = tuple(video for video in scores.videos if video.id in kept_ids)
         self.classes, self.record = scores.classes, scores.record
         self.counts = scores.counts[self._kept]
         self._rows = np.flatnonzero(self._kept)
         self._own_ends = np.cumsum(self.counts)
 
     def read(self, first: int, last: int) -> Clips:
-        """Clips ``first`` … ``last − 1`` of the kept videos."""
+        """Read clips ``[first, last)``, indexed within the view."""
         if last <= first:
             return self._scores.read(0, 0)
         low, high = np.searchsorted(self._own_ends, [first, last - 1], side="right")
         rows = slice(self._rows[low], self._rows[high] + 1)
         counts = self._scores.counts[rows]
-        found = self._scores.read(int(self._ends[rows.start] - counts[0]), int(self._ends[rows.stop - 1]))
-        kept = np.repeat(self._kept[rows], counts)
+        clips = self._scores.read(int(self._ends[rows.start] - counts[0]), int(self._ends[rows.stop - 1]))
+        mask = np.repeat(self._kept[rows], counts)
         begin = int(self._own_ends[low] - self.counts[low])
-        place = slice(first - begin, last - begin)
-        found = Clips(*(column[kept][place] for column in found))
-        own = np.repeat(np.arange(low, high + 1, dtype=np.int32), self.counts[low : high + 1])
-        return found._replace(video=own[place])
+        span = slice(first - begin, last - begin)
+        clips = Clips(*(column[mask][span] for column in clips))
+        video_rows = np.repeat(np.arange(low, high + 1, dtype=np.int32), self.counts[low : high + 1])
+        return clips._replace(video=video_rows[span])
 
 
 def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Scores]:
-    """The scores of the videos that all have: one stage may have rejected a video that another one could use.
+    """Restrict all scores to their common videos, since a stage may reject a video for only some runs.
 
-    Args:
-        scores: of one manifest.
-        names: of each, for messages.
+    ``names`` label the scores in error messages.
 
     Raises:
-        UserError: they are of different manifests, or have no video in common.
+        UserError: the scores have different manifests or no video in common.
     """
-    first, *others = (judged_manifest(one.record) for one in scores)
+    first, *others = (judged_manifest(run.record) for run in scores)
     for name, manifest in zip(names[1:], others, strict=True):
         if manifest != first:
             raise UserError(
@@ -278,37 +256,37 @@ def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Sco
                 f"({first[:12] or 'unknown'} and {manifest[:12] or 'unknown'}). "
                 "If both are of one dataset, evaluate them again: snakemake does so when both are targets."
             )
-    common = set.intersection(*({video.id for video in one.videos} for one in scores))
+    common = set.intersection(*({video.id for video in run.videos} for run in scores))
     if not common:
         raise UserError(f"{' and '.join(dict.fromkeys(names))} have no video in common.")
-    return [one if len(one.videos) == len(common) else SomeVideos(one, common) for one in scores]
+    return [run if len(run.videos) == len(common) else SomeVideos(run, common) for run in scores]
 
 
 def _noted(clips: Iterable[Clips], content: ContentDigest) -> Iterator[Clips]:
-    """The clips as they come, counted in the digest of the content."""
-    for piece in clips:
-        for column, (_, kind) in zip(piece[1:], _COLUMNS, strict=True):
-            content.add("", np.ascontiguousarray(column, kind).tobytes())
-        yield piece
+    """Pass the clips through while adding them to the content digest."""
+    for chunk in clips:
+        for column, (_, dtype) in zip(chunk[1:], _COLUMNS, strict=True):
+            content.add("", np.ascontiguousarray(column, dtype).tobytes())
+        yield chunk
 
 
 def _regular(clips: Iterable[Clips]) -> Iterator[Clips]:
-    """The same clips in pieces of ``CLIPS_PER_CHECKSUM``; the last one may be shorter."""
-    waiting: list[Clips] = []
+    """Rechunk the clips to ``CLIPS_PER_CHECKSUM``. The last chunk may be shorter."""
+    pending: list[Clips] = []
     count = 0
-    for piece in clips:
-        position, size = 0, len(piece.starts)
+    for chunk in clips:
+        position, size = 0, len(chunk.starts)
         while position < size:
             end = min(position + CLIPS_PER_CHECKSUM - count, size)
-            # A copy, because a view would keep its whole piece in memory.
-            waiting.append(Clips(*(column[position:end].copy() for column in piece)))
+            # Copy, because a view would keep the whole source chunk alive.
+            pending.append(Clips(*(column[position:end].copy() for column in chunk)))
             count += end - position
             position = end
             if count == CLIPS_PER_CHECKSUM:
-                yield _joined(waiting)
-                waiting, count = [], 0
+                yield _joined(pending)
+                pending, count = [], 0
     if count:
-        yield _joined(waiting)
+        yield _joined(pending)
 
 
 def _joined(clips: Sequence[Clips]) -> Clips:
@@ -326,31 +304,32 @@ def write_scores(
     """Write a score file atomically.
 
     Args:
-        path: of the file.
-        videos: sorted by id.
-        classes: class names in the order of the logits.
-        counts: (num_videos,), clips of each video, at least one.
-        clips: all of them in order, in pieces of any size; ``video`` follows from ``counts`` and is not read.
-        record: stored with the digest of the file's content.
-
-    Raises:
-        ValueError: the videos are not unique and sorted, or a video has no clip.
+        path: output file.
+        videos: unique and sorted by id.
+        classes: class names in logit order.
+        counts: (num_videos,), number of clips per video, each at least 1.
+        clips: all clips in order, in chunks of any size. Their ``video`` field is ignored in favor of ``counts``.
+        record: provenance, stored together with the content digest.
     """
     ids = [video.id for video in videos]
     if ids != sorted(set(ids)):
         raise ValueError("the videos of a score file are unique and sorted by id")
     if len(counts) != len(ids) or not np.all(counts):
         raise ValueError("every video of a score file has at least one clip")
-    num_clips, text = int(counts.sum()), h5py.string_dtype()
+    num_clips, string_dtype = int(counts.sum()), h5py.string_dtype()
     index = {name: position for position, name in enumerate(classes)}
     labels = [[index[label] for label in video.labels] for video in videos]
-    offsets = np.concatenate([[0], np.cumsum([len(own) for own in labels], dtype=np.int64)]).astype(np.int64)
+    offsets = np.concatenate([[0], np.cumsum([len(row) for row in labels], dtype=np.int64)]).astype(np.int64)
     content = ContentDigest()
     content.add("videos", canonical_json([[video.id, video.subset, video.labels] for video in videos]).encode())
     content.add("classes", canonical_json(list(classes)).encode())
-    # Twice the texts, because each has a place and a length beside it. A clip is its logits, video, start and crop.
-    texts = sum(len(video.id) + len(video.subset) + 64 for video in videos) + sum(len(name) + 8 for name in classes)
-    num_bytes = num_clips * (4 * len(classes) + 13) + 2 * texts + 4 * int(offsets[-1]) + 2 * len(json.dumps(record))
+    # Strings count double to cover their offsets and lengths. A clip stores logits, video, start and crop.
+    string_bytes = sum(len(video.id) + len(video.subset) + 64 for video in videos) + sum(
+        len(name) + 8 for name in classes
+    )
+    num_bytes = (
+        num_clips * (4 * len(classes) + 13) + 2 * string_bytes + 4 * int(offsets[-1]) + 2 * len(json.dumps(record))
+    )
     with atomic_path(path) as temporary:
         with new_hdf5(temporary, num_bytes) as file:
             group = file.create_group("clips")
@@ -359,57 +338,47 @@ def write_scores(
             crops = group.create_dataset("crop", (num_clips,), np.int8)
             logits = group.create_dataset("logits", (num_clips, len(classes)), np.float32)
             position, checksums = 0, []
-            for piece in _regular(_noted(clips, content)):
-                rows = slice(position, position + len(piece.starts))
-                starts[rows], crops[rows], logits[rows] = piece.starts, piece.crops, piece.logits
-                checksums.append(_clips_checksum(piece.starts, piece.crops, piece.logits))
+            for chunk in _regular(_noted(clips, content)):
+                rows = slice(position, position + len(chunk.starts))
+                starts[rows], crops[rows], logits[rows] = chunk.starts, chunk.crops, chunk.logits
+                checksums.append(_clips_checksum(chunk.starts, chunk.crops, chunk.logits))
                 position = rows.stop
             group.create_dataset("checksums", data=np.array(checksums, np.uint32))
             if position != num_clips:
                 raise ValueError(f"{position} clips came for {num_clips}")
             group = file.create_group("videos")
-            group.create_dataset("id", data=np.array(ids, dtype=object), dtype=text)
+            group.create_dataset("id", data=np.array(ids, dtype=object), dtype=string_dtype)
             subsets = np.array([video.subset for video in videos], dtype=object)
-            group.create_dataset("subset", data=subsets, dtype=text)
+            group.create_dataset("subset", data=subsets, dtype=string_dtype)
             group.create_dataset("label_offsets", data=offsets)
-            group.create_dataset("label_indices", data=np.array([one for own in labels for one in own], np.int32))
-            told = {"videos": len(ids), "clips": num_clips, "classes": len(classes)}
+            group.create_dataset("label_indices", data=np.array([label for row in labels for label in row], np.int32))
+            sizes = {"videos": len(ids), "clips": num_clips, "classes": len(classes)}
             tables = _tables_digest(videos, classes, counts.tolist(), checksums)
-            stored = sealed({**record, "content": content.hexdigest(), "tables": tables, "counts": told})
-            write_json_sets(file, {"classes": list(classes), "provenance": stored})
+            provenance = sealed({**record, "content": content.hexdigest(), "tables": tables, "counts": sizes})
+            write_json_sets(file, {"classes": list(classes), "provenance": provenance})
 
 
 class ScoresPart(Part):
-    """An unfinished score file; see ``Part``.
-
-    Args:
-        final: path of the finished file.
-        origin: digest of what the scores are made from.
-        classes: class names in the order of the logits.
-    """
+    """A partially written score file. See ``Part``; ``classes`` are in logit order."""
 
     def __init__(self, final: Path, origin: str, classes: Sequence[str]) -> None:
         super().__init__(final, origin)
         self.classes = tuple(classes)
 
     def add(self, id: str, starts: np.ndarray, crops: np.ndarray, logits: np.ndarray) -> None:
-        """Store one video's clips; when this returns, a kill of the process does not lose them.
-
-        Raises:
-            ValueError: the logits have another number of classes or of clips.
-        """
+        """Store one video's clips, with logits (num_clips, num_classes). They survive a killed process."""
         if logits.shape != (len(starts), len(self.classes)):
             raise ValueError(f"{id}: logits {logits.shape} for {len(starts)} clips")
         columns = zip((starts, crops, logits), _COLUMNS, strict=True)
-        data = [np.ascontiguousarray(column, kind).tobytes() for column, (_, kind) in columns]
+        data = [np.ascontiguousarray(column, dtype).tobytes() for column, (_, dtype) in columns]
         self.journal.append({"id": id, "clips": len(starts)}, data)
 
     def _read(self, ids: Sequence[str]) -> Iterator[Clips]:
-        """The clips of the videos in this order, those of one at a time."""
-        places = self.places()
+        """Yield the clips of each video in ``ids``."""
+        locations = self.places()
         with open(self.journal.blob, "rb") as blob:
             for id in ids:
-                position, entry = places[id]
+                position, entry = locations[id]
                 count = entry.item["clips"]
                 blob.seek(position)
                 starts = np.frombuffer(blob.read(8 * count), "<i8")
@@ -419,12 +388,7 @@ class ScoresPart(Part):
                 yield Clips(np.zeros(count, np.int32), starts[order], crops[order], logits[order])
 
     def write(self, videos: Iterable[LabeledVideo], record: Record) -> None:
-        """Write the final file atomically and remove the part.
-
-        Args:
-            videos: the videos of the file; each has been added.
-            record: see ``artifacts.records``.
-        """
+        """Write the final file atomically and remove the partial one. All ``videos`` must have been added."""
         ordered = sorted(videos, key=lambda video: video.id)
         clips = {entry.item["id"]: entry.item["clips"] for entry in self.journal.entries}
         counts = np.array([clips[video.id] for video in ordered], dtype=np.int64)

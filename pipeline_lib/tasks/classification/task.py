@@ -1,4 +1,4 @@
-"""Classification: the class, or the classes, of a video, from the logits of its clips."""
+"""Video classification from per-clip logits."""
 
 import math
 from collections.abc import Iterable, Sequence
@@ -25,9 +25,9 @@ from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 
 
 def _columns(found: VideoOutputs) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """First frames, numbers of the crops and logits of a video's clips."""
+    """Return the start frames, crop indices and logits of a video's clips."""
     starts = np.array([request.start for request in found.requests], dtype=np.int64)
-    # The crops of one start follow each other.
+    # Crops of the same start frame are consecutive.
     crops = np.arange(len(starts)) % found.num_crops
     return starts, crops.astype(np.int8), torch.stack(list(found.outputs)).numpy()
 
@@ -37,37 +37,37 @@ def _labeled(index: ClipIndex, row: int, subset: str) -> LabeledVideo:
 
 
 class ClassificationPart(ScoresPart):
-    """An unfinished score file; see ``PredictionPart``."""
+    """``PredictionPart`` for score files."""
 
     def append(self, id: str, found: VideoOutputs) -> None:
-        """Keep the logits of one video's clips."""
+        """Store the logits of one video's clips."""
         self.add(id, *_columns(found))
 
     def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
-        """Write the score file."""
+        """Write the final score file."""
         self.write([_labeled(index, row, subset) for row in range(len(index))], record)
 
 
 class Classification:
-    """See ``Task``."""
+    """``Task`` for classification."""
 
     name = "classification"
 
     def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
-        """The protocol's clips of each video."""
+        """Build the dataset of evaluation clips."""
         return ProtocolClips(index, *arguments, **options)
 
     def forward(self, network: nn.Module, seen: str) -> Forward:
-        """Logits (num_classes,) of each clip, float32 on the CPU."""
+        """Return a function that computes float32 logits (B, num_classes) on the CPU."""
 
         def logits(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-            found: torch.Tensor = network(seen_clip(batch, seen))
-            return found.float().cpu()
+            output: torch.Tensor = network(seen_clip(batch, seen))
+            return output.float().cpu()
 
         return logits
 
     def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
-        """Refuse classes that the network does not know."""
+        """Raise ``UserError`` if the dataset has classes the model was not trained on."""
         unknown = sorted(set(index.classes) - set(known))
         if unknown:
             raise UserError(
@@ -76,24 +76,24 @@ class Classification:
             )
 
     def open_part(self, final: Path, origin: str, classes: Sequence[str]) -> ClassificationPart:
-        """An unfinished score file."""
+        """Open or resume a partial score file."""
         return ClassificationPart(final, origin, classes)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
-        """``loss`` (cross-entropy, nats) and ``top1``, summed over videos; the best label of several counts.
+        """Sum ``loss`` (cross-entropy of the most probable label, in nats) and ``top1`` over videos.
 
-        Both are NaN where a logit is not finite: the next steps may mend the network.
+        Both are NaN if a logit is not finite. This does not raise, because training may still recover.
         """
         rows, columns = [], []
-        for one in sorted(found, key=lambda one: index.ids[one.row]):
-            rows.append(one.row)
-            columns.append(_columns(one))
+        for outputs in sorted(found, key=lambda outputs: index.ids[outputs.row]):
+            rows.append(outputs.row)
+            columns.append(_columns(outputs))
         if not rows:
             return {"loss": 0.0, "top1": 0.0}
         starts, crops, logits = (np.concatenate(parts) for parts in zip(*columns, strict=True))
         if not np.isfinite(logits).all():
             return {"loss": math.nan, "top1": math.nan}
-        video = np.repeat(np.arange(len(rows), dtype=np.int32), [len(own[0]) for own in columns])
+        video = np.repeat(np.arange(len(rows), dtype=np.int32), [len(column[0]) for column in columns])
         videos = [_labeled(index, row, "validation") for row in rows]
         evaluation = Evaluation(MemoryScores(videos, index.classes, Clips(video, starts, crops, logits), {}))
         return {"loss": float(evaluation.losses.sum()), "top1": float(evaluation.correct.sum())}

@@ -1,6 +1,6 @@
-"""Ensembles of detectors: the mean of the members' scores for the same boxes.
+"""Ensembling of detectors by averaging their scores on the same boxes.
 
-So S3D-G and D3D join an RGB and a flow stream that were trained apart. The members must have judged the same boxes.
+S3D-G and D3D fuse separately trained RGB and flow streams this way.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,11 +15,7 @@ from pipeline_lib.tasks.detection.scores import DetectionFile, Scored, write_det
 
 
 def common_videos(files: Mapping[str, DetectionFile]) -> list[str]:
-    """The ids of the videos that all files have, sorted: one stage may have rejected what another could use.
-
-    Raises:
-        UserError: there is none, or the files are about different classes.
-    """
+    """Return the sorted ids of the videos in all files. Raise ``UserError`` if none, or if the classes differ."""
     (name, first), *others = files.items()
     for other, file in others:
         if first.classes != file.classes:
@@ -31,37 +27,35 @@ def common_videos(files: Mapping[str, DetectionFile]) -> list[str]:
 
 
 def paired_boxes(files: Mapping[str, DetectionFile]) -> Iterator[list[Scored]]:
-    """The boxes of each common video in all files.
-
-    Raises:
-        UserError: they are not the same.
-    """
+    """Yield each common video's boxes from all files. Raise ``UserError`` if the boxes differ."""
     name = next(iter(files))
     rows = [{video.id: row for row, video in enumerate(file.videos)} for file in files.values()]
     for id in common_videos(files):
-        found = [file.read(own[id]) for file, own in zip(files.values(), rows, strict=True)]
-        for other, own in zip(files, found, strict=True):
-            if not (np.array_equal(own.keyframe, found[0].keyframe) and np.array_equal(own.corners, found[0].corners)):
+        boxes = [file.read(row_of[id]) for file, row_of in zip(files.values(), rows, strict=True)]
+        for other, member in zip(files, boxes, strict=True):
+            if not (
+                np.array_equal(member.keyframe, boxes[0].keyframe) and np.array_equal(member.corners, boxes[0].corners)
+            ):
                 raise UserError(f"{name} and {other} judge different boxes of {id}: use the same proposals.")
-        yield found
+        yield boxes
 
 
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
-    """Write the mean of the members' scores, video by video. A video that one of the members lacks is left out.
+    """Average the members' scores video by video, dropping videos that any member lacks.
 
-    ``average`` has one value here: the files hold no logits.
+    ``average`` must be "scores", because detection files store no logits.
 
     Raises:
-        UserError: the members judge other boxes, videos or classes.
+        UserError: the members have different boxes or classes, or no video in common.
     """
-    assert average == "scores"  # checked with the references
+    assert average == "scores"  # validated with the configuration
     members = {name: DetectionFile(path) for name, path in files.items()}
     first = next(iter(members.values()))
 
     def boxes() -> Iterator[Scored]:
-        for own in paired_boxes(members):
-            scores = np.mean([one.scores.astype(np.float64) for one in own], axis=0).astype(np.float32)
-            yield own[0]._replace(scores=scores)
+        for scored in paired_boxes(members):
+            scores = np.mean([member.scores.astype(np.float64) for member in scored], axis=0).astype(np.float32)
+            yield scored[0]._replace(scores=scores)
 
     common = set(common_videos(members))
     kept = [

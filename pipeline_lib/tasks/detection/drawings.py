@@ -1,4 +1,4 @@
-"""Drawings of detectors alone: which actions one finds better than another."""
+"""Plot of per-class AP differences between two detectors."""
 
 from collections.abc import Sequence
 from statistics import fmean
@@ -15,28 +15,31 @@ MAX_BARS = 30
 
 
 def _differences(first: Result, second: Result) -> list[ClassDifference]:
-    """Average precisions of both, the mean over the splits that both have; none if they judged other keyframes."""
-    found: dict[str, list[ClassDifference]] = {}
+    """Compare per-class AP, averaged over the common splits. Empty if the results are not comparable."""
+    by_class: dict[str, list[ClassDifference]] = {}
     for runs in runs_by_split(first, second):
-        ours, theirs = ([run.predictions for run in own] for own in runs)
+        first_paths, second_paths = ([run.predictions for run in group] for group in runs)
         try:
-            for row in class_differences(ours, theirs, (first.name, second.name)):
-                found.setdefault(row.name, []).append(row)
+            for row in class_differences(first_paths, second_paths, (first.name, second.name)):
+                by_class.setdefault(row.name, []).append(row)
         except UserError:
-            # The table of differences says why.
+            # The differences table reports the reason.
             return []
     rows = [
         ClassDifference(
-            name, sum(row.num_boxes for row in own), fmean(row.first for row in own), fmean(row.second for row in own)
+            name,
+            sum(row.num_boxes for row in group),
+            fmean(row.first for row in group),
+            fmean(row.second for row in group),
         )
-        for name, own in found.items()
+        for name, group in by_class.items()
     ]
     return sorted(rows, key=lambda row: (-row.difference, row.name))
 
 
 def action_differences(shown: TaskResults) -> Sequence[Drawn]:
-    """A bar per class, as long as the difference; of many classes the largest gains and losses."""
-    drawn = []
+    """Plot per-class AP differences as bars, limited to the largest gains and losses."""
+    plots = []
     for first, second in shown.pairs:
         rows = _differences(first, second)
         if not any(row.difference for row in rows):
@@ -56,8 +59,8 @@ def action_differences(shown: TaskResults) -> Sequence[Drawn]:
             axes.set_xlabel("difference of the average precision, points")
         label = f"{first.name} − {second.name}"
         caption = f"{label}, average precision per class; in brackets the number of its boxes."
-        drawn.append(Drawn(figure, f"Average precision per class: {label}", caption))
-    return drawn
+        plots.append(Drawn(figure, f"Average precision per class: {label}", caption))
+    return plots
 
 
 DRAWINGS = (

@@ -1,7 +1,7 @@
-"""Figures of one evaluation of a detector, computed from its file alone.
+"""Detection metrics computed from a detection file.
 
-The first figure is the mean over classes of the average precision at an overlap of one half (frame-mAP). Published
-evaluators differ by points; the protocol names the one that counts, and the figures have all of them.
+The primary metric is frame-mAP at IoU 0.5. Published evaluators differ by whole points, so the protocol selects one and
+the results of all of them are stored as well.
 """
 
 from dataclasses import dataclass
@@ -30,11 +30,11 @@ from pipeline_lib.tasks.files import judged_manifest
 
 @dataclass(frozen=True)
 class Evaluation:
-    """A file of detections, as evaluators take it.
+    """A detection file prepared for evaluation.
 
     Attributes:
         file: the detections.
-        protocol: how they were made, and which classes and which evaluator count.
+        protocol: evaluation protocol, which selects the classes and the evaluator.
     """
 
     file: DetectionFile
@@ -42,11 +42,7 @@ class Evaluation:
 
     @classmethod
     def of(cls, path: Path) -> "Evaluation":
-        """That of a file, which names its protocol.
-
-        Raises:
-            UserError: the file cannot be read, or holds no video.
-        """
+        """Load a detection file with its stored protocol. Raise ``UserError`` if it is unreadable or empty."""
         file = DetectionFile(path)
         if not file.videos:
             raise UserError(f"{path}: no video of the list was usable, so that there are no figures.")
@@ -54,48 +50,44 @@ class Evaluation:
 
     @cached_property
     def judged_classes(self) -> np.ndarray:
-        """Positions of the classes that count, int64 (E,).
-
-        Raises:
-            UserError: the protocol names a class that the network does not know.
-        """
-        known = self.file.classes
-        wanted = known if self.protocol.judged_classes is None else self.protocol.judged_classes
-        unknown = sorted(set(wanted) - set(known))
+        """Indices of the evaluated classes, int64 (E,). Raises ``UserError`` for an unknown class name."""
+        classes = self.file.classes
+        eval_classes = classes if self.protocol.judged_classes is None else self.protocol.judged_classes
+        unknown = sorted(set(eval_classes) - set(classes))
         if unknown:
-            raise UserError(f"protocol: judged_classes: {unknown[0]!r} is none of the {len(known)} classes")
-        return np.array([known.index(name) for name in wanted], dtype=np.int64)
+            raise UserError(f"protocol: judged_classes: {unknown[0]!r} is none of the {len(classes)} classes")
+        return np.array([classes.index(name) for name in eval_classes], dtype=np.int64)
 
     @property
     def names(self) -> list[str]:
-        """Names of the classes that count."""
+        """Names of the evaluated classes."""
         return [self.file.classes[label] for label in self.judged_classes]
 
     @cached_property
     def statuses(self) -> np.ndarray:
-        """What each keyframe is, str (K,)."""
+        """Annotation status of each keyframe, str (K,)."""
         return status_names(self.file.videos)
 
     @cached_property
     def video_of_keyframe(self) -> np.ndarray:
-        """int64 (K,)."""
+        """Video index of each keyframe, int64 (K,)."""
         return np.repeat(np.arange(len(self.file.videos)), np.diff(self.file.first_keyframes))
 
     @cached_property
     def _place(self) -> np.ndarray:
-        """Class → position in ``judged_classes``, or −1; the last entry is that of people without a class."""
-        place = np.full(len(self.file.classes) + 1, -1, np.int32)
-        place[self.judged_classes] = np.arange(len(self.judged_classes))
-        return place
+        """Class index → index in ``judged_classes``, or −1. The extra last entry maps label −1 (no action)."""
+        lookup = np.full(len(self.file.classes) + 1, -1, np.int32)
+        lookup[self.judged_classes] = np.arange(len(self.judged_classes))
+        return lookup
 
     @cached_property
     def truth(self) -> Boxes:
-        """What is true at all keyframes; labels are positions in ``judged_classes``."""
-        firsts = self.file.first_keyframes
+        """Ground-truth boxes of all keyframes. Labels index ``judged_classes``."""
+        offsets = self.file.first_keyframes
         truth = Boxes.concatenate(
             [
-                Boxes((own.keyframe + first).astype(np.int32), own.corners, own.label, own.score)
-                for own, first in zip((video.truth for video in self.file.videos), firsts, strict=False)
+                Boxes((boxes.keyframe + offset).astype(np.int32), boxes.corners, boxes.label, boxes.score)
+                for boxes, offset in zip((video.truth for video in self.file.videos), offsets, strict=False)
             ]
         )
         label = self._place[truth.label]
@@ -103,60 +95,67 @@ class Evaluation:
 
     @cached_property
     def people(self) -> Boxes:
-        """Everybody at all keyframes, each once and with the label 0."""
-        firsts = self.file.first_keyframes
+        """Unique ground-truth person boxes of all keyframes, with label 0."""
+        offsets = self.file.first_keyframes
         rows = [
-            np.column_stack([video.truth.keyframe + first, video.truth.corners])
-            for video, first in zip(self.file.videos, firsts, strict=False)
+            np.column_stack([video.truth.keyframe + offset, video.truth.corners])
+            for video, offset in zip(self.file.videos, offsets, strict=False)
         ]
-        found = np.unique(np.concatenate(rows), axis=0)
-        return Boxes(found[:, 0].astype(np.int32), found[:, 1:], np.zeros(len(found), np.int32), np.ones(len(found)))
+        unique = np.unique(np.concatenate(rows), axis=0)
+        return Boxes(
+            unique[:, 0].astype(np.int32), unique[:, 1:], np.zeros(len(unique), np.int32), np.ones(len(unique))
+        )
 
     @cached_property
     def proposals(self) -> Boxes:
-        """The judged boxes, with the person detector's scores and the label 0."""
+        """Evaluated boxes with the person detector's scores and label 0."""
         parts = []
-        for row, first in enumerate(self.file.first_keyframes[:-1].tolist()):
-            own = self.file.read(row)
+        for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
+            boxes = self.file.read(row)
             parts.append(
-                Boxes(own.keyframe + np.int32(first), own.corners, np.zeros(len(own.keyframe), np.int32), own.proposal)
+                Boxes(
+                    boxes.keyframe + np.int32(offset),
+                    boxes.corners,
+                    np.zeros(len(boxes.keyframe), np.int32),
+                    boxes.proposal,
+                )
             )
         return Boxes.concatenate(parts)
 
     @cached_property
     def detections(self) -> Boxes:
-        """A row for each judged box and class that counts. A score of 0 is no detection: another box shows the same.
+        """One detection per box and evaluated class. A score of 0 marks a suppressed duplicate, which is dropped.
 
         Raises:
-            UserError: a score is not finite, so that nothing could rank before any box.
+            UserError: a score is not finite.
         """
         parts = []
         num_classes = len(self.judged_classes)
-        for row, first in enumerate(self.file.first_keyframes[:-1].tolist()):
-            own = self.file.read(row)
-            if not np.isfinite(own.scores).all():
+        for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
+            boxes = self.file.read(row)
+            if not np.isfinite(boxes.scores).all():
                 raise UserError(
                     f"the scores of {self.file.videos[row].id} are not finite numbers: the network's activations "
                     "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
                 )
-            found = Boxes(
-                np.repeat(own.keyframe + np.int32(first), num_classes),
-                np.repeat(own.corners, num_classes, axis=0),
-                np.tile(np.arange(num_classes, dtype=np.int32), len(own.keyframe)),
-                own.scores[:, self.judged_classes].astype(np.float64).reshape(-1),
+            candidates = Boxes(
+                np.repeat(boxes.keyframe + np.int32(offset), num_classes),
+                np.repeat(boxes.corners, num_classes, axis=0),
+                np.tile(np.arange(num_classes, dtype=np.int32), len(boxes.keyframe)),
+                boxes.scores[:, self.judged_classes].astype(np.float64).reshape(-1),
             )
-            parts.append(found.take(found.score > 0.0))
+            parts.append(candidates.take(candidates.score > 0.0))
         return Boxes.concatenate(parts)
 
     def judged(self, variant: str | None = None) -> MatchedDetections:
-        """Which detections are right, by one of the published evaluators; None takes the protocol's."""
-        rules = variant or self.protocol.evaluator
-        return judge(self.truth, self.detections, len(self.judged_classes), self.statuses, rules)
+        """Match detections to ground truth with the given evaluator (default: the protocol's)."""
+        evaluator = variant or self.protocol.evaluator
+        return judge(self.truth, self.detections, len(self.judged_classes), self.statuses, evaluator)
 
     def tubes(self) -> dict[str, np.ndarray]:
-        """Average precisions of tubes per class, by the smallest overlap that counts.
+        """Compute per-class video AP for each IoU threshold.
 
-        Empty where keyframes are no whole videos, frame after frame, or nobody says whose box is whose.
+        The result is empty unless the keyframes are consecutive frames and all boxes have person ids.
         """
         videos = self.file.videos
         if any(
@@ -164,26 +163,26 @@ class Evaluation:
         ):
             return {}
         frames = np.concatenate([video.frames for video in videos])
-        people = np.concatenate([video.persons for video in videos])
-        counted = self._place[np.concatenate([video.truth.label for video in videos])] >= 0
-        place = (self.video_of_keyframe, frames)
-        truth = true_tubes(self.truth, people[counted], *place)
-        found = link(self.detections, len(self.judged_classes), *place)
-        return video_average_precisions(truth, found, len(self.judged_classes))
+        person_ids = np.concatenate([video.persons for video in videos])
+        is_evaluated = self._place[np.concatenate([video.truth.label for video in videos])] >= 0
+        location = (self.video_of_keyframe, frames)
+        truth = true_tubes(self.truth, person_ids[is_evaluated], *location)
+        tubes = link(self.detections, len(self.judged_classes), *location)
+        return video_average_precisions(truth, tubes, len(self.judged_classes))
 
     @property
     def recall(self) -> float:
-        """Share of the people whom a judged box overlaps by at least one half."""
+        """Fraction of ground-truth people covered by a proposal with IoU ≥ 0.5."""
         return covered_fraction(self.people, self.proposals, self.statuses)
 
     @property
     def class_shares(self) -> np.ndarray:
-        """Share of the people who do something, per class: what a guess reaches where every box is somebody's."""
+        """Fraction of people performing each action, which is the chance-level AP on ground-truth boxes."""
         return np.bincount(self.truth.label, minlength=len(self.judged_classes)) / max(1, len(self.people))
 
 
 def _interval(evaluation: Evaluation, judged: MatchedDetections) -> dict[str, float]:
-    """The ends of frame-mAP's interval. A single video says nothing of others, so that it has none."""
+    """Return the CI of frame-mAP, or nothing if there is only one video or no ground truth."""
     if len(evaluation.file.videos) < 2 or not len(evaluation.truth):
         return {}
     low, high = judged.interval(evaluation.video_of_keyframe)
@@ -191,23 +190,23 @@ def _interval(evaluation: Evaluation, judged: MatchedDetections) -> dict[str, fl
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """The content of ``metrics.json`` for a file of detections.
+    """Compute the contents of ``metrics.json`` for a detection file.
 
     Raises:
-        UserError: the file cannot be read, or holds no video.
+        UserError: the file is unreadable or has no videos.
     """
     evaluation = Evaluation.of(predictions)
-    file, judged = evaluation.file, evaluation.judged()
-    precisions, shares = judged.average_precisions(), evaluation.class_shares
-    wrong, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
+    file, matches = evaluation.file, evaluation.judged()
+    precisions, priors = matches.average_precisions(), evaluation.class_shares
+    false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
     tubes = evaluation.tubes()
     metrics = {
         "frame_map": mean_average_precision(precisions),
-        **_interval(evaluation, judged),
+        **_interval(evaluation, matches),
         "proposal_recall": evaluation.recall,
         **({"video_map": mean_average_precision(tubes["0.5"])} if tubes else {}),
-        "class_fraction": float(shares[shares > 0].mean()) if (shares > 0).any() else 0.0,
+        "class_fraction": float(priors[priors > 0].mean()) if (priors > 0).any() else 0.0,
     }
     return {
         "manifest": judged_manifest(file.record),
@@ -217,21 +216,21 @@ def figures(predictions: Path) -> dict[str, Any]:
         "num_classes": len(evaluation.names),
         "evaluator": evaluation.protocol.evaluator,
         "metrics": {name: round(value, 6) for name, value in metrics.items()} if len(evaluation.truth) else {},
-        # Without boxes there is nothing to be right about: NaN, which JSON does not have.
+        # Without ground truth mAP is NaN, which JSON cannot represent.
         "evaluators": {
             name: round(mean_average_precision(evaluation.judged(name).average_precisions()), 6)
             for name in (VARIANTS if len(evaluation.truth) else ())
         },
         "video_maps": {name: round(mean_average_precision(values), 6) for name, values in tubes.items()},
-        "empty_keyframes": {"keyframes": num_empty, "detections": wrong},
+        "empty_keyframes": {"keyframes": num_empty, "detections": false_positives},
         "per_class": [
             {
                 "class": name,
                 "num_boxes": int(count),
                 "average_precision": None if np.isnan(precision) else round(float(precision), 6),
-                "share": round(float(share), 6),
+                "share": round(float(prior), 6),
             }
-            for name, count, precision, share in zip(evaluation.names, num_true, precisions, shares, strict=True)
+            for name, count, precision, prior in zip(evaluation.names, num_true, precisions, priors, strict=True)
         ],
         "provenance": dict(file.record),
     }

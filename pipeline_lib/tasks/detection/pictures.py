@@ -1,4 +1,4 @@
-"""Keyframes with what is true there and what a network found, the best and the worst."""
+"""The best and worst keyframes of a detector, with ground-truth and predicted boxes."""
 
 import base64
 from collections.abc import Sequence
@@ -18,14 +18,14 @@ from pipeline_lib.media.shards import Shard
 from pipeline_lib.tasks.detection.scores import DetectionFile
 
 NUM_PICTURES = 6
-"""So many keyframes are shown of the best, and of the worst."""
+"""Number of keyframes in each of the best and worst galleries."""
 NUM_CLASSES = 3
-"""So many classes are named of each box."""
+"""Number of classes listed per box."""
 ENOUGH = 0.5
 
 
 class Person(NamedTuple):
-    """A judged box on a picture: its corners in per cent, and its most probable classes with whether each is true."""
+    """A predicted box: corners in percent, and its top classes as (name, score, is correct)."""
 
     corners: tuple[float, float, float, float]
     classes: list[tuple[str, float, bool]]
@@ -33,17 +33,17 @@ class Person(NamedTuple):
 
 @dataclass(frozen=True)
 class Shown:
-    """A keyframe on the page.
+    """A keyframe in the report.
 
     Attributes:
-        id: of the video.
-        time: of the keyframe, as the annotations name it.
-        picture: the stored JPEG, in base64.
-        width: of the picture, pixels.
-        height: of the picture, pixels.
-        truth: corners in per cent and the classes of each person.
-        people: the judged boxes with the highest scores.
-        score: mean over the true labels of the score that the right box has, in [0, 1].
+        id: video id.
+        time: keyframe timestamp, as in the annotations.
+        picture: base64-encoded JPEG.
+        width: image width in pixels.
+        height: image height in pixels.
+        truth: corners in percent and class names of each annotated person.
+        people: highest-scoring predicted boxes.
+        score: mean score of the matched boxes for the ground-truth labels, in [0, 1].
     """
 
     id: str
@@ -57,9 +57,9 @@ class Shown:
 
     @property
     def rectangles(self) -> list[tuple[tuple[float, float, float, float], str]]:
-        """All boxes with their kind, in the order in which they are drawn."""
-        found = [(person.corners, "found") for person in self.people]
-        return found + [(corners, "true") for corners, _ in self.truth]
+        """All boxes with their type, in rendering order."""
+        predicted = [(person.corners, "found") for person in self.people]
+        return predicted + [(corners, "true") for corners, _ in self.truth]
 
 
 class _Rated(NamedTuple):
@@ -74,75 +74,76 @@ def _percent(corners: np.ndarray) -> tuple[float, float, float, float]:
 
 
 def rated_keyframes(file: DetectionFile) -> list[_Rated]:
-    """Of each video the keyframe with the highest and the one with the lowest score, from the best to the worst.
+    """Return each video's best and worst keyframe, sorted by descending score.
 
-    A keyframe's score is the mean, over the people there and what they do, of the score that the best judged box of
-    each has for it; 0 for somebody whom no box overlaps by a half. A box whose score is 0 is none: where a network
-    finds its own boxes, another one shows the same.
+    A keyframe's score is the mean, over ground-truth (person, action) pairs, of the action's score in the box with the
+    highest IoU, or 0 if that IoU is below 0.5. Boxes with score 0 are suppressed duplicates and are ignored.
     """
     rated: list[_Rated] = []
     for row, video in enumerate(file.videos):
-        own, scores = file.read(row), []
+        scored, scores = file.read(row), []
         truth = video.truth.take(video.truth.label >= 0)
         for keyframe in np.unique(truth.keyframe).tolist():
-            people, boxes = truth.take(truth.keyframe == keyframe), own.keyframe == keyframe
-            if boxes.any():
-                found = own.scores[boxes][:, people.label].T
-                shares = overlap(people.corners[:, None], own.corners[boxes][None]) * (found > 0)
-                best = np.take_along_axis(found, shares.argmax(axis=1)[:, None], axis=1)[:, 0]
-                scores.append(_Rated(float((best * (shares.max(axis=1) >= ENOUGH)).mean()), row, keyframe))
+            people, mask = truth.take(truth.keyframe == keyframe), scored.keyframe == keyframe
+            if mask.any():
+                label_scores = scored.scores[mask][:, people.label].T
+                ious = overlap(people.corners[:, None], scored.corners[mask][None]) * (label_scores > 0)
+                best = np.take_along_axis(label_scores, ious.argmax(axis=1)[:, None], axis=1)[:, 0]
+                scores.append(_Rated(float((best * (ious.max(axis=1) >= ENOUGH)).mean()), row, keyframe))
             else:
                 scores.append(_Rated(0.0, row, keyframe))
         if scores:
             rated += {max(scores), min(scores)}
-    return sorted(rated, key=lambda one: (-one.score, one.row, one.keyframe))
+    return sorted(rated, key=lambda item: (-item.score, item.row, item.keyframe))
 
 
 def chosen_keyframes(file: DetectionFile, count: int = NUM_PICTURES) -> tuple[list[_Rated], list[_Rated]]:
-    """The best and the worst keyframes, each of another video."""
+    """Select the ``count`` best and worst keyframes, at most one per video in each group."""
 
     def distinct(rated: Sequence[_Rated]) -> list[_Rated]:
-        firsts: dict[int, _Rated] = {}
-        for one in rated:
-            firsts.setdefault(one.row, one)
-        return list(firsts.values())[:count]
+        by_video: dict[int, _Rated] = {}
+        for item in rated:
+            by_video.setdefault(item.row, item)
+        return list(by_video.values())[:count]
 
     rated = rated_keyframes(file)
     return distinct(rated), distinct(rated[::-1])
 
 
 def shown_keyframes(predictions: Path, dataset: str, frame_format: str, chosen: Sequence[_Rated]) -> list[Shown]:
-    """The chosen keyframes with their pictures; those whose frames are not there are left out."""
+    """Load the selected keyframes with their images, skipping those whose frames are unavailable."""
     file, layout = DetectionFile(predictions), Layout.above(predictions)
     if layout is None or not chosen:
         return []
-    shards = frames_shards(layout, dataset, frame_format, [file.videos[one.row].id for one in chosen])
-    found = []
-    for one in chosen:
-        video, own = file.videos[one.row], file.read(one.row)
-        time = float(video.times[one.keyframe])
+    shards = frames_shards(layout, dataset, frame_format, [file.videos[item.row].id for item in chosen])
+    keyframes = []
+    for item in chosen:
+        video, scored = file.videos[item.row], file.read(item.row)
+        time = float(video.times[item.keyframe])
         try:
             with closing(Shard(shards[video.id])) as shard:
-                frame = int(video.frames[one.keyframe])
+                frame = int(video.frames[item.keyframe])
                 (jpeg,) = shard.read(shard.index[video.id], frame, frame + 1)
         except (UserError, KeyError):
             continue
         height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
-        truth = video.truth.take((video.truth.keyframe == one.keyframe) & (video.truth.label >= 0))
+        truth = video.truth.take((video.truth.keyframe == item.keyframe) & (video.truth.label >= 0))
         corners = np.unique(truth.corners, axis=0)
         people = []
-        boxes = np.flatnonzero(own.keyframe == one.keyframe)
-        for box in boxes[np.argsort(-own.scores[boxes].max(axis=1), kind="stable")][: max(3, len(corners))].tolist():
-            shares = overlap(truth.corners, own.corners[box][None])
-            true = set(truth.label[shares >= ENOUGH].tolist())
-            order = np.argsort(-own.scores[box], kind="stable")[:NUM_CLASSES].tolist()
-            named = [(file.classes[label], float(own.scores[box, label]), label in true) for label in order]
-            people.append(Person(_percent(own.corners[box]), named))
+        boxes = np.flatnonzero(scored.keyframe == item.keyframe)
+        for box in boxes[np.argsort(-scored.scores[boxes].max(axis=1), kind="stable")][: max(3, len(corners))].tolist():
+            ious = overlap(truth.corners, scored.corners[box][None])
+            true_labels = set(truth.label[ious >= ENOUGH].tolist())
+            order = np.argsort(-scored.scores[box], kind="stable")[:NUM_CLASSES].tolist()
+            top_classes = [
+                (file.classes[label], float(scored.scores[box, label]), label in true_labels) for label in order
+            ]
+            people.append(Person(_percent(scored.corners[box]), top_classes))
         labels = [
-            ", ".join(file.classes[label] for label in truth.label[(truth.corners == own_corners).all(axis=1)])
-            for own_corners in corners
+            ", ".join(file.classes[label] for label in truth.label[(truth.corners == box_corners).all(axis=1)])
+            for box_corners in corners
         ]
-        found.append(
+        keyframes.append(
             Shown(
                 video.id,
                 time,
@@ -151,7 +152,7 @@ def shown_keyframes(predictions: Path, dataset: str, frame_format: str, chosen: 
                 height,
                 list(zip(map(_percent, corners), labels, strict=True)),
                 people,
-                one.score,
+                item.score,
             )
         )
-    return found
+    return keyframes

@@ -1,4 +1,4 @@
-"""How results of detection are shown: average precisions, per class too, and keyframes with their boxes."""
+"""Report content for detection: mAP, per-class AP and keyframes with boxes."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -19,13 +19,13 @@ from pipeline_lib.templates import templates
 from pipeline_lib.text_table import text_table
 
 DATA_FILES = ("classes.html.j2", "keyframes.html.j2")
-"""Parts of the page, beside this module; the fingerprint covers them."""
+"""Report templates next to this module, included in the code fingerprint."""
 
 MAX_CLASS_ROWS = 40
 
 
 class DetectionPresentation:
-    """See ``Presentation``."""
+    """``Presentation`` for detection."""
 
     columns = (
         Column("frame_map", "Frame-mAP", ("frame_map_interval_low", "frame_map_interval_high")),
@@ -36,7 +36,7 @@ class DetectionPresentation:
     drawings = DRAWINGS
 
     def legend(self, columns: Sequence[Column]) -> str:
-        """What the columns mean."""
+        """Explain the table columns."""
         sentences = {
             "frame_map": "Frame-mAP is the mean over classes of the average precision at an overlap (IoU) of one half; "
             "below it stands the 95 % interval by a bootstrap over videos, or the deviation over several runs, of all "
@@ -47,11 +47,11 @@ class DetectionPresentation:
             "class_fraction": "“Guess” is the mean share of the people who do what a class says: where every box is "
             "somebody's, a guess reaches it.",
         }
-        told = " ".join(sentences[column.name] for column in columns)
-        return f"Per cent. {told} ★ marks the highest Frame-mAP."
+        text = " ".join(sentences[column.name] for column in columns)
+        return f"Per cent. {text} ★ marks the highest Frame-mAP."
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
-        """The figures of one evaluation in a line, for a log."""
+        """Format the metrics of one evaluation as a log line."""
         counts = f"({metrics['num_videos']} videos, {metrics['num_clips']} keyframes, {metrics['num_boxes']} boxes)"
         if not metrics["metrics"]:
             return f"nothing to judge by {counts}"
@@ -66,35 +66,35 @@ class DetectionPresentation:
         paired: bool,
         groups: Mapping[str, str],
     ) -> Difference:
-        """The difference of Frame-mAP."""
+        """Compute the frame-mAP difference."""
         return difference(first, second, names, paired, groups)
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """The distance of the scores of the same boxes."""
-        squared, agreeing, count = 0.0, 0, 0
+        """Compute the distance between the scores on the same boxes."""
+        squared_error, num_agree, count = 0.0, 0, 0
         files = {"the student": DetectionFile(student), "the teacher": DetectionFile(teacher)}
-        for ours, theirs in paired_boxes(files):
-            squared += float(((ours.scores - theirs.scores) ** 2).mean(axis=1).sum())
-            agreeing += int((ours.scores.argmax(axis=1) == theirs.scores.argmax(axis=1)).sum())
-            count += len(ours.keyframe)
+        for student_boxes, teacher_boxes in paired_boxes(files):
+            squared_error += float(((student_boxes.scores - teacher_boxes.scores) ** 2).mean(axis=1).sum())
+            num_agree += int((student_boxes.scores.argmax(axis=1) == teacher_boxes.scores.argmax(axis=1)).sum())
+            count += len(student_boxes.keyframe)
         return {
-            "Mean squared error": round(squared / max(count, 1), 5),
-            "Same top-1, %": round(100 * agreeing / max(count, 1), 1),
+            "Mean squared error": round(squared_error / max(count, 1), 5),
+            "Same top-1, %": round(100 * num_agree / max(count, 1), 1),
             "Boxes": count,
         }
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Frame-mAP, and the classes that differ most."""
+        """Compare frame-mAP and per-class AP."""
         names = str(first), str(second)
-        found = difference([first], [second], names, paired=True)
+        delta = difference([first], [second], names, paired=True)
         classes = sorted(class_differences([first], [second], names), key=lambda row: (-abs(row.difference), row.name))
-        mean, low, high = (signed(100 * value) for value in (found.mean, found.low, found.high))
+        mean, low, high = (signed(100 * value) for value in (delta.mean, delta.low, delta.high))
         line = (
             f"Frame-mAP, first − second: {mean} points, 95 % interval {low} … {high} "
-            f"(bootstrap over {found.num_videos} videos)"
+            f"(bootstrap over {delta.num_videos} videos)"
         )
         data = {
-            "frame_map_difference": found.as_data(),
+            "frame_map_difference": delta.as_data(),
             "per_class": [asdict(row) | {"difference": row.difference} for row in classes],
         }
 
@@ -110,15 +110,15 @@ class DetectionPresentation:
         return PredictionComparison(data, text)
 
     def mistakes(self, predictions: Path, count: int) -> Mistakes:  # noqa: ARG002
-        """None: the keyframes with the lowest scores are in a section of their own, with their boxes."""
+        """Return no mistakes: the worst keyframes have their own section."""
         return Mistakes([], 0, 0)
 
     def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
-        """None, as ``mistakes``."""
+        """Return an empty set, since ``mistakes`` is empty."""
         return set()
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
-        """Average precision per class, and keyframes."""
+        """Render the per-class AP and keyframe sections."""
         environment = templates(__package__, DATA_FILES)
         empties = [
             {"name": result.name, **result.runs[0].metrics["empty_keyframes"]}
@@ -134,44 +134,44 @@ class DetectionPresentation:
 
 
 def _looks_everywhere(result: Result) -> bool:
-    """Whether boxes are judged where nobody is, too: there are no annotated ones."""
+    """Return whether boxes are predicted rather than annotated, so that they can occur on empty keyframes."""
     protocol, objective = result.runs[0].metrics["provenance"]["parameters"]["protocol"], result.experiment.objective
     return protocol["proposals"] is not None or (objective is not None and objective.finds_boxes)
 
 
 def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Average precision per class and experiment, one table a dataset and protocol.
-
-    Of many classes those that differ most between the experiments, or of a single experiment the worst.
-    """
+    """Build one per-class AP table per dataset and protocol, keeping the classes that differ most (or are worst)."""
     tables = []
     for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in results):
-        chosen = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
+        group = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
         rows = []
-        # Each split has people of its own; a class may be missing in some.
-        of_splits = {run.split: run.metrics["per_class"] for run in chosen[0].runs}
-        for place, entry in enumerate(chosen[0].runs[0].metrics["per_class"]):
-            own = [classes[place] for classes in of_splits.values() if classes[place]["num_boxes"]]
-            if not own:
+        # Splits have different ground truth, and some may lack a class.
+        by_split = {run.split: run.metrics["per_class"] for run in group[0].runs}
+        for label, entry in enumerate(group[0].runs[0].metrics["per_class"]):
+            entries = [classes[label] for classes in by_split.values() if classes[label]["num_boxes"]]
+            if not entries:
                 continue
             precisions = []
-            for result in chosen:
-                known = [run.metrics["per_class"][place]["average_precision"] for run in result.runs]
-                known = [value for value in known if value is not None]
-                precisions.append(float(np.mean(known)) if known else None)
-            num_boxes, share = sum(one["num_boxes"] for one in own), float(np.mean([one["share"] for one in own]))
-            rows.append({"name": entry["class"], "num_boxes": num_boxes, "share": share, "precisions": precisions})
+            for result in group:
+                aps = [run.metrics["per_class"][label]["average_precision"] for run in result.runs]
+                aps = [value for value in aps if value is not None]
+                precisions.append(float(np.mean(aps)) if aps else None)
+            num_boxes, prior = (
+                sum(item["num_boxes"] for item in entries),
+                float(np.mean([item["share"] for item in entries])),
+            )
+            rows.append({"name": entry["class"], "num_boxes": num_boxes, "share": prior, "precisions": precisions})
 
         def spread(row: dict[str, Any]) -> float:
-            known = [value for value in row["precisions"] if value is not None]
-            return (max(known) if len(row["precisions"]) > 1 else 1.0) - min(known) if known else 0.0
+            aps = [value for value in row["precisions"] if value is not None]
+            return (max(aps) if len(row["precisions"]) > 1 else 1.0) - min(aps) if aps else 0.0
 
         kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
         tables.append(
             {
                 "dataset": dataset,
                 "protocol": protocol,
-                "names": [result.name for result in chosen],
+                "names": [result.name for result in group],
                 "rows": [row for row in rows if row in kept],
                 "omitted": len(rows) - len(kept),
             }
@@ -180,20 +180,20 @@ def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
 
 
 def _galleries(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """The best and the worst keyframes of the best experiment of each dataset."""
+    """Collect the best and worst keyframes of the best experiment on each dataset."""
     galleries = []
     for dataset in dict.fromkeys(result.experiment.dataset for result in results):
-        own = [result for result in results if result.experiment.dataset == dataset]
-        best = max(own, key=lambda result: result.mean("frame_map"))
-        frame_format = next((r.experiment.frame_format for r in [best, *own] if r.experiment.frame_format), None)
+        candidates = [result for result in results if result.experiment.dataset == dataset]
+        best = max(candidates, key=lambda result: result.mean("frame_map"))
+        frame_format = next((r.experiment.frame_format for r in [best, *candidates] if r.experiment.frame_format), None)
         if frame_format is None:
             continue
         predictions = best.runs[0].predictions
         groups = chosen_keyframes(DetectionFile(predictions))
-        for title, chosen in zip(("the highest scores for what is true", "the lowest"), groups, strict=True):
-            shown = shown_keyframes(predictions, dataset, frame_format, chosen)
-            if shown:
-                galleries.append({"title": f"{best.name} on {dataset}: {title}", "shown": shown})
+        for title, selected in zip(("the highest scores for what is true", "the lowest"), groups, strict=True):
+            keyframes = shown_keyframes(predictions, dataset, frame_format, selected)
+            if keyframes:
+                galleries.append({"title": f"{best.name} on {dataset}: {title}", "shown": keyframes})
     return galleries
 
 

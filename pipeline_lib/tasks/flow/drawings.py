@@ -1,4 +1,4 @@
-"""The end-point error at each layer of some networks as lines with intervals (D3D, Figure 4)."""
+"""Plot of end-point error (EPE) by layer, with confidence intervals (D3D, Figure 4)."""
 
 import re
 from collections.abc import Sequence
@@ -18,12 +18,12 @@ MARKERS = "osD^vP"
 
 @dataclass(frozen=True)
 class Line:
-    """One network.
+    """The curve of one model.
 
     Attributes:
-        name: the experiment whose features are read, and whether it was trained along.
-        tuned: whether it was.
-        points: endpoint → mean error, and the ends of its 95 % interval, pixels.
+        name: experiment that provides the backbone.
+        tuned: whether the backbone was fine-tuned.
+        points: layer → (mean EPE, lower and upper end of the 95% CI), in pixels.
     """
 
     name: str
@@ -32,42 +32,42 @@ class Line:
 
 
 def short_name(endpoint: str) -> str:
-    """``3A`` of ``MaxPool_3a_3x3``, as D3D calls Inception's layers; another name as it is."""
-    found = _INCEPTION.search(endpoint)
-    return found[1].upper() if found else endpoint
+    """Abbreviate Inception layers as D3D does (``MaxPool_3a_3x3`` → ``3A``). Other names are unchanged."""
+    match = _INCEPTION.search(endpoint)
+    return match[1].upper() if match else endpoint
 
 
 def _depth(endpoint: str) -> list[tuple[int, str]]:
-    """A key that sorts the endpoints of a network from the pixels up: every family numbers its stages."""
+    """Return a key that sorts layers from input to output, using the stage numbers in their names."""
     return [(int(part), "") if part.isdigit() else (-1, part) for part in re.split(r"(\d+)", short_name(endpoint))]
 
 
 def lines_of(results: Sequence[Result]) -> tuple[list[str], list[Line]]:
-    """The endpoints from the pixels up, and a line per network that is read at two or more of them."""
-    found: dict[tuple[str, str, str | None], Line] = {}
+    """Return the layers in depth order, and one curve per model that is probed at two or more of them."""
+    curves: dict[tuple[str, str, str | None], Line] = {}
     endpoints: dict[str, None] = {}
     for result in results:
         objective, start = result.experiment.objective, result.experiment.start
         if not isinstance(objective, FlowRegression) or start is None:
             continue
-        # Different decoders, or different flow, are no points of one line.
+        # Probes with different decoders or flow targets belong to different curves.
         key = (start, objective.model_dump_json(exclude={"endpoint"}), result.experiment.motion)
-        line = found.setdefault(key, Line(start, not objective.is_frozen, {}))
+        line = curves.setdefault(key, Line(start, not objective.is_frozen, {}))
         line.points[objective.endpoint] = mean_error(
             [[run.predictions for run in result.runs if run.split == split] for split in result.splits]
         )
         endpoints[objective.endpoint] = None
-    lines = [line for line in found.values() if len(line.points) > 1]
+    lines = [line for line in curves.values() if len(line.points) > 1]
     return sorted((name for name in endpoints if any(name in line.points for line in lines)), key=_depth), lines
 
 
 def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequence[float]) -> Figure:
-    """Error over layers, from the pixels up.
+    """Plot EPE against layer depth, with dashed lines for fine-tuned backbones.
 
     Args:
-        endpoints: in order.
-        lines: a network has one color and one marker; a dashed line where it was trained along.
-        no_motion: error of predicting none at each endpoint, pixels; it is less on a coarser grid, which averages more.
+        endpoints: layers in depth order.
+        lines: curves. Those of the same model share a color and marker.
+        no_motion: EPE of the zero-flow baseline per layer, in pixels. Coarser grids average more, which lowers it.
     """
     names = list(dict.fromkeys(line.name for line in lines))
     with mpl.rc_context(STYLE):
@@ -75,20 +75,20 @@ def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequen
         axes = figure.subplots()
         axes.grid(axis="y")
         axes.plot(range(len(endpoints)), no_motion, color=INK, linewidth=1.1, linestyle=":", label="no motion")
-        for number, line in enumerate(lines):
-            own = names.index(line.name)
-            # Side by side, so that no interval hides another.
-            shift = 0.07 * (number - (len(lines) - 1) / 2)
-            places = [place for place, name in enumerate(endpoints) if name in line.points]
-            values = [line.points[endpoints[place]] for place in places]
+        for i, line in enumerate(lines):
+            style = names.index(line.name)
+            # Dodge horizontally so that error bars do not overlap.
+            shift = 0.07 * (i - (len(lines) - 1) / 2)
+            xs = [x for x, name in enumerate(endpoints) if name in line.points]
+            values = [line.points[endpoints[x]] for x in xs]
             means = [mean for mean, _, _ in values]
-            ends = [[mean - low for mean, low, _ in values], [high - mean for mean, _, high in values]]
+            errors = [[mean - low for mean, low, _ in values], [high - mean for mean, _, high in values]]
             axes.errorbar(
-                [place + shift for place in places],
+                [x + shift for x in xs],
                 means,
-                yerr=ends,
-                color=COLORS[own % len(COLORS)],
-                marker=MARKERS[own % len(MARKERS)],
+                yerr=errors,
+                color=COLORS[style % len(COLORS)],
+                marker=MARKERS[style % len(MARKERS)],
                 markersize=5,
                 markerfacecolor="none" if line.tuned else None,
                 linestyle="--" if line.tuned else "-",
@@ -106,24 +106,26 @@ def figure_of(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequen
 
 
 def draw(shown: TaskResults) -> list[Drawn]:
-    """A picture for each dataset and protocol."""
-    drawn = []
-    for dataset, protocol in dict.fromkeys((one.experiment.dataset, one.protocol) for one in shown.results):
-        own = [one for one in shown.results if (one.experiment.dataset, one.protocol) == (dataset, protocol)]
-        endpoints, lines = lines_of(own)
+    """Plot EPE by layer for each dataset and protocol."""
+    plots = []
+    for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in shown.results):
+        group = [
+            result for result in shown.results if (result.experiment.dataset, result.protocol) == (dataset, protocol)
+        ]
+        endpoints, lines = lines_of(group)
         if lines:
             caption = (
                 f"{dataset}, {protocol}: how well a decoder reads the flow from the features of each layer. Intervals "
                 "(95 %) are over the videos and, where there are several, over the training runs."
             )
             zeros = {
-                one.experiment.objective.endpoint: one.mean("end_point_error_zeros")
-                for one in own
-                if isinstance(one.experiment.objective, FlowRegression)
+                result.experiment.objective.endpoint: result.mean("end_point_error_zeros")
+                for result in group
+                if isinstance(result.experiment.objective, FlowRegression)
             }
             figure = figure_of(endpoints, lines, [zeros[name] for name in endpoints])
-            drawn.append(Drawn(figure, "End-point error of the flow that is read from each layer", caption))
-    return drawn
+            plots.append(Drawn(figure, "End-point error of the flow that is read from each layer", caption))
+    return plots
 
 
 DRAWINGS = (Drawing("flow-layers", "layers", "flow probes of one network at two layers or more", draw),)

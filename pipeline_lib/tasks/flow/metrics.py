@@ -1,7 +1,7 @@
-"""Figures of one evaluation of flow, computed from its file of errors.
+"""Optical flow metrics computed from a file of flow errors.
 
-The end-point error is the mean distance of two flow vectors (D3D, section 3.2), here in pixels of the stored frames.
-The paper prints no unit; docs/probes.md says why it is most likely this one.
+End-point error (EPE) is the mean Euclidean distance between flow vectors (D3D, section 3.2), here in pixels of the
+stored frames. The paper gives no unit; docs/probes.md explains why this one is the most likely.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,73 +16,69 @@ from pipeline_lib.tasks.files import judged_manifest
 from pipeline_lib.tasks.flow.scores import FlowScores, common_ids
 
 READINGS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros": "end_point_error_zeros"}
-"""How a prediction is read → its figure."""
+"""Prediction variant (see ``Sums``) → metric name."""
 
 
 def errors_of_runs(runs: Sequence[FlowScores], ids: Sequence[str]) -> np.ndarray:
-    """The mean error of each video in each run, float64 (num_runs, num_videos), pixels."""
-    return np.stack([one.of_videos("raw", ids) for one in runs])
+    """Return the EPE per run and video, float64 (num_runs, num_videos), in pixels."""
+    return np.stack([run.of_videos("raw", ids) for run in runs])
 
 
 def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
-    """The end-point error of an experiment, and its 95 % interval over runs and videos, pixels.
-
-    Args:
-        runs: the files of each split.
-    """
-    found = []
+    """Return the mean EPE and its 95% CI over runs and videos, in pixels. ``runs`` lists the files of each split."""
+    per_split = []
     for paths in runs:
         scores = [FlowScores(path) for path in paths]
         errors = errors_of_runs(scores, common_ids(scores))
-        found.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
-    error = Difference.of_splits(found)
+        per_split.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
+    error = Difference.of_splits(per_split)
     return error.mean, error.low, error.high
 
 
 def error_difference(
     first: Sequence[Path], second: Sequence[Path], paired: bool, groups: Mapping[str, str] | None = None
 ) -> Difference:
-    """The end-point error of the first minus that of the second on common videos, each the mean over its runs, pixels.
+    """Compute the EPE difference (first − second) on the common videos, averaged over runs, in pixels.
 
-    ``groups``: id → group; the videos of a group are drawn together.
+    ``groups`` maps video ids to groups that are resampled together.
 
     Raises:
-        UserError: the files are of different manifests, or have no video in common.
+        UserError: the files have different manifests or no video in common.
     """
-    both = [FlowScores(path) for path in (*first, *second)]
-    ids = common_ids(both)
-    errors = errors_of_runs(both, ids)
+    runs = [FlowScores(path) for path in (*first, *second)]
+    ids = common_ids(runs)
+    errors = errors_of_runs(runs, ids)
     return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, ResampledGroups.of(ids, groups))
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """The content of ``metrics.json`` for a file of errors.
+    """Compute the contents of ``metrics.json`` for a file of flow errors.
 
     Raises:
-        UserError: the file cannot be read, or holds no video.
+        UserError: the file is unreadable or has no videos.
     """
     scores = FlowScores(predictions)
     if not scores.ids:
         raise UserError("a file of flow errors without videos has no figures: no video of the subset was usable.")
-    found = {figure: float(scores.of_videos(name).mean()) for name, figure in READINGS.items()}
-    # A single video says nothing of others.
+    metrics = {metric: float(scores.of_videos(name).mean()) for name, metric in READINGS.items()}
+    # A CI needs at least two videos.
     if len(scores.ids) > 1:
         _, low, high = mean_error([[predictions]])
-        found |= {"end_point_error_interval_low": low, "end_point_error_interval_high": high}
-    found |= {
+        metrics |= {"end_point_error_interval_low": low, "end_point_error_interval_high": high}
+    metrics |= {
         "end_point_error_mean_flow": float(scores.of_videos("mean").mean()),
         "moving_fraction": scores.mean("moving"),
     }
-    # Where nothing moves there is no error, which is not an error of 0.
+    # Without moving positions these metrics are undefined, not 0.
     if scores.of("moving").any():
-        found |= {f"moving_{figure}": scores.mean(f"moving_{name}", "moving") for name, figure in READINGS.items()}
+        metrics |= {f"moving_{metric}": scores.mean(f"moving_{name}", "moving") for name, metric in READINGS.items()}
     if scores.of("true_positions").any():
         names = {**READINGS, "reference": "end_point_error_reference"}
-        found |= {f"true_{figure}": scores.mean(f"true_{name}", "true_positions") for name, figure in names.items()}
+        metrics |= {f"true_{metric}": scores.mean(f"true_{name}", "true_positions") for name, metric in names.items()}
     return {
         "manifest": judged_manifest(scores.record),
         "num_videos": len(scores.ids),
         "num_clips": int(scores.clips.sum()),
-        "metrics": {name: round(value, 6) for name, value in found.items()},
+        "metrics": {name: round(value, 6) for name, value in metrics.items()},
         "provenance": dict(scores.record),
     }

@@ -1,4 +1,4 @@
-"""A clip as people see it: its frames, their flow, and the flow that a decoder read."""
+"""Containers for visualizing a clip with its reference and predicted flow."""
 
 import io
 from typing import NamedTuple
@@ -7,11 +7,13 @@ import numpy as np
 
 
 class Picture(NamedTuple):
-    """One clip on the decoder's grid, of T' time steps.
+    """One clip, sampled at the T' time steps of the decoder's grid.
 
-    ``frames`` is uint8 (T', H, W, 3), the first frame of each step as the network saw it; empty if it sees no RGB.
-    ``seconds`` is float64 (T',), where these frames lie in the video. ``predicted`` and ``reference`` are float32
-    (T', 2, H', W'), (u, v) in pixels of the stored frames.
+    Attributes:
+        frames: uint8 (T', H, W, 3), first input frame of each step. Empty if the batch has no RGB.
+        seconds: float64 (T',), timestamps of these frames in the video.
+        predicted: float32 (T', 2, H', W'), (u, v) in pixels of the stored frames.
+        reference: target flow, with the same shape and unit.
     """
 
     frames: np.ndarray
@@ -20,7 +22,7 @@ class Picture(NamedTuple):
     reference: np.ndarray
 
     def packed(self) -> bytes:
-        """As bytes, which ``unpacked`` reads."""
+        """Serialize to bytes."""
         buffer = io.BytesIO()
         for array in self:
             np.save(buffer, array, allow_pickle=False)
@@ -28,13 +30,13 @@ class Picture(NamedTuple):
 
     @classmethod
     def unpacked(cls, packed: bytes) -> "Picture":
-        """From the bytes of ``packed``."""
+        """Deserialize the output of ``packed``."""
         buffer = io.BytesIO(packed)
         return cls(*(np.load(buffer, allow_pickle=False) for _ in cls._fields))
 
 
 class PredictedFlow(NamedTuple):
-    """A ``Picture``, and whose decoder read its flow, from which endpoint's features; ``method`` made the reference."""
+    """A ``Picture`` with its experiment, the probed layer and the ``method`` that computed the reference flow."""
 
     experiment: str
     endpoint: str

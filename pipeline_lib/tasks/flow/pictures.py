@@ -1,4 +1,4 @@
-"""Clips as people see them: frames, their flow, and the flow that a decoder read."""
+"""Extraction of frames, reference flow and predicted flow from a batch for visualization."""
 
 from collections.abc import Sequence
 
@@ -10,24 +10,24 @@ from torch import Tensor
 from pipeline_lib.tasks.flow.picture import Picture
 
 NUM_PICTURED = 3
-"""Videos of an index, from its first one, whose first clip is kept."""
+"""The first clip of this many leading videos is kept for visualization."""
 
 
 def first_frames(num_frames: int, num_steps: int) -> np.ndarray:
-    """The first frame of each time step of a decoder's grid, int64 (num_steps,), as positions in the clip."""
+    """Return the clip index of the first frame of each decoder time step, int64 (num_steps,)."""
     return np.arange(num_steps) * num_frames // num_steps
 
 
 def flow_on_grid(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor) -> tuple[Tensor, Tensor]:
-    """What a decoder predicts, and the reference averaged over each position's part of the clip.
+    """Convert the prediction to (u, v) and average-pool the reference to the decoder's grid.
 
     Args:
-        polar_B3THW: (magnitude, sin θ, cos θ) on the decoder's grid, pixels of the clip.
-        reference_B2THW: (u, v) on the clip's grid, pixels of the clip.
-        scale_B2: pixels of the clip that a pixel of the stored frame is, along x and along y.
+        polar_B3THW: (magnitude, sin θ, cos θ) on the decoder's grid, in clip pixels.
+        reference_B2THW: (u, v) on the clip's grid, in clip pixels.
+        scale_B2: clip pixels per stored-frame pixel, along x and y.
 
     Returns:
-        Both float32 (B, 2, T', H', W') in pixels of the stored frames.
+        Predicted and reference flow, each float32 (B, 2, T', H', W') in pixels of the stored frames.
     """
     magnitude, sine, cosine = polar_B3THW.unbind(1)
     predicted = torch.stack([magnitude * cosine, magnitude * sine], 1)
@@ -38,19 +38,22 @@ def flow_on_grid(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor)
 
 
 def pictures_of(polar_B3THW: Tensor, batch: dict[str, Tensor], reference_B2THW: Tensor) -> list[Picture | None]:
-    """The picture of each clip of a batch that is of the first videos, its ``seconds`` still positions in the clip."""
+    """Return a ``Picture`` for each clip of the first ``NUM_PICTURED`` videos, and None for the other clips.
+
+    At this point ``seconds`` holds frame indices within the clip.
+    """
     rows: Sequence[int] = batch["videos"].tolist()
-    places = [place for place, row in enumerate(rows) if row < NUM_PICTURED]
-    found: list[Picture | None] = [None] * len(rows)
-    if not places:
-        return found
-    fields = flow_on_grid(polar_B3THW[places], reference_B2THW[places], batch["flow_scale"][places])
+    indices = [index for index, row in enumerate(rows) if row < NUM_PICTURED]
+    samples: list[Picture | None] = [None] * len(rows)
+    if not indices:
+        return samples
+    fields = flow_on_grid(polar_B3THW[indices], reference_B2THW[indices], batch["flow_scale"][indices])
     predicted, reference = (field.transpose(1, 2).cpu().numpy() for field in fields)
-    firsts = first_frames(reference_B2THW.shape[2], predicted.shape[1])
-    frames = np.empty((len(places), 0, 0, 0, 3), np.uint8)
+    frame_indices = first_frames(reference_B2THW.shape[2], predicted.shape[1])
+    frames = np.empty((len(indices), 0, 0, 0, 3), np.uint8)
     if "rgb" in batch:
-        clips = batch["rgb"][places][:, :, torch.from_numpy(firsts)]
+        clips = batch["rgb"][indices][:, :, torch.from_numpy(frame_indices)]
         frames = (clips + 1).mul(127.5).round().clamp(0, 255).to(torch.uint8).permute(0, 2, 3, 4, 1).cpu().numpy()
-    for number, place in enumerate(places):
-        found[place] = Picture(frames[number], firsts.astype(np.float64), predicted[number], reference[number])
-    return found
+    for i, index in enumerate(indices):
+        samples[index] = Picture(frames[i], frame_indices.astype(np.float64), predicted[i], reference[i])
+    return samples

@@ -1,4 +1,4 @@
-"""How results of flow are shown: end-point errors, and the error at each layer."""
+"""Report content for flow prediction: end-point errors, overall and by layer."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -29,7 +29,7 @@ def _column(name: str, label: str, interval: tuple[str, str] | None = None, prin
 
 
 class FlowPresentation:
-    """See ``Presentation``."""
+    """``Presentation`` for flow prediction."""
 
     columns: tuple[Column, ...] = (
         _column("end_point_error", "EPE", _INTERVAL),
@@ -45,7 +45,7 @@ class FlowPresentation:
     drawings: tuple[Drawing[TaskResults], ...] = DRAWINGS
 
     def legend(self, columns: Sequence[Column]) -> str:
-        """What the columns mean."""
+        """Explain the table columns."""
         text = (
             "Pixels of the stored frames; less is better. EPE is the end-point error: the mean distance of the "
             "predicted flow from the stored one on the decoder's grid. Below it stands its 95 % interval over "
@@ -58,10 +58,10 @@ class FlowPresentation:
         return text + " ★ marks the lowest EPE."
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
-        """The figures of one evaluation in a line, for a log."""
-        found = metrics["metrics"]
+        """Format the metrics of one evaluation as a log line."""
+        values = metrics["metrics"]
         return (
-            f"end-point error {found['end_point_error']:.3f} px, no motion {found['end_point_error_zeros']:.3f} px "
+            f"end-point error {values['end_point_error']:.3f} px, no motion {values['end_point_error_zeros']:.3f} px "
             f"({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
         )
 
@@ -73,32 +73,32 @@ class FlowPresentation:
         paired: bool,
         groups: Mapping[str, str],
     ) -> Difference:
-        """The difference of the end-point error, pixels."""
+        """Compute the EPE difference in pixels."""
         return error_difference(first, second, paired, groups)
 
     def distance(self, _student: Path, _teacher: Path) -> dict[str, float]:
-        """Fields of flow are not kept, so that two of them cannot be compared."""
+        """Raise ``UserError``, because predicted flow fields are not stored."""
         raise UserError("of flow only the errors are kept, not what was predicted")
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """The difference of the end-point error."""
-        found = error_difference([first], [second], paired=True)
+        """Compare the EPE."""
+        delta = error_difference([first], [second], paired=True)
         text = (
-            f"end-point error, first − second: {found.mean:+.3f} px, 95 % interval "
-            f"{found.low:+.3f} … {found.high:+.3f} (paired bootstrap, {found.num_videos} videos)"
+            f"end-point error, first − second: {delta.mean:+.3f} px, 95 % interval "
+            f"{delta.low:+.3f} … {delta.high:+.3f} (paired bootstrap, {delta.num_videos} videos)"
         )
-        return PredictionComparison({"end_point_error_difference": found.as_data()}, lambda _: text)
+        return PredictionComparison({"end_point_error_difference": delta.as_data()}, lambda _: text)
 
     def mistakes(self, _predictions: Path, _count: int) -> Mistakes:
-        """None: every field of flow is a little wrong."""
+        """Return no mistakes, since flow is a regression task."""
         return Mistakes([], 0, 0)
 
     def recognized(self, _predictions: Path, _ids: Sequence[str]) -> set[str]:
-        """None: there are no classes."""
+        """Return an empty set, since there are no classes."""
         return set()
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
-        """A place for the drawings."""
+        """Return an empty section to hold the plots."""
         return [Section("layers", "Predicted flow", Markup(""))] if results else []
 
 

@@ -1,9 +1,9 @@
-"""Files of flow errors: for each evaluated video the sums over its clips (``sums``), written and read.
+"""I/O for files of flow errors, which hold per-video error sums (see ``sums``).
 
-Layout of ``scores.h5``: ``videos/id``, ``videos/sums`` float64 (num_videos, number of sums), ``videos/clips`` int64;
-``sums`` (their names) and ``provenance`` as JSON. ``pictures`` has a group for each of the first few videos with the
-arrays of a ``Picture``. The record has the digest of everything else. A video takes some 150 bytes, however long it is,
-so that the tables are read as a whole.
+Layout of ``scores.h5``: ``videos/id``, ``videos/sums`` float64 (num_videos, num_sums), ``videos/clips`` int64; ``sums``
+(column names) and ``provenance`` as JSON. ``pictures`` holds a group with the arrays of a ``Picture`` for each of the
+first few videos. The provenance holds a digest of everything else. The tables take about 150 bytes per video and are
+loaded whole.
 """
 
 import json
@@ -26,12 +26,12 @@ from pipeline_lib.tasks.flow.picture import Picture
 
 
 class Sums(NamedTuple):
-    """Names of the sums, in the order in which they are stored.
+    """Per-video sums, in storage order.
 
-    ``raw`` reads the decoder's output as (magnitude · cos θ, magnitude · sin θ), as it is; ``unit`` first brings
-    (sin θ, cos θ) to length 1. ``zeros`` predicts no motion; ``mean`` knows each clip's mean flow and predicts that at
-    every position. ``true_…`` are against the flow that generated videos were drawn with, and ``true_reference`` is the
-    error of the reference itself.
+    ``raw`` decodes the output as (magnitude · cos θ, magnitude · sin θ), and ``unit`` first normalizes (sin θ, cos θ)
+    to unit length. ``zeros`` is the zero-flow baseline, and ``mean`` an oracle that predicts the clip's mean flow
+    everywhere. ``true_…`` errors are measured against the ground-truth flow of synthetic videos; ``true_reference`` is
+    the error of the reference flow itself.
     """
 
     positions: float
@@ -57,8 +57,8 @@ _BYTES = 8 * len(Sums._fields)
 
 def _pictures_digest(pictures: Mapping[str, Picture]) -> str:
     digest = ContentDigest()
-    for id, picture in pictures.items():
-        digest.add(id, picture.packed())
+    for id, sample in pictures.items():
+        digest.add(id, sample.packed())
     return digest.hexdigest()
 
 
@@ -71,17 +71,17 @@ def _content(ids: Sequence[str], clips: np.ndarray, sums: np.ndarray, pictures: 
 
 
 class FlowScores:
-    """The errors of some videos.
+    """The per-video flow errors in a file.
 
     Attributes:
-        ids: of the videos, sorted.
-        clips: int64 (num_videos,), clips of each.
-        sums: float64 (num_videos, number of sums).
-        record: what they were made from.
+        ids: sorted video ids.
+        clips: int64 (num_videos,), number of clips per video.
+        sums: float64 (num_videos, num_sums).
+        record: provenance.
 
     Raises:
         UserError: the file is missing.
-        DamageError: it is not as it was written, or of another version.
+        DamageError: the file is corrupt or of another format version.
     """
 
     def __init__(self, path: Path) -> None:
@@ -97,107 +97,92 @@ class FlowScores:
             raise DamageError(path, "its tables do not agree with their digest")
 
     def pictures(self) -> dict[str, Picture]:
-        """The first clips of the first few videos, by id.
-
-        Raises:
-            DamageError: they are not as they were written.
-        """
+        """Load the visualization samples by video id. Raise ``DamageError`` on a digest mismatch."""
         with damage_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
             groups = (file["pictures"][name] for name in sorted(file["pictures"]))
-            found = {str(one.attrs["id"]): Picture(*(one[name][()] for name in Picture._fields)) for one in groups}
-        if _pictures_digest(found) != self._pictures:
+            samples = {
+                str(group.attrs["id"]): Picture(*(group[name][()] for name in Picture._fields)) for group in groups
+            }
+        if _pictures_digest(samples) != self._pictures:
             raise DamageError(self.path, "its pictures do not agree with their digest")
-        return found
+        return samples
 
     def of(self, name: str) -> np.ndarray:
-        """One sum of every video, float64 (num_videos,)."""
+        """Return one column of ``Sums``, float64 (num_videos,)."""
         column: np.ndarray = self.sums[:, Sums._fields.index(name)]
         return column
 
     def mean(self, name: str, count: str = "positions") -> float:
-        """A sum over all videos, per position that is counted; 0 where there is none."""
+        """Return the total of column ``name`` divided by that of ``count``, or 0 if nothing was counted."""
         return float(self.of(name).sum() / max(self.of(count).sum(), 1.0))
 
     def of_videos(self, name: str, ids: Sequence[str] | None = None) -> np.ndarray:
-        """The mean of each video over its positions, float64, in the order of ``ids`` (None: of the file)."""
+        """Return per-video means over positions, float64, ordered by ``ids`` (default: file order)."""
         means: np.ndarray = self.of(name) / self.of("positions")
         rows = {id: row for row, id in enumerate(self.ids)}
-        chosen: np.ndarray = means[[rows[id] for id in (self.ids if ids is None else ids)]]
-        return chosen
+        selected: np.ndarray = means[[rows[id] for id in (self.ids if ids is None else ids)]]
+        return selected
 
 
 def common_ids(scores: Sequence[FlowScores]) -> list[str]:
-    """The videos that all files have, sorted.
-
-    Raises:
-        UserError: they are of different manifests, or have no video in common.
-    """
-    manifests = {judged_manifest(one.record) for one in scores}
+    """Return the sorted ids of the videos in all files. Raise ``UserError`` if none, or if the manifests differ."""
+    manifests = {judged_manifest(run.record) for run in scores}
     if len(manifests) > 1:
         raise UserError(
             f"{scores[0].path} and others were evaluated on different manifests. Evaluate all again on the same one: "
             "snakemake does so when they are targets."
         )
-    common = set.intersection(*(set(one.ids) for one in scores))
+    common = set.intersection(*(set(run.ids) for run in scores))
     if not common:
-        raise UserError(f"{' and '.join(dict.fromkeys(str(one.path) for one in scores))} have no video in common.")
+        raise UserError(f"{' and '.join(dict.fromkeys(str(run.path) for run in scores))} have no video in common.")
     return sorted(common)
 
 
 def check(path: Path) -> None:
-    """Read a file as a whole.
-
-    Raises:
-        UserError: the file is missing.
-        DamageError: it is not as it was written.
-    """
+    """Verify all digests of a file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
     FlowScores(path).pictures()
 
 
 class FlowPart(Part):
-    """An unfinished file; see ``Part``."""
+    """A partially written file of flow errors. See ``Part``."""
 
     def add(self, id: str, num_clips: int, sums: np.ndarray, picture: Picture | None = None) -> None:
-        """Store one video's sums; when this returns, a kill of the process does not lose them.
-
-        The ``seconds`` of a picture are still numbers of frames.
-        """
-        pieces = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if picture is None else picture.packed()]
-        self.journal.append({"id": id, "clips": num_clips}, pieces)
+        """Store one video's sums so that they survive a killed process. ``picture.seconds`` holds frame indices."""
+        chunks = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if picture is None else picture.packed()]
+        self.journal.append({"id": id, "clips": num_clips}, chunks)
 
     def write(self, ids: Iterable[str], record: Record, rates: Mapping[str, float] | None = None) -> None:
-        """Write the final file atomically and remove the part.
+        """Write the final file atomically and remove the partial one.
 
-        Args:
-            ids: of the videos.
-            record: what the errors are made from.
-            rates: id → frames a second of the videos with pictures.
+        ``rates`` maps the id of each video with a visualization sample to its fps.
         """
-        sums_of, clips_of, pictures = {}, {}, {}
+        sums_of, clips_of, samples = {}, {}, {}
         with open(self.journal.blob, "rb") as blob:
             for entry in self.journal.entries:
                 id, content = entry.item["id"], blob.read(entry.num_bytes)
                 sums_of[id], clips_of[id] = np.frombuffer(content[:_BYTES], "<f8"), entry.item["clips"]
                 if len(content) > _BYTES:
-                    pictures[id] = Picture.unpacked(content[_BYTES:])
-        ordered, text = sorted(ids), h5py.string_dtype()
+                    samples[id] = Picture.unpacked(content[_BYTES:])
+        ordered, string_dtype = sorted(ids), h5py.string_dtype()
         sums, clips = np.stack([sums_of[id] for id in ordered]), np.array([clips_of[id] for id in ordered], np.int64)
-        shown = {id: pictures[id]._replace(seconds=pictures[id].seconds / rate) for id, rate in (rates or {}).items()}
-        seen = _pictures_digest(shown)
-        stored = sealed({**record, "content": _content(ordered, clips, sums, seen), "counts": {"videos": len(ordered)}})
+        timed = {id: samples[id]._replace(seconds=samples[id].seconds / fps) for id, fps in (rates or {}).items()}
+        samples_digest = _pictures_digest(timed)
+        provenance = sealed(
+            {**record, "content": _content(ordered, clips, sums, samples_digest), "counts": {"videos": len(ordered)}}
+        )
         num_bytes = len(ordered) * (_BYTES + 64) + 2 * sum(map(len, ordered)) + 2 * len(json.dumps(record)) + 4096
-        num_bytes += sum(array.nbytes + 4096 for picture in shown.values() for array in picture)
+        num_bytes += sum(array.nbytes + 4096 for sample in timed.values() for array in sample)
         with atomic_path(self.final) as temporary, new_hdf5(temporary, num_bytes) as file:
             group = file.create_group("videos")
-            group.create_dataset("id", data=np.array(ordered, dtype=object), dtype=text)
+            group.create_dataset("id", data=np.array(ordered, dtype=object), dtype=string_dtype)
             group.create_dataset("clips", data=clips)
             group.create_dataset("sums", data=sums)
             group = file.create_group("pictures")
-            group.attrs["digest"] = seen
-            for number, (id, picture) in enumerate(shown.items()):
-                one = group.create_group(f"{number:03d}")
-                one.attrs["id"] = id
-                for name, array in picture._asdict().items():
-                    one.create_dataset(name, data=array)
-            write_json_sets(file, {"sums": list(Sums._fields), "provenance": stored})
+            group.attrs["digest"] = samples_digest
+            for i, (id, sample) in enumerate(timed.items()):
+                subgroup = group.create_group(f"{i:03d}")
+                subgroup.attrs["id"] = id
+                for name, array in sample._asdict().items():
+                    subgroup.create_dataset(name, data=array)
+            write_json_sets(file, {"sums": list(Sums._fields), "provenance": provenance})
         self.journal.remove()

@@ -1,4 +1,4 @@
-"""Flow: how a clip moves, as a decoder reads it from a network's features (D3D, sections 3.1 and 3.2)."""
+"""Optical flow prediction from backbone features with a decoder probe (D3D, sections 3.1 and 3.2)."""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -23,14 +23,14 @@ from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 
 
 class JudgedClip(NamedTuple):
-    """The sums of a clip's errors, float64 (number of sums), and its picture if it is one of the first videos'."""
+    """A clip's error sums, float64 (num_sums,), and its visualization sample if it has one."""
 
     sums: torch.Tensor
     picture: Picture | None
 
 
 def _of_video(found: VideoOutputs) -> torch.Tensor:
-    """The sums over a video's clips, one after the other, so that they do not depend on the batches."""
+    """Add up a video's clips sequentially, so that the result does not depend on batching."""
     total = torch.zeros(len(Sums._fields), dtype=torch.float64)
     for clip in found.outputs:
         total += clip.sums
@@ -38,43 +38,43 @@ def _of_video(found: VideoOutputs) -> torch.Tensor:
 
 
 def _pictured(found: VideoOutputs) -> Picture | None:
-    """The picture of a video's first clip, with the places of its frames in the video."""
-    picture: Picture | None = found.outputs[0].picture
-    if picture is None:
+    """Return the sample of a video's first clip, with frame indices relative to the video."""
+    sample: Picture | None = found.outputs[0].picture
+    if sample is None:
         return None
     request = found.requests[0]
-    # No video is so long that the clip would begin again.
-    numbers = request.indices(request.start + (1 << 30))[picture.seconds.astype(np.int64)]
-    return picture._replace(seconds=numbers.astype(np.float64))
+    # Pass a huge video length so that the indices never wrap around.
+    frame_indices = request.indices(request.start + (1 << 30))[sample.seconds.astype(np.int64)]
+    return sample._replace(seconds=frame_indices.astype(np.float64))
 
 
 class VideoFlowPart(FlowPart):
-    """An unfinished file of flow errors; see ``PredictionPart``."""
+    """``PredictionPart`` for files of flow errors."""
 
     def append(self, id: str, found: VideoOutputs) -> None:
-        """Keep the sums over one video's clips, and the pictures of the first videos."""
+        """Store one video's error sums and its visualization sample, if any."""
         self.add(id, len(found.outputs), _of_video(found).numpy(), _pictured(found))
 
     def finish(self, index: ClipIndex, _subset: str, record: Record) -> None:
-        """Write the file."""
-        pictured = index.first(NUM_PICTURED)
-        rates = (rate or DEFAULT_RATE for rate in pictured.fps.tolist())
-        self.write(index.ids, record, dict(zip(pictured.ids, rates, strict=True)))
+        """Write the final file."""
+        sampled = index.first(NUM_PICTURED)
+        frame_rates = (fps or DEFAULT_RATE for fps in sampled.fps.tolist())
+        self.write(index.ids, record, dict(zip(sampled.ids, frame_rates, strict=True)))
 
 
 class Flow:
-    """See ``Task``."""
+    """``Task`` for flow prediction."""
 
     name = "flow"
 
     def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
-        """The protocol's clips of each video; of generated videos with their true flow."""
+        """Build the dataset of evaluation clips, with ground-truth flow for synthetic videos."""
         if index.generated is None:
             return ProtocolClips(index, *arguments, **options)
         return TrueFlowClips(index.generated, index, *arguments, **options)
 
     def forward(self, network: nn.Module, seen: str) -> Forward:
-        """A ``JudgedClip`` of each clip, on the CPU."""
+        """Return a function that computes a ``JudgedClip`` per clip, on the CPU."""
         assert isinstance(network, VideoNetwork)
         readout = network.ending
         assert isinstance(readout, FlowReadout)
@@ -87,19 +87,19 @@ class Flow:
         return judged
 
     def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
-        """Any video has flow."""
+        """Accept any dataset, since flow needs no labels."""
 
     def open_part(self, final: Path, origin: str, _classes: Sequence[str]) -> VideoFlowPart:
-        """An unfinished file of errors."""
+        """Open or resume a partial file of flow errors."""
         return VideoFlowPart(final, origin)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
-        """``loss`` (the flow loss) and ``endpoint_error`` (pixels of the stored frames), summed over videos."""
+        """Sum ``loss`` (the flow loss) and ``endpoint_error`` (in pixels of the stored frames) over videos."""
         total = dict.fromkeys(("loss", "endpoint_error"), 0.0)
-        for one in sorted(found, key=lambda one: index.ids[one.row]):
-            own = Sums(*_of_video(one).tolist())
-            total["loss"] += own.loss / own.positions
-            total["endpoint_error"] += own.raw / own.positions
+        for outputs in sorted(found, key=lambda outputs: index.ids[outputs.row]):
+            video_sums = Sums(*_of_video(outputs).tolist())
+            total["loss"] += video_sums.loss / video_sums.positions
+            total["endpoint_error"] += video_sums.raw / video_sums.positions
         return total
 
 
