@@ -1,4 +1,4 @@
-"""Boxes that somebody else has found: the files that action detectors exchange."""
+"""Readers for precomputed person boxes in the formats of other action detection codebases."""
 
 import csv
 import json
@@ -22,7 +22,7 @@ _SECONDS = 600.0
 
 
 class FoundBox(NamedTuple):
-    """A box at a time of a video, with the detector's score; the corners are shares of the frame."""
+    """A detected box at a video timestamp, with corners normalized to [0, 1]."""
 
     id: str
     time: float
@@ -34,25 +34,21 @@ class FoundBox(NamedTuple):
 
 
 def read_boxes(path: Path, ids: Iterable[str]) -> Iterator[FoundBox]:
-    """The boxes of some videos in a file: PySlowFast's CSV, MMAction2's pickle, or a pickle of tubes.
-
-    Args:
-        path: of the file.
-        ids: of the wanted videos.
+    """Read the boxes of the videos ``ids`` from a PySlowFast CSV, an MMAction2 pickle or a tube pickle.
 
     Raises:
-        UserError: the file is missing or in none of the formats.
+        UserError: the file is missing or in none of these formats.
     """
     if not path.is_file():
         raise UserError(f"proposals: the file {path} does not exist.")
-    wanted = frozenset(ids)
+    video_ids = frozenset(ids)
     with path.open("rb") as file:
         is_pickle = file.read(1) in (b"\x80", b"(")
-    return _shares(_from_pickle(path, wanted) if is_pickle else _from_csv(path, wanted), path)
+    return _shares(_from_pickle(path, video_ids) if is_pickle else _from_csv(path, video_ids), path)
 
 
 def _shares(boxes: Iterable[FoundBox], path: Path) -> Iterator[FoundBox]:
-    """The boxes, whose corners must be shares of the frame; a detector's may lie a little beyond its edge."""
+    """Check that corners are normalized, with some slack for boxes that extend past the frame."""
     for box in boxes:
         if not all(-0.5 <= corner <= 1.5 for corner in box[2:6]):
             raise UserError(
@@ -73,7 +69,7 @@ def _from_csv(path: Path, wanted: frozenset[str]) -> Iterator[FoundBox]:
                 f"{path}:{line}: eight columns are needed: video, second, x1, y1, x2, y2, action or none, score; "
                 f"see {DOCUMENT}."
             ) from None
-        # The eighth column of AVA's own lists is a person's number, which was read as a score before.
+        # In AVA's annotation files the eighth column is a person id, which must not pass for a score.
         if not 0 <= values[-1] <= 1:
             raise UserError(
                 f"{path}:{line}: the score {values[-1]:g} does not lie in [0, 1]. In AVA's own lists this column "
@@ -85,8 +81,8 @@ def _from_csv(path: Path, wanted: frozenset[str]) -> Iterator[FoundBox]:
 def _from_pickle(path: Path, wanted: frozenset[str]) -> Iterator[FoundBox]:
     script = "import sys; from pipeline_lib.detection import box_files; box_files.print_boxes(sys.argv[1])"
     try:
-        done = run_alone(script, [os.fspath(path)], _SECONDS)
-        content: dict[str, Any] = json.loads(done.stdout)
+        process = run_alone(script, [os.fspath(path)], _SECONDS)
+        content: dict[str, Any] = json.loads(process.stdout)
     except (subprocess.TimeoutExpired, ValueError) as error:
         raise UserError(f"{path} cannot be read as boxes ({type(error).__name__}); see {DOCUMENT}.") from error
     if "problem" in content:
@@ -97,7 +93,7 @@ def _from_pickle(path: Path, wanted: frozenset[str]) -> Iterator[FoundBox]:
 
 
 def print_boxes(path: str) -> None:
-    """Print the boxes in MMAction2's pickle as JSON, or ``problem``: ``read_boxes`` runs it in a process of its own."""
+    """Print an MMAction2 pickle's boxes, or a ``problem``, as JSON. ``read_boxes`` runs this in a subprocess."""
     limit_resources(_MEMORY_BYTES)
     try:
         with open(path, "rb") as file:
@@ -112,7 +108,7 @@ def print_boxes(path: str) -> None:
         text = json.dumps({"tubes": "gttubes" in content, "boxes": boxes})
     except MemoryError:
         text = json.dumps({"problem": f"it asks for more than {_MEMORY_BYTES >> 30} GiB of memory"})
-    # A damaged pickle can raise any error, and its message may have any length.
+    # A corrupt pickle can raise any exception, with a message of any length.
     except Exception as error:
         text = json.dumps({"problem": f"{type(error).__name__}: {error}"[:200]})
     print(text)
@@ -124,5 +120,5 @@ def _from_tubes(path: Path, wanted: frozenset[str]) -> Iterator[FoundBox]:
         height, width = content["resolution"][id]
         for tubes in content["gttubes"][id].values():
             for frame, x1, y1, x2, y2 in (row for tube in tubes for row in tube):
-                # Frames count from 1, and the last pixel lies inside the box.
+                # Frame numbers are 1-based and corners are inclusive.
                 yield FoundBox(id, frame - 1, x1 / width, y1 / height, (x2 + 1) / width, (y2 + 1) / height, 1.0)

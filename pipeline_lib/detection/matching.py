@@ -1,4 +1,4 @@
-"""Whoever comes first chooses first: how detections get boxes of the truth, and tubes their next detection."""
+"""Vectorized greedy matching, of detections to ground truth and of tubes to their next detection."""
 
 import numpy as np
 import numpy.typing as npt
@@ -7,15 +7,15 @@ Positions = npt.NDArray[np.intp]
 
 
 def firsts(values: npt.NDArray[np.integer]) -> npt.NDArray[np.bool_]:
-    """Where a value of a rising sequence occurs for the first time."""
-    found = np.ones(len(values), np.bool_)
-    found[1:] = values[1:] != values[:-1]
-    return found
+    """Return a mask of the first occurrence of each value in a sorted array."""
+    mask = np.ones(len(values), np.bool_)
+    mask[1:] = values[1:] != values[:-1]
+    return mask
 
 
 def sorting(values: npt.NDArray[np.integer]) -> Positions:
-    """What sorts small natural numbers and keeps the order of equal ones."""
-    # numpy sorts numbers of 16 bits in linear time, ten times as fast as longer ones.
+    """Compute a stable argsort of non-negative integers below 2³²."""
+    # NumPy radix-sorts 16-bit integers, about ten times faster than wider ones.
     order: Positions = np.argsort(values.astype(np.uint16), kind="stable")
     if len(values) and values.max() > np.iinfo(np.uint16).max:
         order = order[np.argsort((values >> 16).astype(np.uint16)[order], kind="stable")]
@@ -25,15 +25,15 @@ def sorting(values: npt.NDArray[np.integer]) -> Positions:
 def pairs(
     places: npt.NDArray[np.integer], others: npt.NDArray[np.integer], num_places: int
 ) -> tuple[Positions, Positions]:
-    """All pairs of two kinds of things in the same place.
+    """Join two arrays of integer keys, returning all index pairs with equal keys.
 
     Args:
-        places: int (N,), place of each thing of the first kind, in any order.
-        others: int (M,), rising: place of each thing of the second kind.
-        num_places: every place lies below it.
+        places: int (N,), keys in any order.
+        others: int (M,), keys in ascending order.
+        num_places: keys are in [0, num_places).
 
     Returns:
-        Positions in ``places``, rising, and in ``others``, one pair after the other.
+        Indices into ``places`` (ascending) and the corresponding indices into ``others``.
     """
     ends = np.cumsum(np.bincount(others, minlength=num_places))
     starts = np.where(places > 0, ends[places - 1], 0)
@@ -44,27 +44,26 @@ def pairs(
 
 
 def serve(choosers: Positions, wishes: Positions, num_things: int) -> npt.NDArray[np.bool_]:
-    """Let one after the other take the thing that it likes best among those that are left.
+    """Match greedily: each chooser in turn takes its most preferred item that is still free.
 
     Args:
-        choosers: int (N,), rising: who chooses; the smallest number comes first.
-        wishes: int (N,), the things that each chooser would take, from the best to the worst.
-        num_things: every wish lies below it.
+        choosers: int (N,), ascending chooser of each candidate pair. Lower values choose first.
+        wishes: int (N,), item of each pair, from most to least preferred within a chooser.
+        num_things: items are in [0, num_things).
 
     Returns:
-        bool (N,), the wishes that come true: at most one of each chooser, at most one of each thing.
+        bool (N,), the matched pairs: at most one per chooser and one per item.
     """
-    # All ask for the best thing that they may still get. It goes to the first of those who ask, and whoever is refused
-    # asks for the next one. That ends where serving one after the other ends (Gale and Shapley 1962, with the same
-    # ranking of the choosers for all things), in few rounds over arrays.
+    # Deferred acceptance (Gale and Shapley 1962). All items rank the choosers identically, so the result equals
+    # sequential greedy matching but takes only a few vectorized rounds.
     holder = np.full(num_things, np.iinfo(np.intp).max)
-    left = np.arange(len(choosers))
+    remaining = np.arange(len(choosers))
     while True:
-        asking = left[firsts(choosers[left])]
-        np.minimum.at(holder, wishes[asking], choosers[asking])
-        possible = choosers[left] <= holder[wishes[left]]
+        proposals = remaining[firsts(choosers[remaining])]
+        np.minimum.at(holder, wishes[proposals], choosers[proposals])
+        possible = choosers[remaining] <= holder[wishes[remaining]]
         if possible.all():
-            served = np.zeros(len(choosers), np.bool_)
-            served[asking] = True
-            return served
-        left = left[possible]
+            matched = np.zeros(len(choosers), np.bool_)
+            matched[proposals] = True
+            return matched
+        remaining = remaining[possible]

@@ -1,4 +1,4 @@
-"""The stage ``propose``: where somebody may be at the keyframes of a shard's videos, as a table."""
+"""The ``propose`` stage, which writes person box proposals for the keyframes of a shard."""
 
 import importlib
 from collections.abc import Sequence
@@ -34,35 +34,31 @@ _FRAMES_AT_A_TIME = 4
 
 
 class Detector(Protocol):
-    """``Detector`` of ``torchvision_detector`` or ``hub_detector``."""
+    """Interface of the detectors in ``torchvision_detector`` and ``hub_detector``."""
 
     digest: str
 
     def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
-        """Corners and scores of what is seen in each frame."""
+        """Return the normalized corners and scores of the detections in each frame."""
 
 
 class Annotated(NamedTuple):
-    """The keyframes of some videos (``id``, ``time``, ``status``, ``seconds``), and the people at them, each once."""
+    """Keyframes (``id``, ``time``, ``status``, ``seconds``) and their unique person boxes."""
 
     keyframes: pd.DataFrame
     people: pd.DataFrame
 
 
 def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
-    """The keyframes of some videos and the people at them, from the tables of a manifest.
-
-    Raises:
-        UserError: the dataset has no boxes.
-    """
+    """Read the keyframes and person boxes of ``ids`` from a manifest. Raise ``UserError`` if it has no boxes."""
     if not (manifest / KEYFRAMES).is_file():
         raise UserError(f"{manifest} has no keyframes: proposals are for datasets with boxes (docs/detection.md).")
-    wanted = pa.array(ids, pa.string())
+    id_set = pa.array(ids, pa.string())
 
     def rows(name: str, columns: list[str]) -> pd.DataFrame:
         table = read_table(manifest / name, columns)
-        found: pd.DataFrame = table.filter(pa.compute.is_in(table["id"], value_set=wanted)).to_pandas()
-        return found
+        selected: pd.DataFrame = table.filter(pa.compute.is_in(table["id"], value_set=id_set)).to_pandas()
+        return selected
 
     keyframes = rows(KEYFRAMES, ["id", "time", "status", "seconds"])
     people = rows(BOXES, ["id", "time", *_CORNERS]).drop_duplicates(ignore_index=True)
@@ -70,72 +66,58 @@ def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
 
 
 def jittered(people: pd.DataFrame, shift: float, seed: int) -> pd.DataFrame:
-    """Boxes whose sides have moved by up to a share of their width or height, the same for a video in every shard.
+    """Randomly shift each side of each box by up to ``shift`` times the box's width or height.
 
-    Args:
-        people: ``id``, ``time`` and the corners.
-        shift: the share.
-        seed: of the draws; each video has its own.
+    ``people`` has the columns ``id``, ``time`` and the corners. The noise is seeded by ``seed`` and the video id, so it
+    does not depend on sharding.
     """
-    moved = []
-    for id, own in people.groupby("id", sort=True):
+    shifted = []
+    for id, boxes in people.groupby("id", sort=True):
         generator = np.random.default_rng([seed, int(digest(id)[:8], 16)])
-        corners = own[_CORNERS].to_numpy(np.float64)
+        corners = boxes[_CORNERS].to_numpy(np.float64)
         sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
         corners = np.clip(corners + sizes * generator.uniform(-shift, shift, corners.shape), 0.0, 1.0)
-        moved.append(own.assign(**dict(zip(_CORNERS, corners.T, strict=True))))
-    return pd.concat(moved) if moved else people
+        shifted.append(boxes.assign(**dict(zip(_CORNERS, corners.T, strict=True))))
+    return pd.concat(shifted) if shifted else people
 
 
 def load_detector(settings: PersonDetector, device: str) -> Detector:
-    """The person detector of some settings.
-
-    Args:
-        settings: of ``torchvision`` or ``hub``.
-        device: ``auto``, ``cpu`` or ``cuda``.
-
-    Raises:
-        UserError: its weights are missing or do not fit.
-    """
-    # Only these sources need torch, and only their fingerprints cover a detector.
+    """Load a person detector on ``auto``, ``cpu`` or ``cuda``. Raise ``UserError`` if its weights are unusable."""
+    # Import by name, so that other proposal sources neither need torch nor fingerprint the detector code.
     module = importlib.import_module(detector_module(settings))
     detector: Detector = module.Detector(settings, device)
     return detector
 
 
 def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.DataFrame:
-    """What a detector finds at the keyframes that are not excluded.
-
-    Raises:
-        UserError: nobody knows where they lie.
-    """
+    """Run the detector on all keyframes that are not excluded."""
     if keyframes["seconds"].isna().any():
         raise UserError(
             "proposals: nobody knows how many frames a second the videos have, so that the place of a keyframe is "
             "unknown. Set the dataset's `probe` to `headers` or `decode`."
         )
     rows: list[tuple[Any, ...]] = []
-    judged = keyframes[keyframes["status"] != EXCLUDED]
-    by_video = dict(iter(judged.groupby("id")))
-    with Progress("propose", len(judged), "keyframes") as progress:
+    included = keyframes[keyframes["status"] != EXCLUDED]
+    by_video = dict(iter(included.groupby("id")))
+    with Progress("propose", len(included), "keyframes") as progress:
         for position, video in enumerate(shard.videos):
-            own = by_video.get(video.id)
-            if own is None:
+            video_keyframes = by_video.get(video.id)
+            if video_keyframes is None:
                 continue
-            numbers = frame_of(own["seconds"].to_numpy(np.float64), video.fps)
-            places = [(time, int(frame)) for time, frame in zip(own["time"], numbers, strict=True)]
-            places = [(time, frame) for time, frame in places if frame < video.num_frames]
-            for start in range(0, len(places), _FRAMES_AT_A_TIME):
-                part = places[start : start + _FRAMES_AT_A_TIME]
-                frames = [_frame(shard, position, frame) for _, frame in part]
-                for (time, _), (corners, scores) in zip(part, detector.boxes(frames), strict=True):
+            frame_indices = frame_of(video_keyframes["seconds"].to_numpy(np.float64), video.fps)
+            targets = [(time, int(frame)) for time, frame in zip(video_keyframes["time"], frame_indices, strict=True)]
+            targets = [(time, frame) for time, frame in targets if frame < video.num_frames]
+            for start in range(0, len(targets), _FRAMES_AT_A_TIME):
+                batch = targets[start : start + _FRAMES_AT_A_TIME]
+                frames = [_frame(shard, position, frame) for _, frame in batch]
+                for (time, _), (corners, scores) in zip(batch, detector.boxes(frames), strict=True):
                     rows += [(video.id, time, *box, score) for box, score in zip(corners, scores, strict=True)]
-                progress.advance(len(part))
+                progress.advance(len(batch))
     return pd.DataFrame(rows, columns=_COLUMNS)
 
 
 def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
-    """A stored frame: uint8 (H, W, 3) RGB."""
+    """Decode a stored frame to uint8 (H, W, 3) RGB."""
     try:
         rgb: np.ndarray = simplejpeg.decode_jpeg(shard.read(position, frame, frame + 1)[0], colorspace="RGB")
     except ValueError as error:
@@ -145,22 +127,22 @@ def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
 
 
 def propose(specification: ProposalsSpecification, frames: Path, manifest: Path, output: Path) -> dict[str, Any]:
-    """Write the proposals of a shard: a table with ``id``, ``time``, ``x1``, ``y1``, ``x2``, ``y2`` and ``score``.
+    """Write a shard's proposals as a table of ``id``, ``time``, ``x1``, ``y1``, ``x2``, ``y2`` and ``score``.
 
-    Rows are sorted by video, time and falling score; the corners are shares of the frame's width and height.
+    Rows are sorted by video, time and descending score. Corners are normalized to [0, 1].
 
     Args:
-        specification: where they come from.
-        frames: the shard of frames, which names the videos.
+        specification: the proposal source.
+        frames: frame shard, which determines the videos.
         manifest: folder of the dataset's manifest.
-        output: the table.
+        output: path of the table.
 
     Returns:
-        Counts and the recall, for the sidecar; none if the table was finished before.
+        Counts and recall, or an empty dict if the table was up to date.
 
     Raises:
-        UserError: the dataset has no boxes, or a file or weights are missing or not in the format.
-        DamageError: an input is damaged.
+        UserError: the dataset has no boxes, or a box or weights file is missing or malformed.
+        DamageError: an input is corrupt.
     """
     settings = specification.proposals
     with Stage("propose", proposal_modules(settings), output) as stage:
@@ -171,7 +153,7 @@ def propose(specification: ProposalsSpecification, frames: Path, manifest: Path,
         inputs[manifest / SUMMARY] = content_digest(manifest / SUMMARY)
         if isinstance(settings, BoxFile):
             path = Path(settings.path).expanduser()
-            inputs |= {stage.key(path, name): found for name, found in file_digests(settings).items()}
+            inputs |= {stage.key(path, name): checksum for name, checksum in file_digests(settings).items()}
         detector = None
         if isinstance(settings, PersonDetector):
             detector = load_detector(settings, specification.device)
@@ -180,35 +162,35 @@ def propose(specification: ProposalsSpecification, frames: Path, manifest: Path,
             return {}
         keyframes, people = read_annotated(manifest, ids)
         if detector is not None:
-            found = _detected(detector, shard, keyframes)
+            proposals = _detected(detector, shard, keyframes)
         elif isinstance(settings, BoxFile):
-            found = pd.DataFrame(read_boxes(path, ids), columns=_COLUMNS)
-            # A person with several actions has a row for each, and only keyframes are asked for.
-            found = found[found["score"] >= settings.min_score].drop_duplicates()
-            found = found.merge(keyframes[["id", "time"]], on=["id", "time"])
+            proposals = pd.DataFrame(read_boxes(path, ids), columns=_COLUMNS)
+            # Box files have one row per action of a person, and may cover frames that are not keyframes.
+            proposals = proposals[proposals["score"] >= settings.min_score].drop_duplicates()
+            proposals = proposals.merge(keyframes[["id", "time"]], on=["id", "time"])
         else:
-            moved = jittered(people, settings.shift, settings.seed) if isinstance(settings, JitteredBoxes) else people
-            found = moved.assign(score=1.0)
+            boxes = jittered(people, settings.shift, settings.seed) if isinstance(settings, JitteredBoxes) else people
+            proposals = boxes.assign(score=1.0)
         order = ["id", "time", "score", *_CORNERS]
-        found = found.sort_values(order, ascending=[name != "score" for name in order])
-        figures = _figures(keyframes, people, found)
-        kinds = {name: pa.string() if name == "id" else pa.float64() for name in _COLUMNS}
-        table = pa.table({name: pa.array(found[name], kind) for name, kind in kinds.items()})
+        proposals = proposals.sort_values(order, ascending=[name != "score" for name in order])
+        stats = _figures(keyframes, people, proposals)
+        dtypes = {name: pa.string() if name == "id" else pa.float64() for name in _COLUMNS}
+        table = pa.table({name: pa.array(proposals[name], dtype) for name, dtype in dtypes.items()})
         write_table(output, table, stage.record)
-        stage.finish(figures)
+        stage.finish(stats)
     print(
-        f"{figures['boxes']} boxes at {figures['keyframes']} keyframes; {figures['recall']:.1%} of {figures['people']} "
+        f"{stats['boxes']} boxes at {stats['keyframes']} keyframes; {stats['recall']:.1%} of {stats['people']} "
         "annotated boxes are found (overlap of at least 0.5)"
     )
-    return figures
+    return stats
 
 
 def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame) -> dict[str, Any]:
-    """Counts, and the share of the annotated boxes that a proposal overlaps by half or more."""
-    place = keyframes[["id", "time"]].assign(keyframe=np.arange(len(keyframes), dtype=np.int32))
+    """Compute counts and the proposal recall at IoU 0.5."""
+    keyframe_index = keyframes[["id", "time"]].assign(keyframe=np.arange(len(keyframes), dtype=np.int32))
 
     def boxes(table: pd.DataFrame) -> Boxes:
-        rows = table.merge(place, on=["id", "time"])
+        rows = table.merge(keyframe_index, on=["id", "time"])
         corners: Doubles = rows[_CORNERS].to_numpy(np.float64)
         scores = rows["score"].to_numpy(np.float64) if "score" in rows else np.ones(len(rows))
         return Boxes(rows["keyframe"].to_numpy(np.int32), corners, np.zeros(len(rows), np.int32), scores)

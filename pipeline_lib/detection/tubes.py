@@ -1,4 +1,4 @@
-"""Tubes: the boxes of one action from frame to frame, linked as the Action Tubelet Detector's release links them."""
+"""Linking of per-frame detections into action tubes, following the Action Tubelet Detector's release."""
 
 from dataclasses import dataclass
 
@@ -10,27 +10,27 @@ from pipeline_lib.detection.matching import Positions, pairs, serve
 
 # ``ACT.py`` of github.com/vkalogeiton/caffe, branch act-detector: BuildTubes and videoAP.
 SAME_BOX = 0.3
-"""Two detections of a class on a frame that overlap more are one, and so are two tubes."""
+"""NMS IoU threshold, for boxes of the same class and frame and for tubes."""
 MOST_BOXES = 10
-"""Detections of a class and frame that may enter a tube."""
+"""Maximum number of detections per class and frame after NMS."""
 SAME_OBJECT = 0.2
-"""Smallest overlap of a tube's last box with its next one."""
+"""Minimum IoU between consecutive boxes of a tube."""
 MOST_MISSED = 5
-"""Frames without a box after which a tube has ended."""
+"""Number of consecutive frames without a detection that ends a tube."""
 SMALLEST_SCORE, SHORTEST = 0.01, 15
-"""Mean score and number of frames below which a tube is dropped."""
+"""Minimum mean score and minimum length in frames of a tube."""
 
 
 @dataclass(frozen=True)
 class Tube:
-    """A box in each frame of an interval of a video.
+    """One box per frame over an interval of a video.
 
     Attributes:
-        video: its number.
-        label: position in the list of classes.
-        score: mean over its detections.
-        start: number of the first frame.
-        corners: (T, 4), x1, y1, x2, y2 as shares of the frame.
+        video: video index.
+        label: class index.
+        score: mean score of its detections.
+        start: index of the first frame.
+        corners: (T, 4), x1, y1, x2, y2 normalized to [0, 1].
     """
 
     video: int
@@ -41,32 +41,32 @@ class Tube:
 
 
 def tube_overlap(first: Tube, second: Tube) -> float:
-    """Mean IoU of the boxes in common frames, times the IoU of the two intervals."""
+    """Compute the spatio-temporal IoU: mean box IoU over the common frames times temporal IoU."""
     start = max(first.start, second.start)
     ends = first.start + len(first.corners), second.start + len(second.corners)
     common = min(ends) - start
     if common <= 0:
         return 0.0
-    parts = [one.corners[start - one.start :][:common] for one in (first, second)]
+    parts = [tube.corners[start - tube.start :][:common] for tube in (first, second)]
     return float(overlap(*parts).mean()) * common / (max(ends) - min(first.start, second.start))
 
 
 def _filled(frames: npt.NDArray[np.integer], corners: Doubles) -> Doubles:
-    """Boxes for all frames from the first to the last; those of missed frames lie between their neighbors."""
-    every = np.arange(frames[0], frames[-1] + 1)
-    return np.stack([np.interp(every, frames, side) for side in corners.T], axis=1)
+    """Linearly interpolate boxes for the missing frames."""
+    all_frames = np.arange(frames[0], frames[-1] + 1)
+    return np.stack([np.interp(all_frames, frames, side) for side in corners.T], axis=1)
 
 
 def true_tubes(
     truth: Boxes, person: npt.NDArray[np.integer], video: npt.NDArray[np.integer], frame: npt.NDArray[np.integer]
 ) -> list[Tube]:
-    """The tubes of annotated boxes. Somebody who stops and begins again has two, as linked detections have.
+    """Build ground-truth tubes. Like linked detections, they are split at long gaps.
 
     Args:
-        truth: boxes on K keyframes.
-        person: (N,), equal for the boxes of one tube of a video.
-        video: (K,), number of each keyframe's video, from 0.
-        frame: (K,), number of each keyframe in its video.
+        truth: N boxes on K keyframes.
+        person: (N,), person id of each box within its video.
+        video: (K,), zero-based video index of each keyframe.
+        frame: (K,), frame index of each keyframe.
     """
     videos, frames = video[truth.keyframe], frame[truth.keyframe]
     order = np.lexsort((frames, truth.label, person, videos))
@@ -87,40 +87,39 @@ def true_tubes(
 
 
 def _without_doubles(detections: Boxes, num_classes: int) -> Boxes:
-    """Non-maximum suppression in each frame and class, of which at most ``MOST_BOXES`` stay; by falling scores."""
+    """Apply NMS per frame and class, keeping at most ``MOST_BOXES``, in descending score order."""
     ranked = detections.take(np.argsort(-detections.score, kind="stable"))
-    place = ranked.keyframe.astype(np.int64) * num_classes + ranked.label
-    order = np.argsort(place, kind="stable")
-    left, place = ranked.take(order), place[order]
+    key = ranked.keyframe.astype(np.int64) * num_classes + ranked.label
+    order = np.argsort(key, kind="stable")
+    remaining, key = ranked.take(order), key[order]
     best = []
-    # All frames and classes at once: the best box of each stays, and what overlaps it goes.
+    # Vectorized over frames and classes: keep each group's top box and suppress those that overlap it.
     for _ in range(MOST_BOXES):
-        if not len(left):
+        if not len(remaining):
             break
-        starts = np.flatnonzero(np.r_[True, place[1:] != place[:-1]])
-        best.append(left.take(starts))
-        its = np.repeat(starts, np.diff(np.r_[starts, len(left)]))
-        other = overlap(left.corners, left.corners[its]) <= SAME_BOX
-        other[starts] = False
-        left, place = left.take(other), place[other]
+        starts = np.flatnonzero(np.r_[True, key[1:] != key[:-1]])
+        best.append(remaining.take(starts))
+        top = np.repeat(starts, np.diff(np.r_[starts, len(remaining)]))
+        keep = overlap(remaining.corners, remaining.corners[top]) <= SAME_BOX
+        keep[starts] = False
+        remaining, key = remaining.take(keep), key[keep]
     return Boxes.concatenate(best)
 
 
 def link(
     detections: Boxes, num_classes: int, video: npt.NDArray[np.integer], frame: npt.NDArray[np.integer]
 ) -> list[Tube]:
-    """Link detections to tubes, all videos and classes at once, from frame to frame.
+    """Link detections into tubes frame by frame, for all videos and classes at once.
 
-    In each frame the tubes choose their next box, those with the highest mean score first: of the boxes that overlap
-    their last one enough, the one with the highest score. A box that no tube takes starts a new one. The release links
-    tubelets of 6 frames; these are boxes of single frames, so a tube can miss a frame, which then gets a box between
-    its neighbors.
+    In each frame, tubes are extended in order of descending mean score. Each takes the highest-scoring free box that
+    overlaps its last box enough, and unmatched boxes start new tubes. The original code links 6-frame tubelets. We link
+    single-frame boxes, so a tube can skip frames, which are then interpolated.
 
     Args:
-        detections: on K keyframes, which are all frames of the videos.
-        num_classes: C; labels lie below it.
-        video: (K,), number of each keyframe's video, from 0.
-        frame: (K,), number of each keyframe in its video.
+        detections: boxes on K keyframes, which must cover every frame of the videos.
+        num_classes: C. Labels are in [0, C).
+        video: (K,), zero-based video index of each keyframe.
+        frame: (K,), frame index of each keyframe.
     """
     boxes = _without_doubles(detections, num_classes)
     frames = frame[boxes.keyframe]
@@ -128,30 +127,30 @@ def link(
     num_groups = int(group.max()) + 1 if len(boxes) else 0
     order = np.lexsort((group, frames))
     tube_of = np.full(len(boxes), -1)
-    # Of each open tube: its number, its last box, sum and number of its scores.
-    number, last = np.zeros(0, np.intp), np.zeros(0, np.intp)
+    # State of each active tube: id, last box, and the sum and count of its scores.
+    tube_ids, last = np.zeros(0, np.intp), np.zeros(0, np.intp)
     total, count = np.zeros(0), np.zeros(0)
     num_tubes = 0
     for rows in np.split(order, np.flatnonzero(np.diff(frames[order])) + 1) if len(order) else []:
         now = frames[rows[0]]
-        # A frame without any detection still ends tubes.
+        # Compare frame indices, because frames without detections also count toward the gap.
         ranking = np.flatnonzero(now - frames[last] <= MOST_MISSED)
         ranking = ranking[np.argsort(-(total / np.maximum(count, 1))[ranking], kind="stable")]
-        number, last, total, count = number[ranking], last[ranking], total[ranking], count[ranking]
+        tube_ids, last, total, count = tube_ids[ranking], last[ranking], total[ranking], count[ranking]
         tube, box = pairs(group[last], group[rows], num_groups)
         near = overlap(boxes.corners[last[tube]], boxes.corners[rows[box]]) >= SAME_OBJECT
         tube, box = tube[near], box[near]
-        liking = np.lexsort((-boxes.score[rows[box]], tube))
-        tube, box = tube[liking], box[liking]
-        served = serve(tube, box, len(rows))
-        tube, box = tube[served], rows[box[served]]
-        tube_of[box] = number[tube]
+        preference = np.lexsort((-boxes.score[rows[box]], tube))
+        tube, box = tube[preference], box[preference]
+        matched = serve(tube, box, len(rows))
+        tube, box = tube[matched], rows[box[matched]]
+        tube_of[box] = tube_ids[tube]
         last[tube] = box
         total[tube] += boxes.score[box]
         count[tube] += 1
         new = rows[tube_of[rows] < 0]
         tube_of[new] = num_tubes + np.arange(len(new))
-        number, last = np.r_[number, tube_of[new]], np.r_[last, new]
+        tube_ids, last = np.r_[tube_ids, tube_of[new]], np.r_[last, new]
         total, count = np.r_[total, boxes.score[new]], np.r_[count, np.ones(len(new))]
         num_tubes += len(new)
     return _tubes(boxes, tube_of, frames, video)
@@ -160,15 +159,15 @@ def link(
 def _tubes(
     boxes: Boxes, tube_of: Positions, frames: npt.NDArray[np.integer], video: npt.NDArray[np.integer]
 ) -> list[Tube]:
-    """The tubes that are long and sure enough."""
+    """Build the tubes that pass the length and score thresholds."""
     order = np.lexsort((frames, tube_of))
-    found = []
+    tubes = []
     for rows in np.split(order, np.flatnonzero(np.diff(tube_of[order])) + 1):
         if not len(rows) or frames[rows[-1]] - frames[rows[0]] + 1 < SHORTEST:
             continue
         score = float(boxes.score[rows].mean())
         if score >= SMALLEST_SCORE:
-            where = int(video[boxes.keyframe[rows[0]]])
+            video_index = int(video[boxes.keyframe[rows[0]]])
             corners = _filled(frames[rows], boxes.corners[rows])
-            found.append(Tube(where, int(boxes.label[rows[0]]), score, int(frames[rows[0]]), corners))
-    return found
+            tubes.append(Tube(video_index, int(boxes.label[rows[0]]), score, int(frames[rows[0]]), corners))
+    return tubes

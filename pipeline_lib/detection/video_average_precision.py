@@ -1,4 +1,4 @@
-"""Video-mAP: average precision of tubes, as the Action Tubelet Detector's release computes it."""
+"""Video-mAP, the average precision of tubes, following the Action Tubelet Detector's release."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -11,11 +11,11 @@ from pipeline_lib.detection.matching import serve
 from pipeline_lib.detection.tubes import SAME_BOX, Tube, tube_overlap
 
 THRESHOLDS = {"0.2": (0.2,), "0.5": (0.5,), "0.75": (0.75,), "0.5:0.95": tuple(np.arange(50, 100, 5) / 100)}
-"""Smallest overlaps of a true positive; of several the mean is taken."""
+"""IoU thresholds by name. AP is averaged where there are several."""
 
 
 def _without_doubles(tubes: Sequence[Tube]) -> list[Tube]:
-    """Non-maximum suppression among the tubes of each video and class; by falling scores."""
+    """Apply tube NMS per video and class, returning the tubes in descending score order."""
     kept: dict[tuple[int, int], list[Tube]] = defaultdict(list)
     for tube in sorted(tubes, key=lambda tube: -tube.score):
         better = kept[tube.video, tube.label]
@@ -25,41 +25,36 @@ def _without_doubles(tubes: Sequence[Tube]) -> list[Tube]:
 
 
 def video_average_precisions(truth: Sequence[Tube], found: Sequence[Tube], num_classes: int) -> dict[str, Doubles]:
-    """AP of each class for each of :data:`THRESHOLDS`.
-
-    Args:
-        truth: annotated tubes.
-        found: linked detections.
-        num_classes: C; labels lie below it.
+    """Compute per-class AP of the predicted tubes ``found`` for each entry of :data:`THRESHOLDS`.
 
     Returns:
-        Threshold → float64 (C,) in [0, 1]; NaN for a class without truth.
+        Threshold name → float64 (num_classes,) in [0, 1]. NaN for a class without ground truth.
     """
     found = _without_doubles(found)
-    places: dict[tuple[int, int], list[int]] = defaultdict(list)
-    for number, tube in enumerate(truth):
-        places[tube.video, tube.label].append(number)
+    truth_by_key: dict[tuple[int, int], list[int]] = defaultdict(list)
+    for i, tube in enumerate(truth):
+        truth_by_key[tube.video, tube.label].append(i)
     pairs = [
-        (chooser, wish, tube_overlap(tube, truth[wish]))
-        for chooser, tube in enumerate(found)
-        for wish in places.get((tube.video, tube.label), ())
+        (prediction, target, tube_overlap(tube, truth[target]))
+        for prediction, tube in enumerate(found)
+        for target in truth_by_key.get((tube.video, tube.label), ())
     ]
     pairs.sort(key=lambda pair: (pair[0], -pair[2]))
-    choosers, wishes = (np.array([pair[column] for pair in pairs], np.intp) for column in (0, 1))
-    shares = np.array([pair[2] for pair in pairs])
+    predictions, targets = (np.array([pair[column] for pair in pairs], np.intp) for column in (0, 1))
+    ious = np.array([pair[2] for pair in pairs])
     label = np.array([tube.label for tube in found], np.int32)
-    # Stable: the tubes of a class stay ordered by their scores.
+    # The stable sort keeps each class in score order.
     by_class = np.argsort(label, kind="stable")
     video, true_video = (np.array([tube.video for tube in tubes], np.int32) for tubes in (found, truth))
     true_label = np.array([tube.label for tube in truth], np.int32)
 
     def at(threshold: float) -> Doubles:
-        enough = shares >= threshold
-        right = np.zeros(len(found), np.bool_)
-        right[choosers[enough][serve(choosers[enough], wishes[enough], len(truth))]] = True
-        judged = MatchedDetections(
-            video[by_class], label[by_class], right[by_class], true_video, true_label, num_classes, "trapezoid"
+        valid = ious >= threshold
+        true_positive = np.zeros(len(found), np.bool_)
+        true_positive[predictions[valid][serve(predictions[valid], targets[valid], len(truth))]] = True
+        matches = MatchedDetections(
+            video[by_class], label[by_class], true_positive[by_class], true_video, true_label, num_classes, "trapezoid"
         )
-        return judged.average_precisions()
+        return matches.average_precisions()
 
     return {name: np.mean([at(threshold) for threshold in values], axis=0) for name, values in THRESHOLDS.items()}
