@@ -1,4 +1,4 @@
-"""Reads everything that a report shows from the small artifacts of its experiments."""
+"""Loading of a report's data from the small artifacts of its experiments."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -24,7 +24,7 @@ NUM_REJECTS_LISTED = 60
 
 @dataclass(frozen=True)
 class Curve:
-    """The log of one training run: steps, and a value per step of each named quantity (NaN where not logged)."""
+    """The training log of one run: steps, and each logged quantity per step (NaN where not logged)."""
 
     steps: np.ndarray
     values: dict[str, np.ndarray]
@@ -32,47 +32,47 @@ class Curve:
     seed: int = 0
 
     def logged(self, name: str) -> dict[int, float]:
-        """Step → value, of the steps at which a quantity was logged; empty if it never was."""
+        """Return step → value for the steps at which ``name`` was logged."""
         if name not in self.values:
             return {}
-        there = np.isfinite(self.values[name])
-        return dict(zip(self.steps[there].tolist(), self.values[name][there].tolist(), strict=True))
+        finite = np.isfinite(self.values[name])
+        return dict(zip(self.steps[finite].tolist(), self.values[name][finite].tolist(), strict=True))
 
 
 @dataclass(frozen=True)
 class Retrieval:
-    """The nearest-neighbor figures of an experiment's features, over its runs."""
+    """Nearest-neighbor retrieval metrics of an experiment, one entry per run."""
 
     experiment: ReportedExperiment
     records: list[Mapping[str, Any]]
 
     def mean(self, figure: str) -> float:
-        """Mean of a figure over the runs."""
-        return float(np.mean([record["metrics"][figure] for record in self.records]))
+        """Return the mean of a metric over runs."""
+        return float(np.mean([run["metrics"][figure] for run in self.records]))
 
 
 @dataclass
 class DatasetSummary:
-    """A dataset as its manifest has it, less what the frames and motion stages could not use."""
+    """Dataset statistics from the manifest, including videos rejected by frame or motion extraction."""
 
     name: str
     digest: str
     classes: list[str]
     counts: dict[str, dict[str, int]]
-    """Per list (``train``, ``validation``) of ``split``: accepted, rejected, missing."""
+    """Subset of ``split`` → numbers of accepted, rejected and missing videos."""
     reasons: list[tuple[str, str, int]]
-    """Status, reason and count of every kind of unusable video."""
+    """(status, reason, count) of the unusable videos."""
     rejects: list[tuple[str, str, str, str]]
-    """Id, list, status and reason of the unusable videos, at most ``NUM_REJECTS_LISTED`` of them."""
+    """(id, subset, status, reason) of up to ``NUM_REJECTS_LISTED`` unusable videos."""
     num_rejects: int
     split: int = 1
     groups: dict[str, str] = field(default_factory=dict)
-    """Id → group, of the videos that have one."""
+    """Video id → group, for the videos that have one."""
 
 
 @dataclass
 class Report:
-    """A report's content before it becomes a page."""
+    """The data of a report, before rendering."""
 
     specification: ReportSpecification
     layout: Layout
@@ -86,22 +86,22 @@ class Report:
     """The files that were read."""
 
     def result(self, name: str, protocol: str | None = None) -> Result | None:
-        """An experiment's result under a protocol (its first one when None)."""
+        """Return an experiment's result under ``protocol`` (default: its first), or None."""
         for result in self.results:
             if result.name == name and protocol in (None, result.protocol):
                 return result
         return None
 
     def groups(self, result: Result) -> dict[str, str]:
-        """Id → group, of the videos of a result's dataset that have one."""
-        return next((one.groups for one in self.datasets if one.name == result.experiment.dataset), {})
+        """Return video id → group for a result's dataset."""
+        return next((dataset.groups for dataset in self.datasets if dataset.name == result.experiment.dataset), {})
 
 
 def read_curve(path: Path, split: int, seed: int) -> Curve | None:
-    """A training log, or None if there is none.
+    """Read a training log, or return None if it is missing or empty.
 
     Raises:
-        DamageError: it is not the log that the weights beside it were written with.
+        DamageError: the log does not match the checksum stored with the weights.
     """
     if not path.is_file():
         return None
@@ -110,69 +110,69 @@ def read_curve(path: Path, split: int, seed: int) -> Curve | None:
         check_beside(path.with_name(WEIGHTS), path, content)
         lines = [entry for entry in map(parse_json, content.decode().splitlines()) if "step" in entry]
         names = sorted({name for entry in lines for name, value in entry.items() if isinstance(value, int | float)})
-        figures = {name: np.array([float(entry.get(name, np.nan)) for entry in lines]) for name in names}
+        values = {name: np.array([float(entry.get(name, np.nan)) for entry in lines]) for name in names}
         steps = np.array([entry["step"] for entry in lines], dtype=np.int64)
-    figures.pop("step", None)
-    return Curve(steps, figures, split, seed) if lines else None
+    values.pop("step", None)
+    return Curve(steps, values, split, seed) if lines else None
 
 
 def _plain_reason(reason: str) -> str:
-    """The part of a reason before its details, by which equal causes are counted together."""
+    """Strip the details from a rejection reason, so that equal causes are counted together."""
     return reason.split(":")[0].strip() or "no reason recorded"
 
 
 def _rejected_later(folders: Iterable[Path]) -> dict[str, str]:
-    """Videos that the manifest accepted and a later stage rejected, with its reason, by id."""
-    found: dict[str, str] = {}
+    """Return id → reason for the videos that were rejected after the manifest accepted them."""
+    rejected: dict[str, str] = {}
     for folder in folders:
         for path in sorted(folder.glob("*.h5")):
             shard = Shard(path)
-            found = shard.rejected | found
+            rejected = shard.rejected | rejected
             shard.close()
-    return found
+    return rejected
 
 
 def read_dataset(
     layout: Layout, name: str, places: Collection[tuple[str, str | None]] = (), split: int = 1
 ) -> DatasetSummary:
-    """A dataset's counts and its rejected videos, from its manifest and its shards.
+    """Summarize a dataset's counts and rejected videos from its manifest and shards.
 
     Args:
-        layout: of the output root.
-        name: of the dataset.
-        places: frame formats, each with a motion kind or None, in which somebody reads it; what is no longer there
-            counts as sound.
+        layout: layout of the output root.
+        name: dataset name.
+        places: (frame format, motion or None) pairs in use. Deleted shards contribute no rejections.
         split: official split.
 
     Raises:
-        UserError: manifest or summary are missing.
+        UserError: the manifest or its summary is missing.
     """
     summary = read_summary(layout.summary(name))
-    maker = f"the manifest of {name} has to be built first"
-    table = read_table(layout.manifest(name), ["id", f"subset_{split}", "group", "status", "reason"], maker).to_pandas()
-    below = shards_below(layout, name)
-    folders = {layout.frames(below, frame_format, "x").parent: None for frame_format, _ in places}
-    folders |= {layout.motion(below, frames, motion, "x").parent: None for frames, motion in places if motion}
-    later = table["id"].map(_rejected_later(folders))
-    is_late = later.notna() & (table["status"] == "accepted")
+    hint = f"the manifest of {name} has to be built first"
+    table = read_table(layout.manifest(name), ["id", f"subset_{split}", "group", "status", "reason"], hint).to_pandas()
+    shard_dataset = shards_below(layout, name)
+    folders = {layout.frames(shard_dataset, frame_format, "x").parent: None for frame_format, _ in places}
+    folders |= {layout.motion(shard_dataset, frames, motion, "x").parent: None for frames, motion in places if motion}
+    late_reasons = table["id"].map(_rejected_later(folders))
+    is_late = late_reasons.notna() & (table["status"] == "accepted")
     table["status"] = table["status"].mask(is_late, "rejected")
-    table["reason"] = table["reason"].mask(is_late, later)
+    table["reason"] = table["reason"].mask(is_late, late_reasons)
     subset = table[f"subset_{split}"]
     counts = {
-        list_name: {
-            status: int(((subset == list_name) & (table["status"] == status)).sum())
+        subset_name: {
+            status: int(((subset == subset_name) & (table["status"] == status)).sum())
             for status in ("accepted", "rejected", "missing")
         }
-        for list_name in dict.fromkeys(["train", "validation", *sorted(set(subset) - {""})])
+        for subset_name in dict.fromkeys(["train", "validation", *sorted(set(subset) - {""})])
     }
     unusable = table[table["status"] != "accepted"].sort_values("id")
-    kinds = Counter(
+    reason_counts = Counter(
         (str(status), _plain_reason(str(reason)))
         for status, reason in zip(unusable["status"], unusable["reason"], strict=True)
     )
     columns = (unusable["id"], subset[unusable.index], unusable["status"], unusable["reason"])
     rejects = [
-        (str(id), str(where), str(status), str(reason)) for id, where, status, reason in zip(*columns, strict=True)
+        (str(id), str(subset_name), str(status), str(reason))
+        for id, subset_name, status, reason in zip(*columns, strict=True)
     ]
     grouped = table[table["group"] != ""]
     return DatasetSummary(
@@ -180,7 +180,10 @@ def read_dataset(
         summary.digest,
         summary.classes,
         counts,
-        sorted(((status, reason, count) for (status, reason), count in kinds.items()), key=lambda row: (-row[2], row)),
+        sorted(
+            ((status, reason, count) for (status, reason), count in reason_counts.items()),
+            key=lambda row: (-row[2], row),
+        ),
         rejects[:NUM_REJECTS_LISTED],
         len(rejects),
         split,
@@ -189,15 +192,7 @@ def read_dataset(
 
 
 def collect(specification: ReportSpecification, root: Path) -> Report:
-    """Read what a report shows.
-
-    Args:
-        specification: which experiments.
-        root: output root.
-
-    Raises:
-        UserError: an evaluation that the report needs is missing; the message says which.
-    """
+    """Load a report's data from the output root. Raise ``UserError`` if an evaluation is missing."""
     layout = Layout(root)
     results: list[Result] = []
     curves: dict[str, list[Curve]] = {}
@@ -210,33 +205,35 @@ def collect(specification: ReportSpecification, root: Path) -> Report:
             runs = []
             for split in experiment.splits:
                 for seed in experiment.seeds:
-                    place = (experiment.name, split, seed, protocol)
-                    inputs += [layout.scores(*place), layout.metrics(*place)]
-                    runs.append(EvaluatedRun(split, seed, read_metrics(layout.metrics(*place)), layout.scores(*place)))
-            # Predictions of a list without labels have no figures.
+                    run_id = (experiment.name, split, seed, protocol)
+                    inputs += [layout.scores(*run_id), layout.metrics(*run_id)]
+                    runs.append(
+                        EvaluatedRun(split, seed, read_metrics(layout.metrics(*run_id)), layout.scores(*run_id))
+                    )
+            # Unlabeled subsets have no metrics.
             if all(run.metrics["metrics"] for run in runs):
                 results.append(Result(experiment, protocol, runs))
         if experiment.retrieval is not None:
-            places = [
+            paths = [
                 layout.retrieval(experiment.name, split, seed, experiment.retrieval)
                 for split in experiment.splits
                 for seed in experiment.seeds
             ]
-            inputs += places
-            retrievals.append(Retrieval(experiment, [read_metrics(place, "recall_at_1") for place in places]))
-        first = (experiment.name, experiment.splits[0], experiment.seeds[0])
+            inputs += paths
+            retrievals.append(Retrieval(experiment, [read_metrics(path, "recall_at_1") for path in paths]))
+        first_run = (experiment.name, experiment.splits[0], experiment.seeds[0])
         if experiment.features is not None:
-            inputs.append(layout.features(*first, experiment.features))
+            inputs.append(layout.features(*first_run, experiment.features))
         if experiment.gradcam is not None and experiment.name in specification.explained:
-            inputs.append(layout.gradcam(*first, experiment.gradcam))
+            inputs.append(layout.gradcam(*first_run, experiment.gradcam))
         if experiment.dataset not in datasets:
             inputs += [layout.summary(experiment.dataset), layout.manifest(experiment.dataset)]
-            read = {
-                (one.frame_format, one.motion): None
-                for one in specification.experiments
-                if one.dataset == experiment.dataset and one.frame_format is not None
+            formats = {
+                (other.frame_format, other.motion): None
+                for other in specification.experiments
+                if other.dataset == experiment.dataset and other.frame_format is not None
             }
-            datasets[experiment.dataset] = read_dataset(layout, experiment.dataset, read, experiment.splits[0])
+            datasets[experiment.dataset] = read_dataset(layout, experiment.dataset, formats, experiment.splits[0])
         if experiment.members:
             continue
         for split in experiment.splits:

@@ -1,4 +1,4 @@
-"""The differences that a report shows."""
+"""Pairwise comparisons of the experiments in a report."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, load_presen
 
 @dataclass(frozen=True)
 class Comparison:
-    """First − second on the videos that both judged, or why they cannot be compared."""
+    """The difference first − second on the common videos, or the reason why it cannot be computed."""
 
     first: Result
     second: Result
@@ -26,26 +26,26 @@ class Comparison:
 
     @property
     def column(self) -> Column:
-        """The figure that is compared: the first one of the task."""
+        """The compared metric, which is the task's primary one."""
         return load_presentation(self.first.task).columns[0]
 
     @property
     def verdict(self) -> str:
-        """What the interval says about the sign of the difference."""
+        """Whether the difference is significant, and in which direction."""
         if self.difference is None:
             return "not comparable"
         if self.difference.num_videos <= self.difference.num_splits:
             return "too few videos"
         if self.difference.low <= 0 <= self.difference.high:
             return "no clear difference"
-        found = "better" if (self.difference.low > 0) == self.column.rising else "worse"
-        # How a single training differs from the next one is not in the interval, so that it tells no methods apart.
+        direction = "better" if (self.difference.low > 0) == self.column.rising else "worse"
+        # With a single run the CI omits run-to-run variance, so it says nothing about the methods in general.
         is_single = min(self.difference.num_first, self.difference.num_second) == 1
-        return f"{found} in this run" if is_single else found
+        return f"{direction} in this run" if is_single else direction
 
 
 def pair_labels(comparisons: Sequence[Comparison]) -> list[str]:
-    """``first − second`` of each, with the protocol where a pair is compared under several."""
+    """Label each comparison ``first − second``, adding the protocol where needed to disambiguate."""
     counts = Counter(entry.label for entry in comparisons)
     return [
         entry.label if counts[entry.label] == 1 else f"{entry.label}, {entry.first.protocol}" for entry in comparisons
@@ -53,17 +53,17 @@ def pair_labels(comparisons: Sequence[Comparison]) -> list[str]:
 
 
 def _with_teachers(student: Result, teacher: Result) -> list[tuple[EvaluatedRun, EvaluatedRun]]:
-    """Each run with the teacher's that taught it: that of its split and seed, or else the first of its split."""
-    found = []
+    """Pair each student run with the teacher run of the same split and seed, or else the split's first."""
+    pairs = []
     for run in student.runs:
         teachers = {other.seed: other for other in teacher.runs if other.split == run.split}
         if teachers:
-            found.append((run, teachers.get(run.seed, next(iter(teachers.values())))))
-    return found
+            pairs.append((run, teachers.get(run.seed, next(iter(teachers.values())))))
+    return pairs
 
 
 def compare(report: Report) -> list[Comparison]:
-    """The report's differences, in the order of the specification."""
+    """Compute the report's comparisons, in the order of the specification."""
     comparisons = []
     for first_name, second_name in report.specification.pairs:
         for protocol in dict.fromkeys(result.protocol for result in report.results):
@@ -74,12 +74,12 @@ def compare(report: Report) -> list[Comparison]:
             try:
                 if first.task != second.task:
                     raise UserError(f"{first_name} and {second_name} are judged by different tasks.")
-                found, measured = [], load_presentation(first.task).difference
-                for ours, theirs in runs_by_split(first, second):
-                    paired = [run.seed for run in ours] == [run.seed for run in theirs]
-                    files = [[run.predictions for run in runs] for runs in (ours, theirs)]
-                    found.append(measured(files[0], files[1], names, paired, report.groups(first)))
-                comparisons.append(Comparison(first, second, Difference.of_splits(found)))
+                per_split, difference_fn = [], load_presentation(first.task).difference
+                for first_runs, second_runs in runs_by_split(first, second):
+                    paired = [run.seed for run in first_runs] == [run.seed for run in second_runs]
+                    files = [[run.predictions for run in runs] for runs in (first_runs, second_runs)]
+                    per_split.append(difference_fn(files[0], files[1], names, paired, report.groups(first)))
+                comparisons.append(Comparison(first, second, Difference.of_splits(per_split)))
             except UserError as error:
                 comparisons.append(Comparison(first, second, None, str(error)))
     return comparisons
@@ -87,7 +87,7 @@ def compare(report: Report) -> list[Comparison]:
 
 @dataclass(frozen=True)
 class TaughtBy:
-    """The distance of a student from its teacher, the mean over the student's runs."""
+    """Student-teacher distance, averaged over the student's runs."""
 
     student: str
     teacher: str
@@ -97,19 +97,19 @@ class TaughtBy:
 
 
 def mean_distance(found: Sequence[dict[str, float]]) -> dict[str, float]:
-    """Distances over some runs: the mean of each, to three digits; whole numbers are counts and add up."""
+    """Average distances over runs to three significant digits. Integer values are counts and are summed."""
     if len(found) == 1:
         return found[0]
     return {
-        name: sum(one[name] for one in found)
+        name: sum(run[name] for run in found)
         if isinstance(value, int)
-        else float(f"{sum(one[name] for one in found) / len(found):.3g}")
+        else float(f"{sum(run[name] for run in found) / len(found):.3g}")
         for name, value in found[0].items()
     }
 
 
 def teacher_distances(report: Report) -> list[TaughtBy]:
-    """The distance of every student whose teacher is in the report, and of its baseline, which had no teacher."""
+    """Compute the distance to the teacher for each student whose teacher is in the report, and for the baselines."""
     rows = []
     for result in report.results:
         teacher_name = result.experiment.teacher
@@ -129,9 +129,11 @@ def teacher_distances(report: Report) -> list[TaughtBy]:
             try:
                 if not pairs:
                     raise UserError("no split in common")
-                measured = load_presentation(student.task).distance
-                found = [measured(ours.predictions, theirs.predictions) for ours, theirs in pairs]
-                rows.append(TaughtBy(student.name, teacher_name, result.protocol, mean_distance(found)))
+                distance_fn = load_presentation(student.task).distance
+                distances = [
+                    distance_fn(student_run.predictions, teacher_run.predictions) for student_run, teacher_run in pairs
+                ]
+                rows.append(TaughtBy(student.name, teacher_name, result.protocol, mean_distance(distances)))
             except UserError as error:
                 rows.append(TaughtBy(student.name, teacher_name, result.protocol, None, str(error)))
-    return [row for place, row in enumerate(rows) if row not in rows[:place]]
+    return [row for i, row in enumerate(rows) if row not in rows[:i]]

@@ -1,7 +1,7 @@
-"""What the experiments of a report cost: hours, processors or GPUs, and memory, from the sidecars of their artifacts.
+"""Compute cost of a report's experiments (time, hardware, memory), read from artifact sidecars.
 
-These figures differ from machine to machine and from day to day, and the page does not. So they are never part of the
-page: the terminal shows them, and a small page beside the report (``{target}.cost.html``), which is no artifact.
+These measurements vary between machines and runs, while the report must be reproducible. They therefore go to the
+terminal and to a separate page, ``{target}.cost.html``, which is not an artifact.
 """
 
 from collections.abc import Sequence
@@ -25,19 +25,19 @@ HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "validation"
 
 @dataclass(frozen=True)
 class Cost:
-    """What the runs of one experiment took; None where no sidecar says it.
+    """Compute cost of one experiment. Values that no sidecar provides are None.
 
     Attributes:
-        name: of the experiment.
-        num_runs: trainings whose sidecar is there.
-        num_listed: trainings that the report shows; 0 of an ensemble, and of a network that is used as it is.
-        seconds: of one training, wall time, the mean over the runs.
-        machine: what a training ran on: ``1 × NVIDIA H100``, ``2 CPU threads``.
-        hours: of one GPU or one processor core, all runs together.
+        name: experiment name.
+        num_runs: training runs that have a sidecar.
+        num_listed: training runs in the report; 0 for ensembles and for models evaluated without training.
+        seconds: mean wall time of a training run.
+        machine: training hardware, e.g. ``1 × NVIDIA H100`` or ``2 CPU threads``.
+        hours: total GPU hours or core hours of all runs.
         unit: ``GPU h`` or ``core h``.
-        gigabytes: the most memory that a training's first process held, GiB: a GPU's, or without one the machine's.
-        validation: share of the time that went into judging the validation list, in [0, 1].
-        evaluation_seconds: all evaluations together, wall time.
+        gigabytes: peak memory of rank 0 in GiB: GPU memory, or RAM when training on the CPU.
+        validation: fraction of the training time spent on validation.
+        evaluation_seconds: total wall time of all evaluations.
     """
 
     name: str
@@ -53,7 +53,7 @@ class Cost:
 
     @property
     def cells(self) -> tuple[str, ...]:
-        """The row of a table, in the order of ``HEADER``."""
+        """The table row, in the order of ``HEADER``."""
         runs = str(self.num_runs) if self.num_runs == self.num_listed else f"{self.num_runs} of {self.num_listed}"
         return (
             self.name,
@@ -68,7 +68,7 @@ class Cost:
 
 
 def _duration(seconds: float | None) -> str:
-    """``45 s``, ``3:20 min``, ``12:05 h``."""
+    """Format a duration as ``45 s``, ``3:20 min`` or ``12:05 h``."""
     if seconds is None:
         return "–"
     if seconds < 59.5:
@@ -78,10 +78,10 @@ def _duration(seconds: float | None) -> str:
 
 
 def _machine(sidecar: dict[str, Any], specification: dict[str, Any]) -> tuple[str, int, str]:
-    """What a training ran on, how many of it, and the unit of its cost."""
-    figures = sidecar["figures"]
-    processes = int(figures.get("processes", 1))
-    if str(figures.get("device", "")).startswith("cuda"):
+    """Return a run's hardware label, its number of GPUs or threads, and the cost unit."""
+    stats = sidecar["figures"]
+    processes = int(stats.get("processes", 1))
+    if str(stats.get("device", "")).startswith("cuda"):
         return f"{processes} × {sidecar.get('gpu', 'GPU')}", processes, "GPU h"
     threads = processes * int(specification.get("hardware", {}).get("num_threads", 1))
     return f"{threads} CPU thread{'s' if threads > 1 else ''}", threads, "core h"
@@ -89,24 +89,24 @@ def _machine(sidecar: dict[str, Any], specification: dict[str, Any]) -> tuple[st
 
 def _evaluation_seconds(report: Report, name: str) -> float | None:
     runs = [run for result in report.results if result.name == name for run in result.runs]
-    found = [_whole_seconds(sidecar) for run in runs if "seconds" in (sidecar := read_sidecar(run.predictions))]
-    return sum(found) if found else None
+    seconds = [_whole_seconds(sidecar) for run in runs if "seconds" in (sidecar := read_sidecar(run.predictions))]
+    return sum(seconds) if seconds else None
 
 
 def _whole_seconds(sidecar: dict[str, Any]) -> float:
-    """Wall time of an evaluation; of one that had been interrupted by the pace of its last job, whose time is known."""
-    seconds, figures = float(sidecar["seconds"]), sidecar.get("figures", {})
-    videos, resumed = (figures.get(name, 0) for name in ("videos", "resumed_videos"))
+    """Return an evaluation's wall time, extrapolated from the last job if it was resumed."""
+    seconds, stats = float(sidecar["seconds"]), sidecar.get("figures", {})
+    videos, resumed = (stats.get(name, 0) for name in ("videos", "resumed_videos"))
     return seconds * videos / (videos - resumed) if resumed < videos else seconds
 
 
 def costs(report: Report) -> list[Cost]:
-    """What each experiment of a report took, in the report's order."""
+    """Compute the cost of each experiment, in report order."""
     rows = []
     for experiment in report.specification.experiments:
-        places = [] if experiment.members else [(s, k) for s in experiment.splits for k in experiment.seeds]
+        run_ids = [] if experiment.members else [(s, k) for s in experiment.splits for k in experiment.seeds]
         sidecars, machines, num_listed = [], [], 0
-        for split, seed in places:
+        for split, seed in run_ids:
             specification = report.trainings.get(f"{experiment.name}/{split}-{seed}", {}).get("specification", {})
             if specification.get("recipe", {}).get("steps") == 0:
                 continue
@@ -115,11 +115,15 @@ def costs(report: Report) -> list[Cost]:
             if sidecar.get("figures"):
                 sidecars.append(sidecar)
                 machines.append(_machine(sidecar, specification))
-        # A sidecar from before the whole time was counted has that of its last process.
-        seconds = [float(one["figures"].get("training_seconds", one["seconds"])) for one in sidecars]
-        memory = [float(one["figures"]["peak_gigabytes"]) for one in sidecars if "peak_gigabytes" in one["figures"]]
-        phases = [dict(one["figures"].get("seconds", {})) for one in sidecars]
-        whole = sum(sum(one.values()) for one in phases)
+        # Older sidecars lack training_seconds and have only the time of the last process.
+        seconds = [float(sidecar["figures"].get("training_seconds", sidecar["seconds"])) for sidecar in sidecars]
+        memory = [
+            float(sidecar["figures"]["peak_gigabytes"])
+            for sidecar in sidecars
+            if "peak_gigabytes" in sidecar["figures"]
+        ]
+        phases = [dict(sidecar["figures"].get("seconds", {})) for sidecar in sidecars]
+        total = sum(sum(timing.values()) for timing in phases)
         rows.append(
             Cost(
                 name=experiment.name,
@@ -130,7 +134,7 @@ def costs(report: Report) -> list[Cost]:
                 hours=_hours(seconds, machines),
                 unit=machines[0][2] if machines else "",
                 gigabytes=max(memory, default=None),
-                validation=sum(one.get("validation", 0.0) for one in phases) / whole if whole else None,
+                validation=sum(timing.get("validation", 0.0) for timing in phases) / total if total else None,
                 evaluation_seconds=_evaluation_seconds(report, experiment.name),
             )
         )
@@ -138,14 +142,14 @@ def costs(report: Report) -> list[Cost]:
 
 
 def _hours(seconds: Sequence[float], machines: Sequence[tuple[str, int, str]]) -> float | None:
-    """Hours of one GPU or core; None if there is no run, or if some ran on a GPU and some without: these do not add."""
+    """Return total GPU or core hours, or None if there are no runs or they mix both units."""
     if len({unit for _, _, unit in machines}) != 1:
         return None
     return sum(time * count for time, (_, count, _) in zip(seconds, machines, strict=True)) / 3600
 
 
 def costs_text(report: Report) -> str:
-    """The table for a terminal; empty if no sidecar is there."""
+    """Format the cost table for the terminal, or return "" if there are no sidecars."""
     rows = costs(report)
     if all(row.seconds is None and row.evaluation_seconds is None for row in rows):
         return ""
@@ -154,11 +158,11 @@ def costs_text(report: Report) -> str:
 
 
 def costs_page(report: Report) -> str:
-    """The table as a page of its own."""
+    """Render the cost table as an HTML page."""
     template = templates(__package__, DATA_FILES).get_template("costs.html.j2")
     return template.render(title=report.specification.title, header=HEADER, rows=[row.cells for row in costs(report)])
 
 
 def costs_path(page: Path) -> Path:
-    """Where the costs beside a report's page lie."""
+    """Return the path of the cost page for a report page."""
     return page.with_suffix(COSTS_SUFFIX)

@@ -1,4 +1,4 @@
-"""Frames beside their motion, as small pictures in the page."""
+"""Thumbnails of frames and their motion for the report."""
 
 import base64
 from collections.abc import Collection, Sequence
@@ -27,7 +27,7 @@ PICTURE_HEIGHT = 112
 
 @dataclass(frozen=True)
 class Picture:
-    """One picture as a data URI, with its size on the page in pixels."""
+    """An image as a data URI, with its display size in pixels."""
 
     uri: str
     width: int
@@ -36,20 +36,20 @@ class Picture:
 
 @dataclass(frozen=True)
 class Strip:
-    """Moments of one video: frames and the motion from each."""
+    """Sampled frames of one video, each with its motion."""
 
     id: str
     labels: str
     longest: float
-    """Length that has full saturation, pixels."""
+    """Motion magnitude of full saturation, in pixels."""
     moments: list[tuple[int, Picture, Picture]]
     shards: tuple[Path, Path]
-    """The frames and the motion."""
+    """The frame shard and the motion shard."""
 
 
 @dataclass(frozen=True)
 class Gallery:
-    """Videos of one dataset with one kind of motion."""
+    """Sample videos of one dataset and motion representation."""
 
     dataset: str
     motion: str
@@ -58,19 +58,19 @@ class Gallery:
 
 
 def picture(image: np.ndarray, height: int = PICTURE_HEIGHT, photo: bool = False) -> Picture:
-    """An RGB image (H, W, 3) uint8 as a data URI: JPEG for photographs, PNG for the rest."""
+    """Resize a uint8 (H, W, 3) RGB image and encode it as a data URI: JPEG if ``photo``, otherwise PNG."""
     scale = height / image.shape[0]
     width = max(1, round(image.shape[1] * scale))
     interpolation = cv2.INTER_AREA if scale < 1 else cv2.INTER_CUBIC
     resized = cv2.resize(image, (width, height), interpolation=interpolation)
-    kind = "jpeg" if photo else "png"
+    codec = "jpeg" if photo else "png"
     parameters = [cv2.IMWRITE_JPEG_QUALITY, 82] if photo else [cv2.IMWRITE_PNG_COMPRESSION, 9]
-    encoded = cv2.imencode("." + kind, np.ascontiguousarray(resized[..., ::-1]), parameters)[1]
-    return Picture(f"data:image/{kind};base64,{base64.b64encode(encoded.tobytes()).decode()}", width, height)
+    encoded = cv2.imencode("." + codec, np.ascontiguousarray(resized[..., ::-1]), parameters)[1]
+    return Picture(f"data:image/{codec};base64,{base64.b64encode(encoded.tobytes()).decode()}", width, height)
 
 
 def color_wheel_picture(size: int = 120) -> Picture:
-    """The legend of flow pictures: the color at each place is that of the motion from the center to it."""
+    """Render the flow color wheel."""
     axis = np.linspace(-1.08, 1.08, 2 * size, dtype=np.float32)
     u, v = np.meshgrid(axis, axis)
     rgb = flow_to_rgb(np.stack([u, v]), maximum=1.0)
@@ -81,7 +81,7 @@ def color_wheel_picture(size: int = 120) -> Picture:
 
 
 def motion_picture(values: np.ndarray, longest: float) -> np.ndarray:
-    """Motion (C, H, W) as RGB (H, W, 3): flow by the color wheel, one channel in gray."""
+    """Convert motion (C, H, W) to RGB (H, W, 3): flow with the color wheel, a single channel in gray."""
     if len(values) == 2:
         return flow_to_rgb(values, maximum=longest)
     gray = np.clip(np.abs(values[0]) / max(longest, 1e-6), 0, 1)
@@ -89,10 +89,7 @@ def motion_picture(values: np.ndarray, longest: float) -> np.ndarray:
 
 
 def _chosen(layout: Layout, dataset: str) -> pd.DataFrame:
-    """Accepted videos by id, one of each class in turn; first those of the validation list.
-
-    Some kinds of motion are made of training videos only.
-    """
+    """Order accepted videos round-robin by class, validation first. Some motion exists only for training videos."""
     table: pd.DataFrame = read_table(
         layout.manifest(dataset), ["id", "labels", "subset_1", "status", "shard"]
     ).to_pandas()
@@ -104,17 +101,17 @@ def _chosen(layout: Layout, dataset: str) -> pd.DataFrame:
 
 
 def gallery(layout: Layout, dataset: str, frame_format: str, motion: str) -> Gallery | None:
-    """Pictures of a dataset's motion, or None if its shards have been deleted."""
+    """Build a dataset's motion gallery, or return None if its shards have been deleted."""
     strips: list[Strip] = []
-    unit, stored = "px", shards_below(layout, dataset)
-    # Of a kind that only training videos have, each shard would be opened for every other video.
+    unit, shard_dataset = "px", shards_below(layout, dataset)
+    # Cache each shard's ids, to avoid reopening it for every video that has no motion.
     with_motion: dict[Path, Collection[str]] = {}
     for row in _chosen(layout, dataset).itertuples():
         if len(strips) == NUM_VIDEOS:
             break
         paths: Sequence[Path] = (
-            layout.frames(stored, frame_format, str(row.shard)),
-            layout.motion(stored, frame_format, motion, str(row.shard)),
+            layout.frames(shard_dataset, frame_format, str(row.shard)),
+            layout.motion(shard_dataset, frame_format, motion, str(row.shard)),
         )
         if not all(path.is_file() for path in paths) or row.id not in with_motion.get(paths[1], {row.id}):
             continue
@@ -137,34 +134,34 @@ def gallery(layout: Layout, dataset: str, frame_format: str, motion: str) -> Gal
 
 def _strip(frames: Shard, motions: Shard, quantization: Quantization, id: str, labels: str) -> Strip:
     video = frames.videos[frames.index[id]]
-    indices = sorted({int(moment * (video.num_frames - 1)) for moment in MOMENTS})
+    indices = sorted({int(fraction * (video.num_frames - 1)) for fraction in MOMENTS})
     values = {}
     images = {}
     for index in indices:
         images[index] = simplejpeg.decode_jpeg(frames.read(frames.index[id], index, index + 1)[0], colorspace="RGB")
         jpeg = motions.read(motions.index[id], index, index + 1)[0]
         values[index] = quantization.dequantize(decode_image(jpeg, video.height))
-    lengths = np.concatenate([np.sqrt((value**2).sum(axis=0)).ravel() for value in values.values()])
-    longest = max(float(np.quantile(lengths, 0.995)), 0.5)
-    moments = [
-        (index, picture(images[index], photo=True), picture(motion_picture(values[index], longest)))
+    magnitudes = np.concatenate([np.sqrt((value**2).sum(axis=0)).ravel() for value in values.values()])
+    max_magnitude = max(float(np.quantile(magnitudes, 0.995)), 0.5)
+    thumbnails = [
+        (index, picture(images[index], photo=True), picture(motion_picture(values[index], max_magnitude)))
         for index in indices
     ]
-    return Strip(id, labels, longest, moments, (frames.path, motions.path))
+    return Strip(id, labels, max_magnitude, thumbnails, (frames.path, motions.path))
 
 
 def galleries(report: Report) -> list[Gallery]:
-    """Pictures of every motion kind that the report's experiments or their teachers see."""
-    places = dict.fromkeys(
+    """Build a gallery for every motion representation used by the report's experiments or their teachers."""
+    sources = dict.fromkeys(
         (experiment.dataset, experiment.frame_format, experiment.motion)
         for experiment in report.specification.experiments
         if experiment.motion is not None and experiment.frame_format is not None
     )
-    found = []
-    for dataset, frame_format, motion in places:
+    built = []
+    for dataset, frame_format, motion in sources:
         assert frame_format is not None
         assert motion is not None
-        shown = gallery(report.layout, dataset, frame_format, motion)
-        if shown is not None:
-            found.append(shown)
-    return found
+        motion_gallery = gallery(report.layout, dataset, frame_format, motion)
+        if motion_gallery is not None:
+            built.append(motion_gallery)
+    return built

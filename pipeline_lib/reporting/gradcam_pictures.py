@@ -1,4 +1,4 @@
-"""Grad-CAM of a video as a file of its own: a picture (PNG, SVG) or a film."""
+"""Export of Grad-CAM visualizations as images (PNG, SVG) or videos."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -16,7 +16,7 @@ from pipeline_lib.tasks.drawing import STYLE
 
 
 def film_pictures(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:
-    """Every frame of the first network's clips beside the maps of each network, uint8 (H, W, 3) of one size."""
+    """Yield each frame of the first model's clips next to all models' heatmaps, as uint8 (H, W, 3) of fixed size."""
     rows = rows_of(cams)
     height, width = cams[0].frames.shape[2:4]
     with mpl.rc_context(STYLE):
@@ -37,18 +37,15 @@ def film_pictures(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:
             for image, row in zip(images, rows, strict=True):
                 image.set_data(row.beside(cams[0], clip, frame))
             canvas.draw()  # type: ignore[no-untyped-call]
-            # The arrangement is found once, so that the panels do not move.
+            # Freeze the layout after the first frame so that the panels do not move.
             figure.set_layout_engine("none")
             yield np.array(canvas.buffer_rgba())[..., :3]  # type: ignore[no-untyped-call]
 
 
 def write_gradcam(path: Path, cams: Sequence[GradCam], count: int = MOMENTS) -> None:
-    """Write the maps of one or more networks for one video.
+    """Write the Grad-CAM maps of one or more models for one video.
 
-    Args:
-        path: ``.png`` or ``.svg`` for a picture, ``.mp4`` for a film of every frame at the video's speed.
-        cams: one per network.
-        count: moments of a picture, at most.
+    A ``.png`` or ``.svg`` path gives a figure of at most ``count`` timestamps, and ``.mp4`` a real-time video.
     """
     if path.suffix.lower() == ".mp4":
         steps = np.diff(cams[0].seconds, axis=1)

@@ -1,4 +1,4 @@
-"""The most confident mistakes of a network, with pictures of the videos from the stored frames."""
+"""Galleries of a model's most confident mistakes, with thumbnails from the stored frames."""
 
 from collections.abc import Sequence
 from contextlib import closing
@@ -16,19 +16,19 @@ from pipeline_lib.reporting.flow_pictures import MOMENTS, Picture, picture
 from pipeline_lib.tasks.results import Mistake, Mistakes, Result, load_presentation
 
 NUM_MISTAKES = 12
-"""So many are shown of an experiment."""
+"""Number of mistakes shown per experiment."""
 PICTURE_HEIGHT = 84
 
 
 @dataclass(frozen=True)
 class ShownMistake:
-    """One mistake on the page.
+    """One mistake in the report.
 
     Attributes:
-        mistake: the video, its class and what it was taken for.
-        recognized_by: the other experiments of the report that recognize the video, under the same protocol.
-        moments: number and picture of frames, in the order of the video; none if its frames are not there.
-        shard: that the pictures are from, or None.
+        mistake: the video, its label and the prediction.
+        recognized_by: other experiments that classify the video correctly under the same protocol.
+        moments: (frame index, thumbnail) pairs in temporal order; empty if the frames are unavailable.
+        shard: source of the thumbnails, or None.
     """
 
     mistake: Mistake
@@ -43,9 +43,9 @@ class MistakeGallery:
 
     Attributes:
         result: the experiment under its protocol.
-        run: which of its runs, ``split-seed``.
-        found: how many mistakes there are in all.
-        shown: the most confident ones.
+        run: the run shown, as ``split-seed``.
+        found: the mistakes and their total count.
+        shown: the most confident mistakes with thumbnails.
     """
 
     result: Result
@@ -55,69 +55,75 @@ class MistakeGallery:
 
     @property
     def num_pictured(self) -> int:
-        """How many of them have pictures."""
-        return sum(bool(one.moments) for one in self.shown)
+        """Number of mistakes that have thumbnails."""
+        return sum(bool(entry.moments) for entry in self.shown)
 
 
 def headlines(report: Report, comparisons: Sequence[Comparison]) -> list[Result]:
-    """The result of each dataset whose mistakes are shown: what the report compares first, or else the best one."""
-    chosen: dict[str, Result] = {}
+    """Select one result per dataset: the first one compared, or else the best."""
+    by_dataset: dict[str, Result] = {}
     for entry in comparisons:
         if entry.difference is not None:
-            chosen.setdefault(entry.first.experiment.dataset, entry.first)
+            by_dataset.setdefault(entry.first.experiment.dataset, entry.first)
     for dataset in dict.fromkeys(result.experiment.dataset for result in report.results):
-        own = [result for result in report.results if result.experiment.dataset == dataset]
-        column = load_presentation(own[0].task).columns[0].name
-        alike = [result for result in own if (result.task, result.protocol) == (own[0].task, own[0].protocol)]
-        chosen.setdefault(dataset, max(alike, key=lambda result: result.mean(column)))
-    return list(chosen.values())
+        results = [result for result in report.results if result.experiment.dataset == dataset]
+        column = load_presentation(results[0].task).columns[0].name
+        comparable = [
+            result for result in results if (result.task, result.protocol) == (results[0].task, results[0].protocol)
+        ]
+        by_dataset.setdefault(dataset, max(comparable, key=lambda result: result.mean(column)))
+    return list(by_dataset.values())
 
 
 def _frame_format(report: Report, result: Result) -> str | None:
-    """The frames that an experiment sees; an ensemble's are those of another experiment on the dataset."""
-    own = result.experiment
-    formats = [one.frame_format for one in report.specification.experiments if one.dataset == own.dataset]
-    return own.frame_format or next((one for one in formats if one is not None), None)
+    """Return an experiment's frame format. Ensembles borrow that of another experiment on the dataset."""
+    experiment = result.experiment
+    formats = [other.frame_format for other in report.specification.experiments if other.dataset == experiment.dataset]
+    return experiment.frame_format or next((name for name in formats if name is not None), None)
 
 
 def _moments(path: Path, id: str) -> list[tuple[int, Picture]]:
-    """Some frames of a video; none if the shard cannot be read or does not hold it."""
+    """Load a few thumbnails of a video, or none if the shard is unreadable or lacks it."""
     try:
         with closing(Shard(path)) as shard:
             row = shard.index[id]
-            numbers = sorted({int(moment * (shard.videos[row].num_frames - 1)) for moment in MOMENTS})
-            jpegs = [shard.read(row, number, number + 1)[0] for number in numbers]
+            indices = sorted({int(fraction * (shard.videos[row].num_frames - 1)) for fraction in MOMENTS})
+            jpegs = [shard.read(row, index, index + 1)[0] for index in indices]
         images = [simplejpeg.decode_jpeg(jpeg, colorspace="RGB") for jpeg in jpegs]
     except (UserError, KeyError, ValueError):
         return []
-    return [(number, picture(image, PICTURE_HEIGHT, photo=True)) for number, image in zip(numbers, images, strict=True)]
+    return [(index, picture(image, PICTURE_HEIGHT, photo=True)) for index, image in zip(indices, images, strict=True)]
 
 
 def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list[MistakeGallery]:
-    """The most confident mistakes of the first run of each dataset's headline; none of a network without mistakes."""
+    """Build a gallery from the first run of each dataset's headline result, skipping models without mistakes."""
     galleries = []
     for result in headlines(report, comparisons):
         presentation, run, dataset = load_presentation(result.task), result.runs[0], result.experiment.dataset
-        found = presentation.mistakes(run.predictions, NUM_MISTAKES)
-        ids = [mistake.id for mistake in found.most_confident]
+        mistakes = presentation.mistakes(run.predictions, NUM_MISTAKES)
+        ids = [mistake.id for mistake in mistakes.most_confident]
         if not ids:
             continue
         recognized = {}
         for other in report.results:
-            alike = [
-                one.predictions
-                for one in other.runs
-                if (one.split, one.metrics["manifest"]) == (run.split, run.metrics["manifest"])
+            same_split = [
+                other_run.predictions
+                for other_run in other.runs
+                if (other_run.split, other_run.metrics["manifest"]) == (run.split, run.metrics["manifest"])
             ]
-            if other.name != result.name and (other.task, other.protocol) == (result.task, result.protocol) and alike:
-                recognized[other.name] = presentation.recognized(alike[0], ids)
+            if (
+                other.name != result.name
+                and (other.task, other.protocol) == (result.task, result.protocol)
+                and same_split
+            ):
+                recognized[other.name] = presentation.recognized(same_split[0], ids)
         frame_format = _frame_format(report, result)
         shards = {} if frame_format is None else frames_shards(report.layout, dataset, frame_format, ids)
-        shown = []
-        for mistake in found.most_confident:
+        entries = []
+        for mistake in mistakes.most_confident:
             shard = shards.get(mistake.id)
-            moments = [] if shard is None else _moments(shard, mistake.id)
-            others = [name for name, known in recognized.items() if mistake.id in known]
-            shown.append(ShownMistake(mistake, others, moments, shard if moments else None))
-        galleries.append(MistakeGallery(result, f"{run.split}-{run.seed}", found, shown))
+            thumbnails = [] if shard is None else _moments(shard, mistake.id)
+            others = [name for name, correct_ids in recognized.items() if mistake.id in correct_ids]
+            entries.append(ShownMistake(mistake, others, thumbnails, shard if thumbnails else None))
+        galleries.append(MistakeGallery(result, f"{run.split}-{run.seed}", mistakes, entries))
     return galleries

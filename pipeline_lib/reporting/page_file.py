@@ -1,4 +1,4 @@
-"""The report's file: its record holds the digest of the whole page, in which the digest's own place is left empty."""
+"""The report's HTML file, which embeds its own SHA-256, computed with the digest field zeroed."""
 
 import hashlib
 from pathlib import Path
@@ -12,14 +12,14 @@ _EMPTY = "0" * 64
 
 
 def with_placeholder(record: Record) -> Record:
-    """A page's record, with an empty place for the page's digest."""
+    """Add a placeholder for the page digest to the provenance."""
     return record | {_KEY: _EMPTY}
 
 
 def _place(content: bytes) -> int:
-    """Where the digest lies."""
-    mark = f'"{_KEY}": "'.encode()
-    return content.rindex(mark) + len(mark)
+    """Return the byte offset of the digest."""
+    marker = f'"{_KEY}": "'.encode()
+    return content.rindex(marker) + len(marker)
 
 
 def _digest(content: bytes, place: int) -> bytes:
@@ -27,21 +27,16 @@ def _digest(content: bytes, place: int) -> bytes:
 
 
 def write_page(path: Path, page: str) -> None:
-    """Write a page whose record has a placeholder, atomically."""
+    """Fill in the digest placeholder and write the page atomically."""
     content = page.encode()
-    place = _place(content)
-    write_bytes(path, content[:place] + _digest(content, place) + content[place + len(_EMPTY) :])
+    offset = _place(content)
+    write_bytes(path, content[:offset] + _digest(content, offset) + content[offset + len(_EMPTY) :])
 
 
 def check_page(path: Path) -> None:
-    """Check that a page is as it was written.
-
-    Raises:
-        UserError: it is missing.
-        DamageError: it is not.
-    """
+    """Verify a page's digest. Raise ``UserError`` if it is missing, ``DamageError`` if it is corrupt."""
     with damage_named(path, "the target that shows it has not run"):
         content = path.read_bytes()
-        place = _place(content)
-    if content[place : place + len(_EMPTY)] != _digest(content, place):
+        offset = _place(content)
+    if content[offset : offset + len(_EMPTY)] != _digest(content, offset):
         raise DamageError(path, "the page does not agree with its digest")

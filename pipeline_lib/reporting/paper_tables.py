@@ -1,4 +1,4 @@
-"""A paper's table as the paper prints it, ours beside each number."""
+"""Tables from the papers, with our results next to the reported numbers."""
 
 import importlib
 import json
@@ -20,7 +20,7 @@ NONE = "–"
 
 @dataclass(frozen=True)
 class PaperCell:
-    """One number; texts are empty where there is nothing to say."""
+    """One formatted cell. Fields that do not apply are empty."""
 
     printed: str = ""
     ours: str = ""
@@ -30,48 +30,51 @@ class PaperCell:
 
 @dataclass(frozen=True)
 class PaperLine:
-    """One row."""
+    """One table row."""
 
     label: str
     experiments: str
-    """Ours, or why there is none."""
+    """Our experiments for this row, or the reason why there are none."""
     has_ours: bool
     cells: list[PaperCell]
 
 
 @dataclass
 class PaperView:
-    """A table, ready to be shown."""
+    """A formatted table."""
 
     source: str
     description: str
     heads: list[str]
     lines: list[PaperLine]
     notes: list[tuple[str, str]] = field(default_factory=list)
-    """Mark and what it means."""
+    """Footnotes as (mark, text)."""
 
 
 @lru_cache(maxsize=256)
 def _counted(name: str, options: str, num_frames: int, side: int, num_classes: int, modality: str) -> dict[str, float]:
-    # Imported by name: an edit to a network is no edit to the report, which is made again with the network's weights.
+    # Import by name to keep model code out of the report's fingerprint. New weights trigger a rebuild anyway.
     complexity = importlib.import_module("pipeline_lib.models.complexity")
-    found = [
+    counts = [
         complexity.count(
             name,
             num_frames,
             side,
             num_classes=num_classes,
-            in_channels=2 if seen == "flow" else 3,
+            in_channels=2 if stream == "flow" else 3,
             counting="weights",
             options=json.loads(options),
         )
-        for seen in streams(modality)
+        for stream in streams(modality)
     ]
-    return {"parameters_m": sum(one.parameters for one in found) / 1e6, "gmacs": sum(one.gmacs for one in found)}
+    return {
+        "parameters_m": sum(count.parameters for count in counts) / 1e6,
+        "gmacs": sum(count.gmacs for count in counts),
+    }
 
 
 def of_network(experiment: ReportedExperiment, num_classes: int) -> dict[str, float]:
-    """Size and cost of an experiment's network on one clip; empty for an ensemble."""
+    """Return the model's parameters (millions) and GMACs per clip, or an empty dict for an ensemble."""
     if experiment.network is None or experiment.clip is None:
         return {}
     options = json.dumps(experiment.network.options, sort_keys=True)
@@ -79,54 +82,56 @@ def of_network(experiment: ReportedExperiment, num_classes: int) -> dict[str, fl
 
 
 def _measured(report: Report, cell: Cell, figure: str) -> tuple[float, float | None, Result | None] | None:
-    """Our value in the unit of the paper, its spread over runs, and the result that it is from."""
-    experiment = next((one for one in report.specification.experiments if one.name == cell.experiment), None)
+    """Return our value in the paper's unit, its standard deviation over runs, and its result."""
+    experiment = next((entry for entry in report.specification.experiments if entry.name == cell.experiment), None)
     if experiment is None:
         return None
     result = report.result(experiment.name, cell.protocol)
     if figure in ("parameters_m", "gmacs"):
-        num_classes = next((len(one.classes) for one in report.datasets if one.name == experiment.dataset), 400)
+        num_classes = next(
+            (len(dataset.classes) for dataset in report.datasets if dataset.name == experiment.dataset), 400
+        )
         value = of_network(experiment, num_classes).get(figure)
         return None if value is None else (value, None, result)
     if result is None:
         return None
-    column = next((one for one in load_presentation(result.task).columns if one.name == figure), None)
+    column = next((entry for entry in load_presentation(result.task).columns if entry.name == figure), None)
     if column is None or math.isnan(result.mean(figure)):
         return None
-    spread = result.spread(figure)
-    return column.factor * result.mean(figure), None if spread is None else column.factor * spread, result
+    std = result.spread(figure)
+    return column.factor * result.mean(figure), None if std is None else column.factor * std, result
 
 
 def _cell(report: Report, cell: Cell, figure: str, marks: Callable[[Result, TableRow], list[str]]) -> PaperCell:
-    places = 1 if cell.printed is None else decimals(cell.printed)
-    printed = NONE if cell.printed is None else f"{cell.printed:.{places}f}"
-    found = _measured(report, cell, figure)
-    if found is None:
-        return PaperCell(printed)
-    value, spread, result = found
-    ours = f"{value:.{places}f}" + ("" if spread is None else f" ± {spread:.{places}f}")
-    difference = "" if cell.printed is None else signed(value - cell.printed, places)
-    return PaperCell(printed, ours, difference, () if result is None else tuple(marks(result, cell.row)))
+    precision = 1 if cell.printed is None else decimals(cell.printed)
+    reported = NONE if cell.printed is None else f"{cell.printed:.{precision}f}"
+    measurement = _measured(report, cell, figure)
+    if measurement is None:
+        return PaperCell(reported)
+    value, std, result = measurement
+    ours = f"{value:.{precision}f}" + ("" if std is None else f" ± {std:.{precision}f}")
+    difference = "" if cell.printed is None else signed(value - cell.printed, precision)
+    return PaperCell(reported, ours, difference, () if result is None else tuple(marks(result, cell.row)))
 
 
 def paper_view(report: Report, table: PaperTable) -> PaperView:
-    """A table with our numbers, as far as the report has them."""
-    marked = Marks()
+    """Format a paper's table with the results available in the report."""
+    footnotes = Marks()
 
     def marks(result: Result, row: TableRow) -> list[str]:
         reasons = differences_from_paper(result, None)
-        return marked.mark([*([row.differs] if row.differs else []), *reasons])
+        return footnotes.mark([*([row.differs] if row.differs else []), *reasons])
 
     lines = []
     for row in table.rows:
         cells = {cell.column: cell for cell in table.cells if cell.row is row}
-        shown = [
+        row_cells = [
             _cell(report, cells[name], row.figure or column.figure, marks) if name in cells else PaperCell()
             for name, column in table.columns.items()
         ]
-        lines.append(PaperLine(row.label, row.standing(), bool(row.ours), shown))
-    heads = [_head(column.label, column.figure) for column in table.columns.values()]
-    return PaperView(table.source, table.description, heads, lines, list(marked.notes.items()))
+        lines.append(PaperLine(row.label, row.standing(), bool(row.ours), row_cells))
+    headers = [_head(column.label, column.figure) for column in table.columns.values()]
+    return PaperView(table.source, table.description, headers, lines, list(footnotes.notes.items()))
 
 
 def _head(label: str, figure: str) -> str:
@@ -135,12 +140,12 @@ def _head(label: str, figure: str) -> str:
 
 
 def paper_views(report: Report) -> list[PaperView]:
-    """Every table that the report is asked for."""
+    """Format all paper tables that the report requests."""
     return [paper_view(report, table) for table in report.specification.tables.values()]
 
 
 def paper_text(view: PaperView) -> str:
-    """A table for a terminal: the paper's number, and ours behind a slash."""
+    """Format a table for the terminal, with cells as ``reported / ours``."""
     rows = []
     for line in view.lines:
         cells = []

@@ -1,4 +1,4 @@
-"""Predicted flow as a file of its own: a picture, or a film at the video's speed."""
+"""Export of predicted flow visualizations as images or videos."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -24,9 +24,9 @@ from pipeline_lib.tasks.flow.picture import PredictedFlow
 
 
 def film_pictures(flows: Sequence[PredictedFlow]) -> Iterator[np.ndarray]:
-    """Every time step: the frame, the reference and each network side by side, uint8 (H, W, 3) of one size."""
-    longest = longest_of(flows[0])
-    rows = rows_of(flows, longest)
+    """Yield frame, reference and predictions side by side per time step, as uint8 (H, W, 3) of fixed size."""
+    max_magnitude = longest_of(flows[0])
+    rows = rows_of(flows, max_magnitude)
     height, width = flows[0].frames.shape[1:3]
     with mpl.rc_context(STYLE):
         size = (2 * PANEL_INCHES * (len(rows) * width / height + 0.4), 2 * PANEL_INCHES + 0.7)
@@ -34,30 +34,27 @@ def film_pictures(flows: Sequence[PredictedFlow]) -> Iterator[np.ndarray]:
         canvas = FigureCanvasAgg(figure)
         grid = figure.subplots(1, len(rows) + 1, squeeze=False, width_ratios=[1.0] * len(rows) + [0.4])[0]
         images = []
-        for axes, (name, pictures) in zip(grid, rows, strict=False):
-            images.append(axes.imshow(pictures[0], interpolation="nearest", extent=(0, width, height, 0)))
+        for axes, (name, row_images) in zip(grid, rows, strict=False):
+            images.append(axes.imshow(row_images[0], interpolation="nearest", extent=(0, width, height, 0)))
             axes.set_title(name, fontsize=10)
             framed(axes)
-        draw_wheel(grid[-1], longest)
+        draw_wheel(grid[-1], max_magnitude)
         for step in range(len(flows[0].frames)):
-            for image, (_, pictures) in zip(images, rows, strict=True):
-                image.set_data(pictures[step])
+            for image, (_, row_images) in zip(images, rows, strict=True):
+                image.set_data(row_images[step])
             canvas.draw()  # type: ignore[no-untyped-call]
-            # The arrangement is found once, so that the panels do not move.
+            # Freeze the layout after the first frame so that the panels do not move.
             figure.set_layout_engine("none")
             yield np.array(canvas.buffer_rgba())[..., :3]  # type: ignore[no-untyped-call]
 
 
 def write_predicted_flow(path: Path, flows: Sequence[PredictedFlow], count: int = MOMENTS) -> None:
-    """Write the flow that one or more networks predict of one video.
+    """Write the flow predicted by one or more models for one video.
 
-    Args:
-        path: ``.png`` or ``.svg`` for a picture, ``.mp4`` for a film at the video's speed.
-        flows: one per network.
-        count: moments of a picture, at most.
+    A ``.png`` or ``.svg`` path gives a figure of at most ``count`` time steps, and ``.mp4`` a real-time video.
 
     Raises:
-        UserError: the networks learned from different kinds of flow.
+        UserError: the decoders were trained on different flow methods.
     """
     methods = list(dict.fromkeys(flow.method for flow in flows))
     if len(methods) > 1:

@@ -1,6 +1,6 @@
-"""The report stage: one self-contained HTML page from the small artifacts of some experiments.
+"""The report stage, which renders one self-contained HTML page from experiment artifacts.
 
-Equal artifacts give equal bytes: no dates, hosts or random ids on the page.
+The page is reproducible byte for byte: it contains no dates, host names or random ids.
 """
 
 import json
@@ -37,27 +37,27 @@ from pipeline_lib.tasks.results import Section, load_presentation
 from pipeline_lib.templates import templates
 
 DATA_FILES = ("page.html.j2", "page.css")
-"""The page and its style sheet, beside this module; the fingerprint covers them."""
+"""The page template and style sheet next to this module, included in the code fingerprint."""
 
 
 def _cards(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]]:
-    """The figures at the top: for each task the column by which rows are ranked."""
-    cards = []
+    """Build the summary tiles at the top of the page from each task's primary metric."""
+    tiles = []
     for entry, pair in zip(comparisons[:2], pair_labels(comparisons), strict=False):
         if entry.difference is None:
             continue
         column = entry.column
         low, high = column.signed(entry.difference.low), column.signed(entry.difference.high)
         label = column.label
-        cards.append(
+        tiles.append(
             {
                 "value": f"{column.signed(entry.difference.mean)} {column.unit_of_difference}",
                 "label": f"{pair}, {label} ({low} … {high}; over {entry.difference.over})",
                 "tone": {"better": "good", "worse": "bad"}.get(entry.verdict, ""),
             }
         )
-    shown = []
-    # An experiment under several protocols has one card, of its first.
+    scores = []
+    # Use only the first protocol of each experiment.
     for result in reversed({result.name: result for result in reversed(report.results)}.values()):
         column = load_presentation(result.task).columns[0]
         value = column.factor * result.mean(column.name)
@@ -65,65 +65,65 @@ def _cards(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]
             continue
         text = f"{value:.{column.places}f} {column.unit}"
         runs = "one run" if len(result.runs) == 1 else f"mean of {len(result.runs)} runs"
-        rank = -value if column.rising else value
-        shown.append((result.experiment.dataset, column.label, rank, text, result.name, runs))
-    # Figures of different datasets have no order: the best ones of each figure, those of the report's first one first.
-    kinds = list(dict.fromkeys(one[:2] for one in shown))
-    several = len({dataset for dataset, *_ in shown}) > 1
-    best = sorted(shown, key=lambda one: (kinds.index(one[:2]), one[2]))[: 4 - len(cards)]
-    return cards + [
-        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if several else ''} ({runs})", "tone": ""}
+        sort_key = -value if column.rising else value
+        scores.append((result.experiment.dataset, column.label, sort_key, text, result.name, runs))
+    # Scores are comparable only within a (dataset, metric) group. Keep groups in report order, best score first.
+    groups = list(dict.fromkeys(score[:2] for score in scores))
+    multi_dataset = len({dataset for dataset, *_ in scores}) > 1
+    best = sorted(scores, key=lambda score: (groups.index(score[:2]), score[2]))[: 4 - len(tiles)]
+    return tiles + [
+        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if multi_dataset else ''} ({runs})", "tone": ""}
         for dataset, label, _, text, name, runs in best
     ]
 
 
 def _sections(report: Report) -> list[Section]:
-    """What each task shows beside its table."""
-    found = []
+    """Collect the task-specific sections."""
+    sections = []
     for task in dict.fromkeys(result.task for result in report.results):
-        found += load_presentation(task).sections([result for result in report.results if result.task == task])
-    return found
+        sections += load_presentation(task).sections([result for result in report.results if result.task == task])
+    return sections
 
 
 def _legends(report: Report, tables: Sequence[Table]) -> list[str]:
-    """What the columns of each task's tables mean."""
-    found = []
+    """Collect each task's explanation of its table columns."""
+    legends = []
     for task in dict.fromkeys(result.task for result in report.results):
         presentation = load_presentation(task)
-        shown = {column.name for table in tables if table.task == task for column in table.columns}
-        found.append(presentation.legend([column for column in presentation.columns if column.name in shown]))
-    return found
+        names = {column.name for table in tables if table.task == task for column in table.columns}
+        legends.append(presentation.legend([column for column in presentation.columns if column.name in names]))
+    return legends
 
 
 def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
-    """The artifacts that the page is made from, and one shard of each kind, because the others were made alike."""
+    """List the artifacts behind the page, with one representative shard for each set of shards."""
     paths = [*report.inputs, *(path for gallery in shown for strip in gallery.strips for path in strip.shards)]
-    paths += sorted({one.shard for gallery in mistakes for one in gallery.shown if one.shard is not None})
+    paths += sorted({entry.shard for gallery in mistakes for entry in gallery.shown if entry.shard is not None})
     for path in tuple(paths):
-        record = read_record(path) or {}
-        for pattern in (key for key in record.get("inputs", {}) if "*" in key):
+        provenance = read_record(path) or {}
+        for pattern in (key for key in provenance.get("inputs", {}) if "*" in key):
             paths += sorted(report.layout.root.glob(pattern))[:1]
     return list(dict.fromkeys(paths))
 
 
 def _origins(layout: Layout, paths: Sequence[Path]) -> tuple[list[tuple[str, str, str]], list[dict[str, Any]]]:
-    """Versions of everything that made the artifacts, and the origin of each of them."""
+    """Collect the package versions and the provenance of the artifacts."""
     versions: dict[tuple[str, str], set[str]] = defaultdict(set)
     rows = []
     for path in paths:
-        record = read_record(path) or {}
-        if "digest" not in record or layout.carrier(path) is not None:
+        provenance = read_record(path) or {}
+        if "digest" not in provenance or layout.carrier(path) is not None:
             continue
-        stage = str(record.get("stage", "unknown"))
-        for name, version in {**record.get("versions", {}), "python": record.get("python")}.items():
+        stage = str(provenance.get("stage", "unknown"))
+        for name, version in {**provenance.get("versions", {}), "python": provenance.get("python")}.items():
             if version:
                 versions[name, str(version)].add(stage)
         rows.append(
             {
                 "name": layout.key(path) or path.name,
-                "digest": str(record["digest"]),
-                "code": str(record.get("code", "")),
-                "inputs": sorted((str(name), str(value)) for name, value in record.get("inputs", {}).items()),
+                "digest": str(provenance["digest"]),
+                "code": str(provenance.get("code", "")),
+                "inputs": sorted((str(name), str(value)) for name, value in provenance.get("inputs", {}).items()),
             }
         )
     return [(*key, ", ".join(sorted(stages))) for key, stages in sorted(versions.items())], rows
@@ -135,16 +135,9 @@ def page(
     record: Record | None = None,
     mistakes: Sequence[MistakeGallery] = (),
 ) -> str:
-    """The report as HTML.
-
-    Args:
-        report: what it shows.
-        shown: pictures of motion.
-        record: of the page, which holds it invisibly.
-        mistakes: the most confident ones.
-    """
+    """Render the report as HTML, with the motion galleries ``shown`` and the provenance ``record`` embedded."""
     comparisons = compare(report)
-    versions, origins = _origins(report.layout, shown_artifacts(report, shown, mistakes))
+    versions, provenance = _origins(report.layout, shown_artifacts(report, shown, mistakes))
     tables = result_tables(report)
     tasks = dict.fromkeys(result.task for result in report.results)
     headline = " or ".join(load_presentation(task).columns[0].label for task in tasks)
@@ -173,7 +166,7 @@ def page(
         wheel=color_wheel_picture() if shown else None,
         datasets=report.datasets,
         versions=versions,
-        origins=origins,
+        origins=provenance,
         specifications=[
             (name, json.dumps(metadata.get("specification", {}), indent=2, sort_keys=True, ensure_ascii=False))
             for name, metadata in report.trainings.items()
@@ -184,24 +177,19 @@ def page(
 
 
 def write_report(specification: ReportSpecification, root: Path, output: Path) -> Report:
-    """Write the page atomically, unless it exists already for the same artifacts; return what it shows.
-
-    Args:
-        specification: which experiments, and what people read about them.
-        root: output root.
-        output: the HTML file.
+    """Write the HTML report atomically unless it is up to date, and return its data.
 
     Raises:
         UserError: an evaluation is missing or unreadable.
     """
     with Stage("report", REPORT, output) as stage:
         report = collect(specification, root)
-        shown, mistakes = galleries(report), mistake_galleries(report, compare(report))
-        inputs = {path: content_digest(path) for path in shown_artifacts(report, shown, mistakes)}
+        motion_galleries, mistakes = galleries(report), mistake_galleries(report, compare(report))
+        inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
         versions = distribution_versions(["jinja2", "matplotlib", "numpy", "scipy", "opencv-contrib-python-headless"])
         if not stage.is_finished(specification.model_dump(mode="json"), inputs, versions):
-            write_page(output, page(report, shown, with_placeholder(stage.record), mistakes))
+            write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
             stage.finish({"artifacts": len(inputs)})
-        # Beside the page and never in it: other machines take other times.
+        # Timings depend on the machine, so they go in a separate file.
         write_bytes(costs_path(output), costs_page(report).encode())
     return report

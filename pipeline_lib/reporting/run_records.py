@@ -1,4 +1,4 @@
-"""Each run of a report as plain data: small enough to publish, and enough to compute its differences again."""
+"""Per-run results as plain data, small enough to publish and sufficient to recompute the comparisons."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -9,12 +9,11 @@ from pipeline_lib.tasks.results import load_presentation
 
 
 def run_records(report: Report) -> Iterator[dict[str, Any]]:
-    """A record for each experiment, protocol, split and seed, in the order of the report.
+    """Yield one dict per experiment, protocol, split and seed, in report order.
 
-    Beside these four it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns; shares are in
-    [0, 1]), ``curves`` (each validation figure of the training's log: step → value), and of a classifier ``mistaken``
-    (the sorted ids of the videos that it does not recognize) and, if the dataset has groups, ``groups`` (name → how
-    many of its videos are recognized, and how many mistaken).
+    Besides these four keys it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns, with
+    fractions in [0, 1]) and ``curves`` (validation metric → step → value). Classifiers add ``mistaken`` (sorted ids of
+    misclassified videos) and, if the dataset has groups, ``groups`` (name → [correct, wrong] counts).
     """
     for result in report.results:
         presentation, groups = load_presentation(result.task), report.groups(result)
@@ -22,7 +21,7 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
         for run in result.runs:
             log, num_videos = logs.get((run.split, run.seed)), int(run.metrics["num_videos"])
             columns = [column.name for column in presentation.columns if column.says_something(run.metrics)]
-            record = {
+            row = {
                 "experiment": result.name,
                 "protocol": result.protocol,
                 "split": run.split,
@@ -33,14 +32,14 @@ def run_records(report: Report) -> Iterator[dict[str, Any]]:
                 "curves": {},
             }
             if log is not None:
-                record["curves"] = {name: log.logged(name) for name in log.values if name.startswith("validation_")}
+                row["curves"] = {name: log.logged(name) for name in log.values if name.startswith("validation_")}
             mistakes = presentation.mistakes(run.predictions, num_videos)
             if mistakes.num_videos:
-                record["mistaken"] = sorted(mistake.id for mistake in mistakes.most_confident)
+                row["mistaken"] = sorted(mistake.id for mistake in mistakes.most_confident)
                 if groups:
-                    right, wrong = (
+                    correct, wrong = (
                         Counter(groups[id] for id in ids if id in groups)
-                        for ids in (presentation.recognized(run.predictions, list(groups)), record["mistaken"])
+                        for ids in (presentation.recognized(run.predictions, list(groups)), row["mistaken"])
                     )
-                    record["groups"] = {name: [right[name], wrong[name]] for name in sorted(right | wrong)}
-            yield record
+                    row["groups"] = {name: [correct[name], wrong[name]] for name in sorted(correct | wrong)}
+            yield row

@@ -1,4 +1,4 @@
-"""Figures as files of their own: on white, with their text as text, and equal bytes for equal data."""
+"""Export of figures as standalone, reproducible files with a white background."""
 
 import io
 from pathlib import Path
@@ -16,16 +16,18 @@ STYLE: Any = {
     "svg.hashsalt": "pipeline",
     "text.parse_math": False,
 }
-"""Text stays text in SVG, dollar signs too; the salt takes the place of random ids."""
+"""Keep SVG text as text, treat dollar signs literally, and make ids deterministic with a fixed salt."""
 DOTS_PER_INCH = 150
 
 
 def write_picture(path: Path, figure: Figure) -> None:
-    """Write a figure as PNG or SVG, by the path's ending, atomically and without a date."""
+    """Write a figure atomically as PNG or SVG, depending on the suffix, without a timestamp."""
     buffer = io.BytesIO()
-    kind = path.suffix.lower().removeprefix(".")
-    metadata = {"Date": None, "Creator": None} if kind == "svg" else {"Software": None}
+    file_format = path.suffix.lower().removeprefix(".")
+    metadata = {"Date": None, "Creator": None} if file_format == "svg" else {"Software": None}
     with mpl.rc_context(STYLE):
-        # Tight, so that a long name of an experiment or a class is not cut off.
-        figure.savefig(buffer, format=kind, dpi=DOTS_PER_INCH, metadata=metadata, bbox_inches="tight", pad_inches=0.05)
+        # The tight bounding box keeps long labels from being clipped.
+        figure.savefig(
+            buffer, format=file_format, dpi=DOTS_PER_INCH, metadata=metadata, bbox_inches="tight", pad_inches=0.05
+        )
     write_bytes(path, buffer.getvalue())

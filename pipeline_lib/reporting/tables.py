@@ -1,4 +1,4 @@
-"""The result table: our figures beside the paper's, with marks where they cannot be compared directly."""
+"""The results table: our metrics next to the reported ones, with footnotes where the setups differ."""
 
 import math
 from collections.abc import Sequence
@@ -14,7 +14,7 @@ MODALITIES = {"rgb": "RGB", "flow": "Flow"}
 
 
 def decimals(printed: float) -> int:
-    """Decimals of a number that a paper prints, at least one; ours beside it has as many."""
+    """Return the number of decimals (1 or 2) of a reported value, so that ours can be formatted to match."""
     return min(2, max(1, len(f"{printed:g}".partition(".")[2])))
 
 
@@ -24,48 +24,48 @@ def _as_printed(number: float) -> str:
 
 @dataclass(frozen=True)
 class Row:
-    """One line of the result table; figures are in the units of their columns."""
+    """One row of the results table. Metrics are in the display units of their columns."""
 
     name: str
     description: str
     modality: str
     network: str
     start: str
-    """The weights that its training starts from; empty for an ensemble."""
+    """Initial weights, or empty for an ensemble."""
     figures: dict[str, float]
     spread: dict[str, float | None]
     intervals: dict[str, tuple[float, float]]
-    """Interval of a figure in one run, if the task has one."""
+    """Single-run CI of each metric that has one."""
     num_runs: int
     num_videos: int
     num_listed: int
     paper_source: str
     paper: dict[str, float]
     marks: list[str]
-    """Marks at the paper's number: what differs from the paper."""
+    """Footnote marks for differences from the paper's setup."""
     manifest_marks: list[str]
-    """Marks at the row's name: it judges other videos than the first row."""
+    """Footnote marks for being evaluated on different videos than the first row."""
     best: bool = False
     paper_lines: list[str] = field(default_factory=list)
-    """The paper's further figures, with their names."""
+    """Further reported metrics, with their labels."""
 
     @property
     def compared(self) -> str | None:
-        """The figure that is compared with the paper's: the first one that the paper prints."""
+        """The metric compared with the paper, which is the first one it reports."""
         return next(iter(self.paper), None)
 
     @property
     def printed(self) -> str:
-        """The paper's number of the compared figure; empty without one."""
+        """The reported value of the compared metric, or "" if there is none."""
         return "" if self.compared is None else _as_printed(self.paper[self.compared])
 
     @property
     def difference(self) -> str:
-        """Ours minus the paper's; a dash where there is none."""
+        """Our value minus the reported one, or a dash if either is missing."""
         if self.compared is None or math.isnan(self.figures[self.compared]):
             return "–"
-        printed = self.paper[self.compared]
-        return signed(self.figures[self.compared] - printed, decimals(printed))
+        reported = self.paper[self.compared]
+        return signed(self.figures[self.compared] - reported, decimals(reported))
 
 
 @dataclass(frozen=True)
@@ -79,58 +79,54 @@ class Table:
     manifests: list[str]
     rows: list[Row]
     notes: list[tuple[str, str]] = field(default_factory=list)
-    """Mark and what it means."""
+    """Footnotes as (mark, text)."""
 
     @property
     def labels(self) -> dict[str, str]:
-        """Name of each figure → its label."""
+        """Metric name → label."""
         return {column.name: column.label for column in self.columns}
 
     @property
     def has_paper(self) -> bool:
-        """Whether any row has a number of a paper beside it."""
+        """Whether any row has a reported value."""
         return any(row.paper for row in self.rows)
 
 
 def modality_label(modality: str) -> str:
-    """``rgb+flow`` → ``RGB + Flow``."""
+    """Format a modality for display: ``rgb+flow`` → ``RGB + Flow``."""
     return " + ".join(MODALITIES.get(part, part) for part in modality.split("+"))
 
 
 def seen_by(modality: str) -> str:
-    """What a drawing adds to a network's name, so that it is not taken for the one on RGB: `` on flow``."""
+    """Return the suffix for a model's plot label, such as `` on flow``. It is empty for RGB."""
     return "" if modality == "rgb" else f" on {modality_label(modality).replace('Flow', 'flow')}"
 
 
 def printed_for(experiment: ReportedExperiment, protocol: str) -> list[PrintedNumbers]:
-    """What the papers print for an experiment under a protocol; the first is compared."""
-    return [one for one in experiment.printed if one.protocol == protocol]
+    """Return the reported numbers for an experiment and protocol. The first entry is used for comparison."""
+    return [reported for reported in experiment.printed if reported.protocol == protocol]
 
 
 def differences_from_paper(result: Result, printed: PrintedNumbers | None) -> list[str]:
-    """What a result differs in from the paper's: as its table says, as it is configured, and in its videos."""
+    """List how a result deviates from the paper: table notes, configuration and unusable videos."""
     reasons = [*([printed.differs] if printed is not None and printed.differs else []), *result.experiment.differs]
     counts = result.counts
     unusable = counts.get("listed", 0) - counts.get("evaluated", 0)
     if unusable > 0:
-        later = counts.get("rejected_later", 0)
-        when = f", {later} of them found by frames or motion" if later > 0 else ""
-        reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{when}")
+        late_rejects = counts.get("rejected_later", 0)
+        detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
+        reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
     return reasons
 
 
 class Marks:
-    """Marks for differences; equal differences share one.
-
-    Attributes:
-        notes: mark → what it means.
-    """
+    """Numbered footnotes, deduplicated by text. ``notes`` maps each mark to its text."""
 
     def __init__(self) -> None:
         self.notes: dict[str, str] = {}
 
     def mark(self, reasons: Sequence[str]) -> list[str]:
-        """The mark of these differences; none without differences."""
+        """Return the footnote mark for these deviations, or an empty list if there are none."""
         if not reasons:
             return []
         text = "Differs from the paper: " + "; ".join(reasons) + "."
@@ -140,28 +136,28 @@ class Marks:
 
 
 def result_tables(report: Report) -> list[Table]:
-    """One table per dataset and protocol, its rows in the order of the specification."""
+    """Build one table per dataset and protocol, with rows in the order of the specification."""
     tables = []
-    places = dict.fromkeys((result.task, result.experiment.dataset, result.protocol) for result in report.results)
-    for task, dataset, protocol in places:
-        chosen = [r for r in report.results if (r.task, r.experiment.dataset, r.protocol) == (task, dataset, protocol)]
-        columns = _shown_columns(load_presentation(task).columns, chosen)
+    keys = dict.fromkeys((result.task, result.experiment.dataset, result.protocol) for result in report.results)
+    for task, dataset, protocol in keys:
+        results = [r for r in report.results if (r.task, r.experiment.dataset, r.protocol) == (task, dataset, protocol)]
+        columns = _shown_columns(load_presentation(task).columns, results)
         headline, names = columns[0].name, {column.name: column.label for column in columns}
-        manifests = list(dict.fromkeys(run.metrics["manifest"] for result in chosen for run in result.runs))
-        splits = [list(one) for one in dict.fromkeys(tuple(result.splits) for result in chosen)]
-        marked, notes = Marks(), {}
+        manifests = list(dict.fromkeys(run.metrics["manifest"] for result in results for run in result.runs))
+        splits = [list(split_ids) for split_ids in dict.fromkeys(tuple(result.splits) for result in results)]
+        footnotes, notes = Marks(), {}
         rows = []
-        # Only rows of one manifest and of equal splits are ranked; rows of others are marked.
-        ranked = [r for r in chosen if not math.isnan(r.mean(headline))]
+        # Rank only rows with the same manifest and splits as the first. The others get a footnote.
+        ranked = [r for r in results if not math.isnan(r.mean(headline))]
         comparable = [r for r in ranked if all(run.metrics["manifest"] == manifests[0] for run in r.runs)]
-        comparable = [r for r in comparable if r.splits == chosen[0].splits]
+        comparable = [r for r in comparable if r.splits == results[0].splits]
         best = max if columns[0].rising else min
-        highest = best((result.mean(headline) for result in comparable), default=None)
-        for result in chosen:
-            printed = printed_for(result.experiment, result.protocol)
-            judged = [one for one in printed if any(column.name in one.figures for column in columns)]
-            paper = {c.name: judged[0].figures[c.name] for c in columns if judged and c.name in judged[0].figures}
-            marks = marked.mark(differences_from_paper(result, judged[0])) if judged else []
+        best_value = best((result.mean(headline) for result in comparable), default=None)
+        for result in results:
+            all_reported = printed_for(result.experiment, result.protocol)
+            reported = [entry for entry in all_reported if any(column.name in entry.figures for column in columns)]
+            paper = {c.name: reported[0].figures[c.name] for c in columns if reported and c.name in reported[0].figures}
+            marks = footnotes.mark(differences_from_paper(result, reported[0])) if reported else []
             manifest_marks = []
             for position in sorted({manifests.index(run.metrics["manifest"]) for run in result.runs} - {0}):
                 mark = f"m{position}"
@@ -170,11 +166,11 @@ def result_tables(report: Report) -> list[Table]:
                     f"({manifests[0][:12]}): these rows judge different videos."
                 )
                 manifest_marks.append(mark)
-            if result.splits != chosen[0].splits:
-                ours, firsts = (", ".join(map(str, one.splits)) for one in (result, chosen[0]))
+            if result.splits != results[0].splits:
+                current, base = (", ".join(map(str, other.splits)) for other in (result, results[0]))
                 mark = f"s{splits.index(result.splits)}"
                 notes[mark] = (
-                    f"Judged on other splits ({ours}) than the first row ({firsts}): these are different videos."
+                    f"Judged on other splits ({current}) than the first row ({base}): these are different videos."
                 )
                 manifest_marks.append(mark)
             first = result.runs[0].metrics["metrics"]
@@ -187,7 +183,7 @@ def result_tables(report: Report) -> list[Table]:
                     start=result.experiment.start or "",
                     figures={column.name: column.factor * result.mean(column.name) for column in columns},
                     spread={
-                        column.name: None if (spread := result.spread(column.name)) is None else column.factor * spread
+                        column.name: None if (std := result.spread(column.name)) is None else column.factor * std
                         for column in columns
                     },
                     intervals={
@@ -201,51 +197,58 @@ def result_tables(report: Report) -> list[Table]:
                     num_runs=len(result.runs),
                     num_videos=result.num_videos,
                     num_listed=result.counts.get("listed", 0),
-                    paper_source=judged[0].source if judged else "",
+                    paper_source=reported[0].source if reported else "",
                     paper=paper,
                     marks=marks,
                     manifest_marks=manifest_marks,
-                    best=len(comparable) > 1 and result in comparable and result.mean(headline) == highest,
+                    best=len(comparable) > 1 and result in comparable and result.mean(headline) == best_value,
                     paper_lines=[
                         *(f"{names[name]} {_as_printed(value)}" for name, value in list(paper.items())[1:]),
-                        *(_also(one, names) for one in judged[1:] if one.figures != judged[0].figures),
+                        *(_also(entry, names) for entry in reported[1:] if entry.figures != reported[0].figures),
                     ],
                 )
             )
-        tables.append(Table(task, dataset, protocol, columns, manifests, rows, [*marked.notes.items(), *notes.items()]))
+        tables.append(
+            Table(task, dataset, protocol, columns, manifests, rows, [*footnotes.notes.items(), *notes.items()])
+        )
     return tables
 
 
 def _shown_columns(columns: Sequence[Column], results: Sequence[Result]) -> tuple[Column, ...]:
-    """The columns that say something of some result, or that a paper prints a number for."""
-    printed = {
-        name for one in results for numbers in printed_for(one.experiment, one.protocol) for name in numbers.figures
+    """Keep the columns that are informative for some result or reported by a paper."""
+    reported = {
+        name
+        for result in results
+        for numbers in printed_for(result.experiment, result.protocol)
+        for name in numbers.figures
     }
     metrics = [run.metrics for result in results for run in result.runs]
     return tuple(
-        column for column in columns if column.name in printed or any(column.says_something(one) for one in metrics)
+        column
+        for column in columns
+        if column.name in reported or any(column.says_something(run_metrics) for run_metrics in metrics)
     )
 
 
 def _also(printed: PrintedNumbers, labels: dict[str, str]) -> str:
-    """What another table prints."""
-    figures = ", ".join(
+    """Format the numbers reported in another table."""
+    values = ", ".join(
         f"{labels[name]} {_as_printed(value)}" for name, value in printed.figures.items() if name in labels
     )
-    return f"{printed.source}: {figures}"
+    return f"{printed.source}: {values}"
 
 
 def results_text(report: Report) -> str:
-    """The result tables for a terminal."""
+    """Format the results tables for the terminal."""
     parts = []
     for table in result_tables(report):
         columns = [column for column in table.columns if column.printed]
-        starts = ["start"] if any(row.start for row in table.rows) else []
+        init_header = ["start"] if any(row.start for row in table.rows) else []
         header = [
             "experiment",
             "input",
-            *starts,
-            *(one.label if one.unit == "%" else one.with_unit for one in columns),
+            *init_header,
+            *(column.label if column.unit == "%" else column.with_unit for column in columns),
             "videos",
         ]
         if table.has_paper:
@@ -255,38 +258,40 @@ def results_text(report: Report) -> str:
             cells = [
                 row.name + "".join(f" [{mark}]" for mark in row.manifest_marks),
                 row.modality,
-                *([row.start.partition(" (")[0] or "–"] if starts else []),
+                *([row.start.partition(" (")[0] or "–"] if init_header else []),
             ]
             for column in columns:
-                spread = row.spread[column.name]
-                own = column.shown(row.figures[column.name])
-                cells.append(own if spread is None else f"{own} ± {column.shown(spread)}")
+                std = row.spread[column.name]
+                value = column.shown(row.figures[column.name])
+                cells.append(value if std is None else f"{value} ± {column.shown(std)}")
             cells.append(str(row.num_videos))
             if table.has_paper:
-                named = "" if row.compared in (None, columns[0].name) else f"{table.labels[row.compared or '']} "
-                cells.append(named + row.printed + ("".join(f" [{mark}]" for mark in row.marks) if row.printed else ""))
+                prefix = "" if row.compared in (None, columns[0].name) else f"{table.labels[row.compared or '']} "
+                cells.append(
+                    prefix + row.printed + ("".join(f" [{mark}]" for mark in row.marks) if row.printed else "")
+                )
             rows.append(cells)
         manifests = ", ".join(manifest[:12] for manifest in table.manifests)
         plural = "s" if len(table.manifests) > 1 else ""
         unit = "per cent; " if columns[0].unit == "%" else ""
         title = f"{table.dataset}, protocol {table.protocol} ({unit}manifest{plural} {manifests})"
         notes = [f"[{mark}] {text}" for mark, text in table.notes]
-        parts.append("\n".join([title, text_table(header, rows, left=range(2 + len(starts))), *notes]))
+        parts.append("\n".join([title, text_table(header, rows, left=range(2 + len(init_header))), *notes]))
     return "\n\n".join(parts)
 
 
 def differences_text(comparisons: Sequence[Comparison]) -> str:
-    """The differences with their intervals for a terminal; empty if there are none."""
+    """Format the differences and their CIs for the terminal, or return "" if there are none."""
     lines = []
     for entry in comparisons:
         if entry.difference is None:
             lines.append(f"{entry.label} ({entry.first.protocol}): {entry.problem}")
             continue
-        column, found = entry.column, entry.difference
-        places, unit = column.places, column.unit_of_difference
-        mean, low, high = (f"{column.factor * v:+.{places}f}" for v in (found.mean, found.low, found.high))
+        column, delta = entry.column, entry.difference
+        precision, unit = column.places, column.unit_of_difference
+        mean, low, high = (f"{column.factor * v:+.{precision}f}" for v in (delta.mean, delta.low, delta.high))
         lines.append(
-            f"{entry.label} ({entry.first.protocol}): {mean} {unit}, 95 % interval {low} … {high} over {found.over} "
-            f"({found.num_videos} videos): {entry.verdict}"
+            f"{entry.label} ({entry.first.protocol}): {mean} {unit}, 95 % interval {low} … {high} over {delta.over} "
+            f"({delta.num_videos} videos): {entry.verdict}"
         )
     return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""Accuracy over the length of clips, and over their number (R(2+1)D, Figure 5)."""
+"""Plots of accuracy against clip length and number of clips (R(2+1)D, Figure 5)."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -15,80 +15,85 @@ from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 from pipeline_lib.tasks.results import Result, load_presentation
 
 Lines: TypeAlias = Mapping[str, Mapping[int, Result]]
-"""Name of a line → number on the horizontal axis → result."""
+"""Line name → x value → result."""
 MARKERS = "osD^vPX*"
 OF_CLIPS = "clip_top1"
-"""The figure of single clips, drawn dashed beside that of videos."""
+"""The clip-level metric, plotted dashed next to the video-level one."""
 
 
 def _alike(protocol: Protocol, *but: str) -> str:
-    """What two protocols have in common that differ in these keys alone."""
+    """Return a key shared by protocols that differ only in the fields ``but``."""
     return protocol.model_dump_json(exclude=set(but))
 
 
 def _named(found: Sequence[tuple[str, dict[int, Result]]]) -> dict[str, dict[int, Result]]:
-    """Lines by their names; where several have one name, what they differ in follows it, so that none is lost."""
+    """Index lines by name, adding dataset, protocol and initial weights to disambiguate duplicates."""
     names = Counter(name for name, _ in found)
     lines: dict[str, dict[int, Result]] = {}
-    for name, own in found:
-        first = own[min(own)]
+    for name, points in found:
+        first = points[min(points)]
         parts = (first.experiment.dataset, first.protocol, first.experiment.start) if names[name] > 1 else ()
         label = ", ".join((name, *filter(None, parts)))
         while label in lines:
             label += "′"
-        lines[label] = dict(sorted(own.items()))
+        lines[label] = dict(sorted(points.items()))
     return lines
 
 
 def by_number(report: Report) -> dict[str, dict[int, Result]]:
-    """Results of an experiment under protocols that differ in the number of clips alone."""
-    found: dict[tuple[str, str], dict[int, Result]] = defaultdict(dict)
+    """Group an experiment's results under protocols that differ only in the number of clips."""
+    groups: dict[tuple[str, str], dict[int, Result]] = defaultdict(dict)
     for result in report.results:
         protocol = report.specification.protocols.get(result.protocol)
         if protocol is not None and isinstance(protocol.num_clips, int):
-            found[result.name, _alike(protocol, "num_clips")][protocol.num_clips] = result
-    return _named([(name, own) for (name, _), own in found.items() if len(own) > 1])
+            groups[result.name, _alike(protocol, "num_clips")][protocol.num_clips] = result
+    return _named([(name, points) for (name, _), points in groups.items() if len(points) > 1])
 
 
 def by_length(report: Report) -> dict[str, dict[int, Result]]:
-    """Results of one network that was trained on clips of several lengths, each judged on clips of its own length."""
-    found: dict[tuple[str, ...], dict[int, Result]] = defaultdict(dict)
+    """Group the results of a model trained at several clip lengths, each evaluated at its training length."""
+    groups: dict[tuple[str, ...], dict[int, Result]] = defaultdict(dict)
     for result in report.results:
-        one, protocol = result.experiment, report.specification.protocols.get(result.protocol)
-        if protocol is None or one.network is None or one.clip is None or protocol.num_clips == "all_frames":
+        experiment, protocol = result.experiment, report.specification.protocols.get(result.protocol)
+        if (
+            protocol is None
+            or experiment.network is None
+            or experiment.clip is None
+            or protocol.num_clips == "all_frames"
+        ):
             continue
-        if protocol.num_frames not in (None, one.clip[0]):
+        if protocol.num_frames not in (None, experiment.clip[0]):
             continue
-        # A network that takes clips of one length only has it among its options.
-        options = {key: value for key, value in one.network.options.items() if key != "num_frames"}
-        network = f"{one.network.name}{seen_by(one.modality)}"
-        key = (network, one.dataset, one.stage, one.start or "", repr(sorted(options.items())))
-        found[*key, _alike(protocol, "num_frames")].setdefault(one.clip[0], result)
-    return _named([(key[0], own) for key, own in found.items() if len(own) > 1])
+        # Fixed-length models have the clip length among their options.
+        options = {key: value for key, value in experiment.network.options.items() if key != "num_frames"}
+        network = f"{experiment.network.name}{seen_by(experiment.modality)}"
+        key = (network, experiment.dataset, experiment.stage, experiment.start or "", repr(sorted(options.items())))
+        groups[*key, _alike(protocol, "num_frames")].setdefault(experiment.clip[0], result)
+    return _named([(key[0], points) for key, points in groups.items() if len(points) > 1])
 
 
 def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Drawn]:
     if not lines:
         return []
-    ticks = sorted({place for own in lines.values() for place in own})
+    ticks = sorted({x for points in lines.values() for x in points})
     labels: dict[str, str] = {}
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(7.8, 3.6), layout="constrained")
         axes = figure.subplots()
-        for number, (name, own) in enumerate(lines.items()):
-            columns = load_presentation(next(iter(own.values())).task).columns
-            shown = [column for column in columns if column is columns[0] or column.name == OF_CLIPS]
-            for dash, column in zip(("-", "--"), shown, strict=False):
+        for i, (name, points) in enumerate(lines.items()):
+            columns = load_presentation(next(iter(points.values())).task).columns
+            plotted = [column for column in columns if column is columns[0] or column.name == OF_CLIPS]
+            for dash, column in zip(("-", "--"), plotted, strict=False):
                 labels[column.label] = dash
                 axes.errorbar(
-                    list(own),
-                    [column.factor * result.mean(column.name) for result in own.values()],
-                    [column.factor * (result.spread(column.name) or 0) for result in own.values()]
-                    if any(len(result.runs) > 1 for result in own.values())
+                    list(points),
+                    [column.factor * result.mean(column.name) for result in points.values()],
+                    [column.factor * (result.spread(column.name) or 0) for result in points.values()]
+                    if any(len(result.runs) > 1 for result in points.values())
                     else None,
                     linestyle=dash,
-                    marker=MARKERS[number % len(MARKERS)],
-                    color=COLORS[number % len(COLORS)],
+                    marker=MARKERS[i % len(MARKERS)],
+                    color=COLORS[i % len(COLORS)],
                     linewidth=1.6,
                     label=f"{name}, {column.label}",
                 )
@@ -99,7 +104,7 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Drawn]
         axes.grid(axis="y")
         axes.set_xlabel(axis)
         units = dict.fromkeys(
-            load_presentation(next(iter(own.values())).task).columns[0].unit for own in lines.values()
+            load_presentation(next(iter(points.values())).task).columns[0].unit for points in lines.values()
         )
         axes.set_ylabel("recognized, %" if list(units) == ["%"] else f"figure, {' or '.join(units)}")
         figure.legend(loc="outside lower center", ncols=min(3, len(lines) * len(labels)))
@@ -107,13 +112,13 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Drawn]
 
 
 def clip_length(material: Material) -> list[Drawn]:
-    """A line per network."""
+    """Plot accuracy against clip length, one line per model."""
     lines = by_length(material.report)
     return _draw(lines, "frames of a clip, in training and evaluation", "Accuracy over the length of clips", False)
 
 
 def num_clips(material: Material) -> list[Drawn]:
-    """A line per experiment."""
+    """Plot accuracy against the number of test clips, one line per experiment."""
     return _draw(by_number(material.report), "clips of a video", "Accuracy over the number of clips", True)
 
 

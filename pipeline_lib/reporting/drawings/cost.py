@@ -1,4 +1,4 @@
-"""Accuracy against multiply-adds, a line per family of networks (S3D-G, Figure 4; R(2+1)D, Figure 4)."""
+"""Plot of accuracy against MACs, one line per model family (S3D-G, Figure 4; R(2+1)D, Figure 4)."""
 
 import re
 from collections import defaultdict
@@ -19,11 +19,11 @@ from pipeline_lib.tasks.results import Result, load_presentation
 COLUMNS = 2
 MARKERS = "osD^vPX*<>hp"
 NUMBER = re.compile(r"(?<=_k)\d+$|(?<=mc)\d(?=_)")
-"""What tells the networks of a family apart: K of top- and bottom-heavy ones, x of MCx and rMCx."""
+"""Matches the number that varies within a family: K of top- and bottom-heavy models, x of MCx and rMCx."""
 
 
 class Point(NamedTuple):
-    """A network: 10⁹ multiply-adds of a clip, its figure and the deviation over its runs as shown, and its number."""
+    """One model: GMACs per clip, mean and standard deviation of its metric in display units, and its number."""
 
     gmacs: float
     share: float
@@ -32,7 +32,7 @@ class Point(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Networks in one panel see clips of one length of one dataset, and are judged alike."""
+    """Key of a panel, whose models share a dataset, protocol, task and clip length."""
 
     dataset: str
     protocol: str
@@ -41,57 +41,55 @@ class Place(NamedTuple):
 
 
 def family(name: str) -> str:
-    """The family of a network in the catalog: its name with ``*`` for what varies in it."""
+    """Return a model's family, which is its name with the varying number replaced by ``*``."""
     return NUMBER.sub("*", name)
 
 
 def _places(report: Report) -> dict[Place, list[Result]]:
-    """The results of each panel; only panels with two networks that differ in more than their weights."""
-    found: dict[Place, list[Result]] = defaultdict(list)
+    """Group results by panel, keeping only panels with at least two architectures."""
+    panels: dict[Place, list[Result]] = defaultdict(list)
     for result in report.results:
-        one = result.experiment
-        if one.network is not None and one.clip is not None:
-            found[Place(one.dataset, result.protocol, result.task, one.clip[0])].append(result)
+        experiment = result.experiment
+        if experiment.network is not None and experiment.clip is not None:
+            panels[Place(experiment.dataset, result.protocol, result.task, experiment.clip[0])].append(result)
     return {
-        place: results
-        for place, results in found.items()
+        key: results
+        for key, results in panels.items()
         if len({result.experiment.network.model_dump_json() for result in results if result.experiment.network}) > 1
     }
 
 
 def families(report: Report, results: Sequence[Result]) -> dict[str, list[Point]]:
-    """The points of each family, from the cheapest network to the dearest."""
-    found: dict[str, list[Point]] = defaultdict(list)
+    """Return the points of each family, sorted by MACs."""
+    by_family: dict[str, list[Point]] = defaultdict(list)
     num_classes = {dataset.name: len(dataset.classes) for dataset in report.datasets}
     for result in results:
-        one = result.experiment
-        assert one.network is not None
+        experiment = result.experiment
+        assert experiment.network is not None
         column = load_presentation(result.task).columns[0]
-        gmacs = of_network(one, num_classes[one.dataset])["gmacs"]
-        number = NUMBER.search(one.network.name)
-        name = family(one.network.name) + seen_by(one.modality)
-        share, spread = (
-            column.factor * (value or 0.0) for value in (result.mean(column.name), result.spread(column.name))
-        )
-        found[name].append(Point(gmacs, share, spread, number.group() if number else ""))
-    return {name: sorted(points) for name, points in found.items()}
+        gmacs = of_network(experiment, num_classes[experiment.dataset])["gmacs"]
+        number = NUMBER.search(experiment.network.name)
+        name = family(experiment.network.name) + seen_by(experiment.modality)
+        mean, std = (column.factor * (value or 0.0) for value in (result.mean(column.name), result.spread(column.name)))
+        by_family[name].append(Point(gmacs, mean, std, number.group() if number else ""))
+    return {name: sorted(points) for name, points in by_family.items()}
 
 
 def _panel(axes: Axes, points: Mapping[str, Sequence[Point]], names: Sequence[str]) -> None:
-    for name, own in points.items():
-        place = names.index(name)
+    for name, members in points.items():
+        style = names.index(name)
         axes.errorbar(
-            [point.gmacs for point in own],
-            [point.share for point in own],
-            [point.spread for point in own] if any(point.spread for point in own) else None,
-            marker=MARKERS[place % len(MARKERS)],
-            linestyle="-" if any(point.number for point in own) else "none",
-            color=COLORS[place % len(COLORS)],
+            [point.gmacs for point in members],
+            [point.share for point in members],
+            [point.spread for point in members] if any(point.spread for point in members) else None,
+            marker=MARKERS[style % len(MARKERS)],
+            linestyle="-" if any(point.number for point in members) else "none",
+            color=COLORS[style % len(COLORS)],
             linewidth=1.4,
             markersize=6.5,
             label=name,
         )
-        for point in own:
+        for point in members:
             if point.number:
                 axes.annotate(
                     point.number,
@@ -106,29 +104,29 @@ def _panel(axes: Axes, points: Mapping[str, Sequence[Point]], names: Sequence[st
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A panel for each dataset, protocol and length of clips."""
-    places = _places(material.report)
-    if not places:
+    """Plot one panel per dataset, protocol and clip length."""
+    panels = _places(material.report)
+    if not panels:
         return []
-    points = [families(material.report, results) for results in places.values()]
-    names = list(dict.fromkeys(name for own in points for name in own))
-    columns = min(COLUMNS, len(places))
-    rows = -(-len(places) // columns)
+    points = [families(material.report, results) for results in panels.values()]
+    names = list(dict.fromkeys(name for panel_points in points for name in panel_points))
+    columns = min(COLUMNS, len(panels))
+    rows = -(-len(panels) // columns)
     with mpl.rc_context(STYLE):
         figure = Figure(
             figsize=(7.8 if columns == 1 else 11.6, 3.9 * rows + 0.2 * len(names) / 3), layout="constrained"
         )
         grid = figure.subplots(rows, columns, squeeze=False)
-        for axes in grid.flat[len(places) :]:
+        for axes in grid.flat[len(panels) :]:
             axes.set_visible(False)
-        for axes, place, own in zip(grid.flat, places, points, strict=False):
-            _panel(axes, own, names)
-            axes.set_title(f"{place.dataset}, {place.protocol}, clips of {place.num_frames} frames")
+        for axes, key, panel_points in zip(grid.flat, panels, points, strict=False):
+            _panel(axes, panel_points, names)
+            axes.set_title(f"{key.dataset}, {key.protocol}, clips of {key.num_frames} frames")
             axes.set_xlabel("multiply-adds of one clip, 10⁹")
-            axes.set_ylabel(load_presentation(place.task).columns[0].with_unit)
+            axes.set_ylabel(load_presentation(key.task).columns[0].with_unit)
         handles = {
             label: handle
-            for axes in grid.flat[: len(places)]
+            for axes in grid.flat[: len(panels)]
             for handle, label in zip(*axes.get_legend_handles_labels(), strict=True)
         }
         figure.legend([handles[name] for name in names], names, loc="outside lower center", ncols=min(4, len(names)))

@@ -1,4 +1,4 @@
-"""What the drawings of a report are made from."""
+"""Inputs of a report's plots."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -10,22 +10,22 @@ from pipeline_lib.tasks.results import Result, TaskResults
 
 @dataclass(frozen=True)
 class Material:
-    """A report's content, and the differences that it shows."""
+    """A report's data and its comparisons."""
 
     report: Report
     comparisons: Sequence[Comparison]
 
     @classmethod
     def of(cls, report: Report) -> "Material":
-        """With the differences computed."""
+        """Build from a report, computing its comparisons."""
         return cls(report, compare(report))
 
     @property
     def pairs(self) -> list[tuple[Result, Result]]:
-        """The results that are compared and can be."""
+        """The pairs of results that were compared successfully."""
         return [(entry.first, entry.second) for entry in self.comparisons if entry.difference is not None]
 
     def of_task(self, task: str) -> TaskResults:
-        """What the drawings of one task are made from."""
+        """Select the results and pairs of one task."""
         results = [result for result in self.report.results if result.task == task]
         return TaskResults(results, [pair for pair in self.pairs if pair[0].task == task])

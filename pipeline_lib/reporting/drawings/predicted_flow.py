@@ -1,7 +1,7 @@
-"""Predicted flow to look at (D3D, Figures 5 and 6): frames, the reference, and what each network's decoder reads.
+"""Visualization of frames, reference flow and each model's predicted flow (D3D, Figures 5 and 6).
 
-Every picture of flow has the same scale and the colors of one wheel (``flow.color``), and shows the decoder's grid as
-it is, as the paper does. The report shows the first videos, at the layer from which their flow is read best.
+All flow images in a figure share one scale and color wheel (``flow.color``). As in the paper, they show the decoder's
+grid without smoothing. The report uses the first videos and the layer with the lowest EPE.
 """
 
 from collections import defaultdict
@@ -28,25 +28,25 @@ METHODS = {"tvl1": "TV-L1", "raft": "RAFT", "farneback": "Farnebäck"}
 
 
 def rows_of(flows: Sequence[PredictedFlow], longest: float) -> list[tuple[str, list[np.ndarray]]]:
-    """The name of each line and its pictures, uint8 (H, W, 3), one per time step of the first network."""
+    """Return each row's label and images, uint8 (H, W, 3), one per time step of the first model."""
     first = flows[0]
     reference = [flow_to_rgb(field, longest) for field in first.reference]
     rows = [("frames", list(first.frames)), (METHODS.get(first.method, first.method), reference)]
     for flow in flows:
-        # Deeper layers have fewer time steps: each moment shows the last one that has begun.
+        # Deeper layers have fewer time steps, so show the latest step at or before each timestamp.
         steps = np.searchsorted(flow.seconds, first.seconds + 1e-6, side="right") - 1
-        pictures = [flow_to_rgb(flow.predicted[max(0, step)], longest) for step in steps]
-        rows.append((f"{flow.experiment}\nat {flow.endpoint}\nerror {flow.error:.2f} px", pictures))
+        images = [flow_to_rgb(flow.predicted[max(0, step)], longest) for step in steps]
+        rows.append((f"{flow.experiment}\nat {flow.endpoint}\nerror {flow.error:.2f} px", images))
     return rows
 
 
 def longest_of(flow: PredictedFlow) -> float:
-    """The length that gets full color, pixels: the reference's largest, and at least half a pixel."""
+    """Return the flow magnitude of full saturation: the reference's maximum, but at least 0.5 pixels."""
     return max(float(np.linalg.norm(flow.reference, axis=1).max()), 0.5)
 
 
 def framed(axes: Axes) -> None:
-    """Axes that show a picture in a thin frame and nothing else, because white is no motion."""
+    """Hide ticks and add a thin border, because zero flow is white."""
     axes.set_xticks([])
     axes.set_yticks([])
     for spine in axes.spines.values():
@@ -55,71 +55,73 @@ def framed(axes: Axes) -> None:
 
 
 def draw_wheel(axes: Axes, longest: float) -> None:
-    """The color at each place is that of the motion from the center to it."""
+    """Plot the flow color wheel."""
     side = np.linspace(-1.0, 1.0, 160, dtype=np.float32)
     u, v = np.meshgrid(side, side)
     colors = flow_to_rgb(np.stack([u, v]), maximum=1.0)
     alpha = np.where(np.hypot(u, v) <= 1, 255, 0).astype(np.uint8)
     axes.imshow(np.dstack([colors, alpha]))
-    # Outside of the layout: a title would push the line of pictures down.
+    # Use text outside the layout, because a title would push the row down.
     text = f"direction;\nfull color:\n{longest:.1f} px a frame"
     axes.text(0.5, -0.06, text, transform=axes.transAxes, ha="center", va="top", fontsize=9).set_in_layout(False)
     axes.axis("off")
 
 
 def figure_of(flows: Sequence[PredictedFlow], count: int = MOMENTS) -> Figure:
-    """A line of frames, one of the reference and one per network; a column per moment."""
-    longest = longest_of(flows[0])
-    rows, num_steps = rows_of(flows, longest), len(flows[0].frames)
-    moments = np.linspace(0, num_steps - 1, min(count, num_steps)).round().astype(int).tolist()
+    """Plot rows of frames, reference flow and each model's prediction, for at most ``count`` time steps."""
+    max_magnitude = longest_of(flows[0])
+    rows, num_steps = rows_of(flows, max_magnitude), len(flows[0].frames)
+    steps = np.linspace(0, num_steps - 1, min(count, num_steps)).round().astype(int).tolist()
     height, width = flows[0].frames.shape[1:3]
     with mpl.rc_context(STYLE):
-        size = (PANEL_INCHES * (len(moments) * width / height + 0.8) + 2.2, (PANEL_INCHES + 0.06) * len(rows) + 0.25)
-        gaps = ConstrainedLayoutEngine(w_pad=0.02, h_pad=0.02, wspace=0.01, hspace=0.01)
-        figure = Figure(figsize=size, layout=gaps)
-        grid = figure.subplots(len(rows), len(moments) + 1, squeeze=False, width_ratios=[1.0] * len(moments) + [0.7])
-        for line, (name, pictures) in zip(grid, rows, strict=True):
-            for axes, moment in zip(line, moments, strict=False):
-                axes.imshow(pictures[moment], interpolation="nearest", extent=(0, width, height, 0))
+        size = (PANEL_INCHES * (len(steps) * width / height + 0.8) + 2.2, (PANEL_INCHES + 0.06) * len(rows) + 0.25)
+        layout = ConstrainedLayoutEngine(w_pad=0.02, h_pad=0.02, wspace=0.01, hspace=0.01)
+        figure = Figure(figsize=size, layout=layout)
+        grid = figure.subplots(len(rows), len(steps) + 1, squeeze=False, width_ratios=[1.0] * len(steps) + [0.7])
+        for row_axes, (name, images) in zip(grid, rows, strict=True):
+            for axes, step in zip(row_axes, steps, strict=False):
+                axes.imshow(images[step], interpolation="nearest", extent=(0, width, height, 0))
                 framed(axes)
-            line[0].set_ylabel(name, rotation=0, ha="right", va="center", labelpad=8)
-            line[-1].axis("off")
-        for axes, moment in zip(grid[0], moments, strict=False):
-            axes.set_title(f"{flows[0].seconds[moment]:.2f} s", fontsize=10)
-        draw_wheel(grid[1][-1], longest)
+            row_axes[0].set_ylabel(name, rotation=0, ha="right", va="center", labelpad=8)
+            row_axes[-1].axis("off")
+        for axes, step in zip(grid[0], steps, strict=False):
+            axes.set_title(f"{flows[0].seconds[step]:.2f} s", fontsize=10)
+        draw_wheel(grid[1][-1], max_magnitude)
     return figure
 
 
 def best_layer(results: list[Result]) -> tuple[str, list[Result]]:
-    """The endpoint with the least error of any network, and the networks that are read there."""
-    found: dict[str, list[Result]] = defaultdict(list)
+    """Return the layer with the lowest EPE of any model, and the results that probe it."""
+    by_layer: dict[str, list[Result]] = defaultdict(list)
     for result in results:
         assert isinstance(result.experiment.objective, FlowRegression)
-        found[result.experiment.objective.endpoint].append(result)
-    return min(found.items(), key=lambda item: min(one.mean("end_point_error") for one in item[1]))
+        by_layer[result.experiment.objective.endpoint].append(result)
+    return min(by_layer.items(), key=lambda item: min(result.mean("end_point_error") for result in item[1]))
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A picture for each of the first videos of a dataset: its frames, its flow, and what each network predicts."""
-    drawn = []
-    # A network that sees flow need not find it.
-    judged = [one for one in material.report.results if one.task == "flow" and one.experiment.modality == "rgb"]
-    for dataset, protocol in dict.fromkeys((one.experiment.dataset, one.protocol) for one in judged):
-        own = [one for one in judged if (one.experiment.dataset, one.protocol) == (dataset, protocol)]
-        endpoint, shown = best_layer(own)
-        pictures = [FlowScores(one.runs[0].predictions).pictures() for one in shown]
-        for id in pictures[0]:
+    """Plot frames, reference flow and predictions for the first videos of each dataset."""
+    plots = []
+    # Predicting flow is trivial for models with flow input.
+    probes = [
+        result for result in material.report.results if result.task == "flow" and result.experiment.modality == "rgb"
+    ]
+    for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in probes):
+        group = [result for result in probes if (result.experiment.dataset, result.protocol) == (dataset, protocol)]
+        endpoint, best = best_layer(group)
+        samples = [FlowScores(result.runs[0].predictions).pictures() for result in best]
+        for id in samples[0]:
             flows = [
-                PredictedFlow(one.name, endpoint, one.experiment.motion or "flow", *found[id])
-                for one, found in zip(shown, pictures, strict=True)
-                if id in found
+                PredictedFlow(result.name, endpoint, result.experiment.motion or "flow", *by_id[id])
+                for result, by_id in zip(best, samples, strict=True)
+                if id in by_id
             ]
             caption = (
                 f"{id} of {dataset}: its frames, their flow on the decoder's grid, and what each network predicts from "
                 f"its features at {short_name(endpoint)}, the layer with the least error."
             )
-            drawn.append(Drawn(figure_of(flows), f"Predicted flow of {id}", caption))
-    return drawn
+            plots.append(Drawn(figure_of(flows), f"Predicted flow of {id}", caption))
+    return plots
 
 
 DRAWING = Drawing("predicted-flow", "layers", "a flow probe of a network that sees RGB", draw)

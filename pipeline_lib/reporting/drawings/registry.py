@@ -1,4 +1,4 @@
-"""Every drawing by its name: those of all tasks, and those of each."""
+"""Registry of all plots, shared and task-specific."""
 
 from dataclasses import replace
 
@@ -22,7 +22,7 @@ from pipeline_lib.tasks.results import load_presentation
 
 
 def _of_task(task: str) -> list[Drawing[Material]]:
-    """The drawings of a task, from a whole report."""
+    """Adapt a task's plots to take the whole report as input."""
 
     def whole(drawing: Drawing) -> Drawing[Material]:
         return replace(drawing, draw=lambda material: drawing.draw(material.of_task(task)))
@@ -31,19 +31,19 @@ def _of_task(task: str) -> list[Drawing[Material]]:
 
 
 def drawings() -> dict[str, Drawing[Material]]:
-    """Name → drawing, in the order of the page."""
-    before = (cost.DRAWING, *clips.DRAWINGS, differences.DRAWING, leads.DRAWING, *training.DRAWINGS)
-    inside = (gradcam.DRAWING, tsne.DRAWING, temporal_weights.DRAWING)
-    of_tasks = [one for task in TASKS for one in _of_task(task)]
-    return {one.name: one for one in (*before, *of_tasks, predicted_flow.DRAWING, *inside)}
+    """Return the plots by name, in page order."""
+    overview = (cost.DRAWING, *clips.DRAWINGS, differences.DRAWING, leads.DRAWING, *training.DRAWINGS)
+    analysis = (gradcam.DRAWING, tsne.DRAWING, temporal_weights.DRAWING)
+    task_plots = [plot for task in TASKS for plot in _of_task(task)]
+    return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.DRAWING, *analysis)}
 
 
 def pictures(material: Material) -> dict[str, list[tuple[Markup, str]]]:
-    """Anchor of a section of the page → SVG and caption of every picture that the results allow."""
-    found: dict[str, list[tuple[Markup, str]]] = {}
-    for drawing in drawings().values():
-        for number, drawn in enumerate(drawing.draw(material)):
-            found.setdefault(drawing.place, []).append(
-                (svg(drawn.figure, f"{drawing.name} {number}", drawn.title), drawn.caption)
+    """Render all applicable plots and return section anchor → (SVG, caption) pairs."""
+    by_section: dict[str, list[tuple[Markup, str]]] = {}
+    for plot in drawings().values():
+        for i, rendered in enumerate(plot.draw(material)):
+            by_section.setdefault(plot.place, []).append(
+                (svg(rendered.figure, f"{plot.name} {i}", rendered.title), rendered.caption)
             )
-    return found
+    return by_section

@@ -1,8 +1,8 @@
-"""The weights of a network's convolutions at each offset in time (S3D-G, section 4.3 and Figure 5).
+"""Distribution of convolution weights by temporal offset (S3D-G, section 4.3 and Figure 5).
 
-The paper starts an I3D from a 2D network's weights, the same at every offset, and finds after training that low-level
-filters "essentially ignore the temporal dimension" where higher ones spread over the offsets (caption of Figure 5). The
-temporal convolutions of separable networks start as the identity instead: 1 or 0 at offset 0, 0 elsewhere.
+The paper inflates I3D from 2D weights, identical at every offset. After training, low-level filters "essentially ignore
+the temporal dimension" while higher ones spread over the offsets (caption of Figure 5). The temporal convolutions of
+separable models are instead initialized to the identity, which is nonzero only at offset 0.
 """
 
 import re
@@ -24,21 +24,21 @@ from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.drawing import COLORS, INK, STYLE, Drawing, Drawn
 
 QUANTILES = (0.025, 0.25, 0.5, 0.75, 0.975)
-"""Lower whisker, box, median, box and upper whisker. The paper does not say where its whiskers end."""
+"""Quantiles of the box plot, whiskers included. The paper does not specify its whiskers."""
 SHOWN = 4
-"""Layers in a picture if none are named, as many as in the paper's."""
+"""Default number of layers, as in the paper."""
 COLUMNS = 4
 
 
 @dataclass(frozen=True)
 class LayerWeights:
-    """A convolution's weights by their offset in time.
+    """Weight statistics of one convolution by temporal offset.
 
     Attributes:
         layer: name of the convolution.
-        offsets: frames from the output's, such as (-1, 0, 1).
+        offsets: in frames relative to the output, e.g. (-1, 0, 1).
         quantiles: float64 (offsets, 5), at ``QUANTILES``.
-        spread: float64 (offsets,), standard deviation about 0: the root of the mean square.
+        spread: float64 (offsets,), root mean square.
     """
 
     layer: str
@@ -48,17 +48,17 @@ class LayerWeights:
 
 
 def _by_depth(name: str) -> tuple[bool, list[tuple[int, str]]]:
-    """A key that sorts ``blocks.10`` after ``blocks.2``, and before both what has no number: the pixels' embedding."""
+    """Return a natural sort key (``blocks.2`` before ``blocks.10``) that puts unnumbered stem layers first."""
     parts = re.split(r"(\d+)", name)
     return len(parts) > 1, [(int(part), "") if part.isdigit() else (-1, part) for part in parts]
 
 
 def read_layers(path: Path) -> list[LayerWeights]:
-    """``temporal_weights`` of a ``.safetensors`` file, read without torch, which takes seconds to import.
+    """Compute ``temporal_weights`` of a ``.safetensors`` file without importing torch, which is slow.
 
     Raises:
-        UserError: the file is missing, or has no convolution over time.
-        DamageError: it is not as it was written.
+        UserError: the file is missing or has no temporal convolution.
+        DamageError: the file is corrupt.
     """
     content, _ = read_weights_file(path)
     with damage_named(path, WEIGHTS_MAKER):
@@ -67,22 +67,19 @@ def read_layers(path: Path) -> list[LayerWeights]:
 
 
 def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
-    """Every 3D convolution longer than one frame, in the order of names, which is that from the pixels up.
-
-    Args:
-        tensors: name → array; a 3D convolution's are (out, in, T, H, W).
+    """Compute statistics of every (out, in, T, H, W) kernel with T > 1 in a state dict, in depth order.
 
     Raises:
-        UserError: there is none.
+        UserError: there is no such kernel.
     """
-    found = []
+    layers = []
     for name in sorted(tensors, key=_by_depth):
         tensor = tensors[name]
         if tensor.ndim != 5 or tensor.shape[2] < 2:
             continue
         length = tensor.shape[2]
         values = np.moveaxis(tensor.astype(np.float64), 2, 0).reshape(length, -1)
-        found.append(
+        layers.append(
             LayerWeights(
                 layer=name.removesuffix(".weight").removesuffix(".conv").removeprefix("stages."),
                 offsets=tuple(range(-((length - 1) // 2), length // 2 + 1)),
@@ -90,20 +87,16 @@ def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
                 spread=np.sqrt((values**2).mean(axis=1)),
             )
         )
-    if not found:
+    if not layers:
         raise UserError("this network has no convolution over time: no kernel is longer than one frame.")
-    return found
+    return layers
 
 
 def chosen(layers: Sequence[LayerWeights], names: Sequence[str] | None) -> list[LayerWeights]:
-    """The named layers, or some from the pixels up, evenly spread.
-
-    Raises:
-        UserError: a name is none of a layer.
-    """
+    """Select layers by name, or evenly spaced ones by default. Raise ``UserError`` for an unknown name."""
     if names is None:
-        places = np.linspace(0, len(layers) - 1, min(SHOWN, len(layers))).round().astype(int)
-        return [layers[place] for place in places]
+        indices = np.linspace(0, len(layers) - 1, min(SHOWN, len(layers))).round().astype(int)
+        return [layers[i] for i in indices]
     if list(names) == ["all"]:
         return list(layers)
     by_name = {entry.layer: entry for entry in layers}
@@ -114,7 +107,7 @@ def chosen(layers: Sequence[LayerWeights], names: Sequence[str] | None) -> list[
 
 
 def _panel(axes: Axes, entry: LayerWeights) -> None:
-    """A box per offset, whiskers from the 2.5th to the 97.5th percentile."""
+    """Plot one box per offset, with whiskers at the 2.5th and 97.5th percentiles."""
     boxes = [
         {"whislo": low, "q1": first, "med": median, "q3": third, "whishi": high}
         for low, first, median, third, high in entry.quantiles
@@ -132,26 +125,26 @@ def _panel(axes: Axes, entry: LayerWeights) -> None:
         capprops=lines,
     )
     axes.axhline(0, color=COLORS[7], linewidth=0.6, zorder=0)
-    # Long names in two lines, at the point nearest to the middle.
+    # Wrap long names at the middle dot.
     words = entry.layer.split(".")
     half = (len(words) + 1) // 2
-    shown = entry.layer if len(words) < 3 else ".".join(words[:half]) + "\n." + ".".join(words[half:])
-    axes.set_title(shown, fontsize=9, fontweight="normal", loc="center")
+    title = entry.layer if len(words) < 3 else ".".join(words[:half]) + "\n." + ".".join(words[half:])
+    axes.set_title(title, fontsize=9, fontweight="normal", loc="center")
     axes.set_xticks(entry.offsets, [f"{offset:+d}".replace("-", "−") if offset else "0" for offset in entry.offsets])
     axes.tick_params(labelsize=9)
 
 
 def figure_of(networks: Mapping[str, Sequence[LayerWeights]]) -> Figure:
-    """A panel per layer of every network, by the network's name."""
+    """Plot one panel per layer, grouped by model name."""
     columns = min(COLUMNS, max(map(len, networks.values())))
     rows = [-(-len(layers) // columns) for layers in networks.values()]
     with mpl.rc_context(STYLE):
         height = 2.4 * sum(rows) + 0.5 * len(rows)
         figure = Figure(figsize=(2.7 * columns + 0.4, height), layout="constrained")
-        parts = figure.subfigures(len(rows), 1, height_ratios=rows, squeeze=False)[:, 0]
-        for part, number, (name, layers) in zip(parts, rows, networks.items(), strict=True):
-            part.suptitle(name, fontsize=11)
-            grid = part.subplots(number, columns, squeeze=False)
+        subfigures = figure.subfigures(len(rows), 1, height_ratios=rows, squeeze=False)[:, 0]
+        for subfigure, num_rows, (name, layers) in zip(subfigures, rows, networks.items(), strict=True):
+            subfigure.suptitle(name, fontsize=11)
+            grid = subfigure.subplots(num_rows, columns, squeeze=False)
             for axes in grid.flat[len(layers) :]:
                 axes.set_visible(False)
             for axes, entry in zip(grid.flat, layers, strict=False):
@@ -164,7 +157,7 @@ def figure_of(networks: Mapping[str, Sequence[LayerWeights]]) -> Figure:
 
 
 def draw(material: Material) -> list[Drawn]:
-    """Some layers of the first network that the report compares, and of the one that it is compared with."""
+    """Plot a few layers of the two models in the report's first comparison."""
     report = material.report
     first = [result.name for pair in material.pairs[:1] for result in pair]
     networks: dict[str, list[LayerWeights]] = {}
@@ -177,7 +170,7 @@ def draw(material: Material) -> list[Drawn]:
         except DamageError:
             raise
         except UserError:
-            # A network without a convolution over time.
+            # The model has no temporal convolution.
             continue
         networks[name] = chosen(layers, None)
     if not networks:

@@ -1,4 +1,4 @@
-"""How trainings went: losses, errors on training and validation videos (R(2+1)D, Figure 3), the k-NN monitor."""
+"""Training curves: losses, training and validation error (R(2+1)D, Figure 3), and the k-NN monitor."""
 
 from collections.abc import Mapping, Sequence
 
@@ -13,37 +13,37 @@ from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 
 SHARES = ("top1", "validation_top1", "knn_top1", "positive")
-"""What a log holds beside losses: shares, which have drawings of their own, and a cosine."""
+"""Logged quantities that are not losses: accuracies, which are plotted separately, and a cosine similarity."""
 VALIDATION = "validation_loss"
 DASHES = ("-", "--", ":", "-.")
-"""Of the lines after the last color, which begin again with the first one."""
+"""Line styles, advanced each time the colors wrap around."""
 LEAST_RANGE = 3
-"""Runs of one experiment from which on a mean and a range are drawn, because so many lines hide each other."""
+"""With at least this many runs, plot the mean and range instead of overlapping lines."""
 
 
 def smoothed(values: np.ndarray, window: int) -> np.ndarray:
-    """Centered moving mean that ignores NaN and shrinks at the ends."""
+    """Compute a centered moving average that ignores NaN and shrinks the window at the ends."""
     if window <= 1 or len(values) <= 2:
         return values
     half = window // 2
     with np.errstate(invalid="ignore"):
         result = [
-            np.nanmean(piece) if np.isfinite(piece := values[max(0, i - half) : i + half + 1]).any() else np.nan
+            np.nanmean(span) if np.isfinite(span := values[max(0, i - half) : i + half + 1]).any() else np.nan
             for i in range(len(values))
         ]
     return np.array(result)
 
 
 def _window(num_points: int) -> int:
-    """Points that the mean of a line of so many takes."""
+    """Return the smoothing window for a curve of this length."""
     return max(1, num_points // 25)
 
 
 def _draw_curve(axes: Axes, curve: Curve, name: str, color: str, label: str, dash: str = "-") -> None:
-    there = np.isfinite(curve.values[name])
-    steps, values = curve.steps[there], curve.values[name][there]
+    finite = np.isfinite(curve.values[name])
+    steps, values = curve.steps[finite], curve.values[name][finite]
     if name.startswith("validation_"):
-        # Few checks, each of many videos: dots, and no mean.
+        # Validation points are few and not noisy, so mark them and skip smoothing.
         axes.plot(steps, values, dash, marker=".", color=color, linewidth=1.2, markersize=6, label=label)
         return
     window = _window(len(values))
@@ -53,7 +53,7 @@ def _draw_curve(axes: Axes, curve: Curve, name: str, color: str, label: str, das
 
 
 def _draw_runs(axes: Axes, runs: Sequence[Curve], name: str, color: str, dash: str) -> None:
-    """A line per run; from ``LEAST_RANGE`` runs on, their mean and a band from the lowest to the highest of them."""
+    """Plot one line per run or, with at least ``LEAST_RANGE`` runs, their mean and min-max band."""
     if len(runs) < LEAST_RANGE:
         for run in runs:
             _draw_curve(axes, run, name, color, "_", dash)
@@ -77,24 +77,20 @@ def _is_total(run: Curve, name: str) -> bool:
 
 
 def _losses(runs: Sequence[Curve]) -> list[str]:
-    """The losses of an experiment that make a line, the whole first and that of the validation last.
-
-    A single point makes none: a training of a few steps has only one line in its log. A part that is the whole loss
-    would lie over its line.
-    """
+    """Return the losses to plot, total first and validation last, without single points or copies of the total."""
     names = dict.fromkeys(name for run in runs for name in run.values if name not in ("rate", *SHARES))
-    drawn = [name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) > 1]
-    drawn = [name for name in drawn if name == "total" or not all(_is_total(run, name) for run in runs)]
-    return sorted(drawn, key=lambda name: (name == VALIDATION, name != "total", name))
+    plotted = [name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) > 1]
+    plotted = [name for name in plotted if name == "total" or not all(_is_total(run, name) for run in runs)]
+    return sorted(plotted, key=lambda name: (name == VALIDATION, name != "total", name))
 
 
 def losses(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
-    """One panel per experiment: the loss and its parts over the steps, every run of it, and the validation's loss.
+    """Plot the total loss, its terms and the validation loss of all runs, one panel per experiment.
 
-    An experiment whose log has not two lines has no panel.
+    Experiments with fewer than two log entries are skipped.
     """
-    shown = {name: parts for name, runs in curves.items() if (parts := _losses(runs))}
-    names = list(shown)
+    panels = {name: terms for name, runs in curves.items() if (terms := _losses(runs))}
+    names = list(panels)
     if not names:
         return []
     columns = min(3, max(1, len(names)))
@@ -109,21 +105,21 @@ def losses(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
             name = names[position]
             axes.set_title(name, pad=8)
             axes.grid(axis="y")
-            parts = shown[name]
+            terms = panels[name]
             labels = {"total": "loss", VALIDATION: "validation"}
-            for number, part in enumerate(parts):
+            for i, term in enumerate(terms):
                 for repeat, curve in enumerate(curves[name]):
-                    if part in curve.values:
-                        label = labels.get(part, part) if repeat == 0 else "_"
-                        color = COLORS[5] if part == VALIDATION else COLORS[number % len(COLORS)]
-                        _draw_curve(axes, curve, part, color, label)
+                    if term in curve.values:
+                        label = labels.get(term, term) if repeat == 0 else "_"
+                        color = COLORS[5] if term == VALIDATION else COLORS[i % len(COLORS)]
+                        _draw_curve(axes, curve, term, color, label)
             axes.set_xlabel("step")
             axes.set_ylim(bottom=0)
-            # Space above the lines for the legend, which a single line does not need.
-            axes.set_ylim(top=(1.3 if len(parts) > 1 else 1.08) * axes.get_ylim()[1])
-            if len(parts) > 1:
-                axes.legend(loc="upper center", ncols=min(3, len(parts)), handlelength=1.2, columnspacing=1.2)
-    has_validation = any(VALIDATION in parts for parts in shown.values())
+            # Leave headroom for the legend if there is one.
+            axes.set_ylim(top=(1.3 if len(terms) > 1 else 1.08) * axes.get_ylim()[1])
+            if len(terms) > 1:
+                axes.legend(loc="upper center", ncols=min(3, len(terms)), handlelength=1.2, columnspacing=1.2)
+    has_validation = any(VALIDATION in terms for terms in panels.values())
     dots = " Dots: the loss on the validation list, without a teacher's part." if has_validation else ""
     title = "Training loss over the steps, a panel per experiment"
     return [Drawn(figure, title, f"The loss and its parts as logged, and their moving mean.{dots}")]
@@ -132,13 +128,7 @@ def losses(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
 def _over_steps(
     curves: Mapping[str, Sequence[Curve]], quantities: Mapping[str, str], are_errors: bool = False
 ) -> Figure | None:
-    """Shares over the steps, a panel per quantity that is logged at two steps, with the runs of every experiment.
-
-    Args:
-        curves: logs by experiment.
-        quantities: name in the log, a share in [0, 1] → title of the panel.
-        are_errors: draw what is missing to 1.
-    """
+    """Plot logged accuracies (or errors) in percent. ``quantities`` maps log keys to panel titles."""
     panels = {
         quantity: title
         for quantity, title in quantities.items()
@@ -146,8 +136,8 @@ def _over_steps(
     }
     if not panels:
         return None
-    shown = [name for name, runs in curves.items() if any(_num_points(run, one) > 1 for run in runs for one in panels)]
-    legend_rows = -(-len(shown) // 4)
+    names = [name for name, runs in curves.items() if any(_num_points(run, key) > 1 for run in runs for key in panels)]
+    legend_rows = -(-len(names) // 4)
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(3.9 * (1 + len(panels)), 3.0 + 0.2 * legend_rows), layout="constrained")
         grid = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
@@ -155,26 +145,26 @@ def _over_steps(
             axes.set_title(title)
             axes.grid(axis="y")
             axes.set_xlabel("step")
-            for number, name in enumerate(shown):
-                color, dash = COLORS[number % len(COLORS)], DASHES[number // len(COLORS) % len(DASHES)]
+            for i, name in enumerate(names):
+                color, dash = COLORS[i % len(COLORS)], DASHES[i // len(COLORS) % len(DASHES)]
                 runs = []
                 for run in curves[name]:
                     if _num_points(run, quantity):
-                        share = run.values[quantity]
-                        values = {quantity: 100 * (1 - share if are_errors else share)}
+                        accuracy = run.values[quantity]
+                        values = {quantity: 100 * (1 - accuracy if are_errors else accuracy)}
                         runs.append(Curve(run.steps, values))
                 _draw_runs(axes, runs, quantity, color, dash)
-                # An empty line names the experiment once, also where it is drawn in the other panel alone.
+                # An empty line adds one legend entry, even if the experiment appears only in another panel.
                 if axes is grid[0]:
                     axes.plot([], [], dash, color=color, linewidth=1.6, label=name)
         grid[0].set_ylim(0, 101)
         grid[0].set_ylabel("error, %" if are_errors else "recognized, %")
-        figure.legend(loc="outside lower center", ncols=min(4, len(shown)))
+        figure.legend(loc="outside lower center", ncols=min(4, len(names)))
     return figure
 
 
 def errors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
-    """The error on training clips and on validation videos, side by side."""
+    """Plot the error on training clips and on validation videos side by side."""
     panels = {"top1": "training clips", "validation_top1": "validation videos"}
     figure = _over_steps(curves, panels, are_errors=True)
     if figure is None:
@@ -190,7 +180,7 @@ def errors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
 
 
 def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
-    """The k-NN monitor of a pre-training without labels."""
+    """Plot the k-NN monitor of self-supervised pretraining."""
     figure = _over_steps(curves, {"knn_top1": "training clips, k-NN"})
     if figure is None:
         return []
@@ -202,14 +192,14 @@ def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[Drawn]:
 
 
 DRAWINGS: tuple[Drawing[Material], ...] = (
-    Drawing("losses", "training", "a training log of at least two lines", lambda given: losses(given.report.curves)),
+    Drawing("losses", "training", "a training log of at least two lines", lambda inputs: losses(inputs.report.curves)),
     Drawing(
         "errors",
         "training",
         "a training with a classifier whose log has at least two lines",
-        lambda given: errors(given.report.curves),
+        lambda inputs: errors(inputs.report.curves),
     ),
     Drawing(
-        "neighbors", "training", "a pre-training with a k-NN monitor", lambda given: neighbors(given.report.curves)
+        "neighbors", "training", "a pre-training with a k-NN monitor", lambda inputs: neighbors(inputs.report.curves)
     ),
 )

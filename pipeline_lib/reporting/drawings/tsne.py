@@ -1,4 +1,4 @@
-"""Videos where t-SNE puts them by a network's features, colored by classes or groups of classes (S3D-G, Figure 7)."""
+"""t-SNE plots of video features, colored by class or class group (S3D-G, Figure 7)."""
 
 import re
 from collections import Counter
@@ -16,7 +16,7 @@ from pipeline_lib.reporting.drawings.material import Material
 from pipeline_lib.tasks.drawing import COLORS, STYLE, Drawing, Drawn
 
 MOST_GROUPS = 10
-"""Colors and shapes that a reader can tell apart; the paper has ten groups."""
+"""Maximum number of groups with their own color and marker. The paper has ten."""
 OTHERS = "other classes"
 MARKERS = "osD^vPX*<>"
 COLUMNS = 4
@@ -24,7 +24,7 @@ _MAKER = "the command `features` and the rule of that name make it"
 
 
 class Map(NamedTuple):
-    """The videos by one endpoint of one network: places (N, 2), and the group of each."""
+    """The t-SNE embedding of one layer of one model: coordinates (N, 2) and each video's group."""
 
     experiment: str
     endpoint: str
@@ -33,55 +33,59 @@ class Map(NamedTuple):
 
 
 def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str | None:
-    """The first group that holds one of a video's classes; ``*`` in a group's names stands for any text."""
+    """Return the first group that contains one of the labels. Class patterns may use the wildcard ``*``."""
     for name, classes in groups.items():
-        for wanted in classes:
-            pattern = ".*".join(map(re.escape, wanted.split("*")))
+        for class_glob in classes:
+            pattern = ".*".join(map(re.escape, class_glob.split("*")))
             if any(re.fullmatch(pattern, label) for label in labels):
                 return name
     return None
 
 
 def maps(material: Material) -> dict[str, list[Map]]:
-    """Dataset → the maps of its experiments, from the pixels up."""
-    found: dict[str, list[Map]] = {}
+    """Return dataset → the embeddings of its experiments, in layer order."""
+    by_dataset: dict[str, list[Map]] = {}
     specification, layout = material.report.specification, material.report.layout
-    for one in specification.experiments:
-        if one.features is None:
+    for experiment in specification.experiments:
+        if experiment.features is None:
             continue
-        path = layout.features(one.name, str(one.splits[0]), str(one.seeds[0]), one.features)
-        drawn = [name for name in column_names(path, _MAKER) if name.startswith(MAP)]
-        table = read_table(path, ["labels", *drawn], _MAKER)
+        path = layout.features(
+            experiment.name, str(experiment.splits[0]), str(experiment.seeds[0]), experiment.features
+        )
+        columns = [name for name in column_names(path, _MAKER) if name.startswith(MAP)]
+        table = read_table(path, ["labels", *columns], _MAKER)
         labels = table["labels"].to_pylist()
-        groups = specification.class_groups.get(one.dataset)
+        groups = specification.class_groups.get(experiment.dataset)
         if groups is None:
-            counts = Counter(own[0] for own in labels if own)
+            counts = Counter(video_labels[0] for video_labels in labels if video_labels)
             groups = {name: [name] for name, _ in sorted(counts.most_common(MOST_GROUPS))}
             if len(counts) > MOST_GROUPS:
                 groups[OTHERS] = ["*"]
-        named = [group_of(own, groups) for own in labels]
-        for name in drawn:
-            places = np.array([place or (np.nan, np.nan) for place in table[name].to_pylist()])
-            found.setdefault(one.dataset, []).append(Map(one.name, name.removeprefix(MAP), places, named))
-    return found
+        video_groups = [group_of(video_labels, groups) for video_labels in labels]
+        for name in columns:
+            points = np.array([point or (np.nan, np.nan) for point in table[name].to_pylist()])
+            by_dataset.setdefault(experiment.dataset, []).append(
+                Map(experiment.name, name.removeprefix(MAP), points, video_groups)
+            )
+    return by_dataset
 
 
 def _panel(axes: Axes, one: Map, groups: Sequence[str]) -> None:
-    rest = [row for row, own in enumerate(one.groups) if own == OTHERS]
+    rest = [row for row, name in enumerate(one.groups) if name == OTHERS]
     if rest:
         axes.plot(*one.places[rest].T, ".", color="0.8", markersize=2, markeredgewidth=0, label=OTHERS)
-    for number, group in enumerate(groups):
-        rows = [row for row, own in enumerate(one.groups) if own == group]
+    for i, group in enumerate(groups):
+        rows = [row for row, name in enumerate(one.groups) if name == group]
         axes.plot(
             *one.places[rows].T,
-            MARKERS[number % len(MARKERS)],
-            color=COLORS[number % len(COLORS)],
+            MARKERS[i % len(MARKERS)],
+            color=COLORS[i % len(COLORS)],
             markersize=5 if len(one.places) < 500 else 2.5,
             markeredgewidth=0,
             label=group,
         )
     axes.set_title(f"{one.experiment}\n{one.endpoint}", fontsize=9, fontweight="normal")
-    # Neither direction nor length has a meaning.
+    # t-SNE axes have no meaning.
     axes.set_xticks([])
     axes.set_yticks([])
     for spine in axes.spines.values():
@@ -89,21 +93,27 @@ def _panel(axes: Axes, one: Map, groups: Sequence[str]) -> None:
 
 
 def draw(material: Material) -> list[Drawn]:
-    """A picture for each dataset, a panel for each endpoint of each experiment."""
-    drawn = []
-    for dataset, found in maps(material).items():
-        groups = sorted({group for one in found for group in one.groups if group not in (None, OTHERS)})
-        # A line for the endpoints of the first experiment.
-        columns = min(COLUMNS, len(found), max(2, sum(one.experiment == found[0].experiment for one in found)))
-        rows = -(-len(found) // columns)
+    """Plot one figure per dataset, with a panel per experiment and layer."""
+    plots = []
+    for dataset, embeddings in maps(material).items():
+        groups = sorted(
+            {group for embedding in embeddings for group in embedding.groups if group not in (None, OTHERS)}
+        )
+        # Fit the first experiment's layers in one row.
+        columns = min(
+            COLUMNS,
+            len(embeddings),
+            max(2, sum(embedding.experiment == embeddings[0].experiment for embedding in embeddings)),
+        )
+        rows = -(-len(embeddings) // columns)
         with mpl.rc_context(STYLE):
             legend = 0.2 * -(-len(groups) // (2 * columns))
             figure = Figure(figsize=(2.9 * columns, 3.0 * rows + 0.2 + legend), layout="constrained")
             grid = figure.subplots(rows, columns, squeeze=False)
-            for axes in grid.flat[len(found) :]:
+            for axes in grid.flat[len(embeddings) :]:
                 axes.set_visible(False)
-            for axes, one in zip(grid.flat, found, strict=False):
-                _panel(axes, one, groups)
+            for axes, embedding in zip(grid.flat, embeddings, strict=False):
+                _panel(axes, embedding, groups)
             handles, labels = grid[0, 0].get_legend_handles_labels()
             figure.legend(
                 handles, labels, loc="outside lower center", ncols=min(len(groups), 2 * columns), markerscale=1.5
@@ -112,8 +122,8 @@ def draw(material: Material) -> list[Drawn]:
             f"Videos of {dataset} by the pooled features of an endpoint (t-SNE). Videos that lie together have similar "
             "features; axes and long distances have no meaning."
         )
-        drawn.append(Drawn(figure, f"t-SNE of features on {dataset}", caption))
-    return drawn
+        plots.append(Drawn(figure, f"t-SNE of features on {dataset}", caption))
+    return plots
 
 
 DRAWING = Drawing("tsne", "inside", "an experiment that names endpoints under `features`", draw)
