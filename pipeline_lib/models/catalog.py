@@ -1,4 +1,4 @@
-"""Every network by name: which module builds it, with which options. This is plain data; no network is imported."""
+"""Model registry: maps each model name to its builder module and options. Does not import the models."""
 
 import re
 from typing import Any
@@ -23,15 +23,15 @@ PREDICTED_FLOW = "pipeline_lib.models.predicted_flow"
 MVIT = "pipeline_lib.models.mvit"
 SWIN = "pipeline_lib.models.swin3d"
 
-# Both families of S3D-G's Figure 4: the stem spans seven frames (Figure 2). The separable family factorizes "each 3D
-# convolution" (section 4.4), so the stem's too, and has temporal convolutions in all four branches (footnote 5).
+# The two families of S3D-G, Figure 4. The stem spans seven frames (Figure 2). The separable family factorizes "each 3D
+# convolution" (section 4.4), including the stem, and has temporal convolutions in all four branches (footnote 5).
 _I3D: dict[str, Any] = {"convolution": "full", "stem_kernel": 7}
 _S3D: dict[str, Any] = {"convolution": "separable", "stem_kernel": 7, "separable_stem": True, "temporal_branches": 4}
 _I2D: dict[str, Any] = {"first_temporal_layer": 11, "last_temporal_layer": -1}
-# Section 4.6: a gate with a bias "directly after each of the [k, 1, 1] temporal convolutions", so after the stem's too.
+# Section 4.6: a gate with a bias "directly after each of the [k, 1, 1] temporal convolutions", including the stem's.
 _S3DG: dict[str, Any] = _S3D | {"gates": "temporal_convolutions", "gate_bias": True}
-# TF-slim's s3dg.py, which D3D's authors used: a stem of one 3×7×7 convolution, temporal convolutions in two branches,
-# gates without bias at the end of all four.
+# TF-slim's s3dg.py, which D3D used: a single 3×7×7 stem convolution, temporal convolutions in two branches, and
+# bias-free gates at the end of all four.
 _SLIM: dict[str, Any] = {"convolution": "separable", "stem_kernel": 3, "temporal_branches": 2}
 _SLIM_G: dict[str, Any] = _SLIM | {"gates": "branches"}
 
@@ -44,7 +44,7 @@ _INCEPTIONS: dict[str, dict[str, Any]] = {
     "s3d_slim": _SLIM,
     "s3dg_slim": _SLIM_G,
     "nl_s3dg": _SLIM_G | {"non_local": True},
-    # The network of the public weights.
+    # The architecture of torchvision's pretrained weights.
     "torchvision/s3d": {
         "convolution": "separable",
         "stem_kernel": 7,
@@ -53,12 +53,13 @@ _INCEPTIONS: dict[str, dict[str, Any]] = {
     },
 }
 for _k in range(11):
-    # Layer K itself is 3D in both: K = 0 top-heavy and K = 10 bottom-heavy are the whole network in 3D.
+    # Layer K itself is 3D in both families, so top-heavy K = 0 and bottom-heavy K = 10 are fully 3D.
     for _family, _options in (("i3d", _I3D), ("s3d", _S3D)):
         _INCEPTIONS[f"top_heavy_{_family}_k{_k}"] = _options | {"first_temporal_layer": _k}
         _INCEPTIONS[f"bottom_heavy_{_family}_k{_k}"] = _options | {"last_temporal_layer": _k}
 
-# Kinds of conv1 … conv5 (R(2+1)D, Figure 1, section 3.4). MCx is 2D from group x on, rMCx before; MC1 would be f-R2D.
+# Convolution types of conv1 … conv5 (R(2+1)D, Figure 1, section 3.4). MCx is 2D from group x on, rMCx is 2D before
+# group x. MC1 would equal f-R2D.
 _KINDS: dict[str, list[str]] = {"r2d": ["2d"] * 5, "f_r2d": ["2d"] * 5}
 for _x in range(2, 6):
     _KINDS[f"mc{_x}"] = ["3d"] * (_x - 1) + ["2d"] * (6 - _x)
@@ -71,12 +72,12 @@ _RESNETS: dict[str, dict[str, Any]] = {
     for _depth in (18, 34)
     for _name, _kinds in _KINDS.items()
 }
-# The networks of torchvision's public weights (torchvision/models/video/resnet.py): another ε, and one M per block.
+# torchvision's variants (torchvision/models/video/resnet.py) use a different BatchNorm eps and one M per block.
 _VISION: dict[str, Any] = {"batch_norm_eps": 1e-5, "width_rule": "torchvision"}
 _RESNETS |= {f"torchvision/{_name}_18": _RESNETS[f"{_name}_18"] | _VISION for _name in ("r3d", "mc3", "r2plus1d")}
 
-# MoDist, Table 1. The motion pathway's default reads frame by frame, as the table's kernels (1×7²) and widths say; with
-# its stride of 2 over time, every second of them.
+# MoDist, Table 1. By default the motion pathway processes frames independently, as the table's kernels (1×7²) and
+# widths imply. Its temporal stride of 2 skips every other frame.
 _MODIST: dict[str, Any] = {"stem_kernel": 5, "stem_temporal_stride": 2, "temporal_kernels": [1, 1, 3, 3]}
 _MOTION: dict[str, Any] = {"depth": 50, "temporal_kernels": [1, 1, 1, 1], "width": 8, "dropout": 0.0}
 _SLOWS: dict[str, dict[str, Any]] = {
@@ -86,7 +87,7 @@ _SLOWS: dict[str, dict[str, Any]] = {
     "modist_motion_r50": _MOTION | {"frames": "per_frame", "stem_temporal_stride": 2},
     "modist_motion_r50_stacked": _MOTION | {"frames": "stacked", "num_frames": 16},
 }
-# The image networks, on every frame: what files of 2D ResNets hold.
+# 2D ResNets applied per frame. Imported image checkpoints are stored in this layout.
 _SLOWS |= {f"resnet_{_depth}": {"depth": _depth, "temporal_kernels": [1, 1, 1, 1]} for _depth in (18, 34, 50)}
 
 NETWORKS: dict[str, NetworkKind] = {
@@ -96,7 +97,7 @@ NETWORKS: dict[str, NetworkKind] = {
         (RESNET, ResNetOptions, _RESNETS),
         (SLOW, SlowOptions, _SLOWS),
         (PREDICTED_FLOW, PredictedFlowOptions, {"s3dg_predicted_flow": {}}),
-        # torchvision's networks under its names; the options' defaults are theirs.
+        # The default options match torchvision's models of the same name.
         (MVIT, MViTOptions, {"torchvision/mvit_v2_s": {}}),
         (SWIN, SwinOptions, {"torchvision/swin3d_t": {}}),
     )
@@ -105,22 +106,28 @@ NETWORKS: dict[str, NetworkKind] = {
 
 
 def resolve(name: str) -> tuple[str, dict[str, Any]]:
-    """The module whose ``build(num_classes, in_channels, **options)`` makes the network, and all its options.
+    """Look up a model by name.
 
-    Top- and bottom-heavy networks (S3D-G, Figure 2): K counts the layers from the pixels, 0 (stem) … 10
-    (``Mixed_5c``). ``top_heavy_*_kK`` has layers K … 10 in 3D, ``bottom_heavy_*_kK`` layers 0 … K; layer K itself
-    always is 3D. ``fast_s3d`` is the top-heavy S3D with its top two layers in 3D (section 4.4), so K = 9.
+    For top- and bottom-heavy models (S3D-G, Figure 2), K indexes layers from 0 (stem) to 10 (``Mixed_5c``).
+    ``top_heavy_*_kK`` is 3D in layers K … 10 and ``bottom_heavy_*_kK`` in layers 0 … K, both inclusive. ``fast_s3d`` is
+    the top-heavy S3D with two 3D layers (section 4.4), i.e. K = 9.
+
+    Returns:
+        The name of the module that defines ``build(num_classes, in_channels, **options)``, and the model's options with
+            defaults filled in.
 
     Raises:
-        UserError: there is no such network; the message names similar ones.
+        UserError: If the name is unknown. The message suggests similar names.
     """
     try:
-        module, model, options = NETWORKS[name]
+        module, options_model, options = NETWORKS[name]
     except KeyError:
         words = set(re.split(r"[_/\d]+", name.lower())) - {""}
-        alike = [known for known in NETWORKS if words & set(re.split(r"[_/\d]+", known))] or list(NETWORKS)
+        similar = [candidate for candidate in NETWORKS if words & set(re.split(r"[_/\d]+", candidate))] or list(
+            NETWORKS
+        )
         raise UserError(
-            f"model.name: no network is called {name!r}; did you mean one of {', '.join(alike[:12])}? "
+            f"model.name: no network is called {name!r}; did you mean one of {', '.join(similar[:12])}? "
             "`python -m pipeline_lib models` lists all"
         ) from None
-    return module, model.model_validate(options).model_dump(mode="json")
+    return module, options_model.model_validate(options).model_dump(mode="json")

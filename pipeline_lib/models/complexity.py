@@ -1,4 +1,4 @@
-"""Parameters and multiply-adds of every network, beside the papers' figures."""
+"""Parameter counts and MACs of all models, compared with the published numbers."""
 
 import importlib
 from dataclasses import dataclass, field
@@ -15,12 +15,12 @@ Counting = Literal["all", "weights"]
 
 @dataclass(frozen=True)
 class Count:
-    """Size and cost of one network on one clip.
+    """Size and cost of a model for one clip.
 
     Attributes:
-        parameters: trainable parameters; with ``weights`` counting only kernels and matrices.
-        gmacs: multiply-adds of one forward pass, in 10⁹, convolutions, matrices and attention only.
-        shape: (C, T, H, W) of the clip.
+        parameters: Number of trainable parameters. With ``counting="weights"``, only kernels and weight matrices.
+        gmacs: GMACs of one forward pass (convolutions, linear layers and attention only).
+        shape: Input shape (C, T, H, W).
     """
 
     parameters: int
@@ -30,17 +30,17 @@ class Count:
 
 @dataclass(frozen=True)
 class Row:
-    """One row of the table.
+    """One row of the complexity table.
 
     Attributes:
-        name: name in the catalog.
-        num_frames: frames of the clip.
-        side: height and width of the clip, in pixels.
-        options: options beyond the name's.
-        counting: what the published figure counts.
-        paper: ``parameters_m`` (10⁶), ``parameters``, ``gmacs``: the published figures.
-        source: paper and table of these figures.
-        note: what a reader must know about the comparison.
+        name: Registered model name.
+        num_frames: Clip length.
+        side: Input height and width in pixels.
+        options: Overrides of the model's options.
+        counting: Which parameters the published count includes.
+        paper: Published values, keyed by ``parameters_m`` (millions), ``parameters`` or ``gmacs``.
+        source: Paper and table that report them.
+        note: Caveat about the comparison.
     """
 
     name: str
@@ -57,7 +57,7 @@ _VISION = "torchvision"
 _NOT_REPRODUCED = "no variant known to us gives the paper's figures exactly"
 _RELEASED = "TF-slim's released network, which D3D used; the paper's is"
 _TRAN = "R(2+1)D, Table 2"
-# Parameters in 10⁶. The paper prints one figure for clips of 8 and of 16 frames; R2D's stem fits 8.
+# Parameters in millions. The paper reports one count for both 8- and 16-frame clips; R2D's stem matches 8 frames.
 _TABLE_2: dict[str, float] = {
     "r2d_18": 11.4,
     "f_r2d_18": 11.4,
@@ -77,7 +77,7 @@ _S3DG: dict[str, float] = {"parameters_m": 11.56, "gmacs": 71.38}
 _XIE = "S3D-G, Table 2"
 _COMPARED: tuple[Row, ...] = (
     Row("torchvision/s3d", 16, 224, paper={"parameters": 8_320_048, "gmacs": 17.979}, source=_VISION),
-    # torchvision's 40.697 counts its r3d_18 at 16×112².
+    # torchvision reports 40.697 GMACs for r3d_18 at 16×112².
     Row("torchvision/r3d_18", 16, 112, paper={"parameters": 33_371_472, "gmacs": 40.697}, source=_VISION),
     Row("torchvision/mc3_18", 16, 112, paper={"parameters": 11_695_440, "gmacs": 43.343}, source=_VISION),
     Row("torchvision/r2plus1d_18", 16, 112, paper={"parameters": 31_505_325, "gmacs": 40.519}, source=_VISION),
@@ -133,14 +133,14 @@ _COMPARED: tuple[Row, ...] = (
 
 
 def rows() -> list[Row]:
-    """Every row of the table: first the comparisons, then every other network at its family's usual input."""
+    """Return the rows with published numbers, then all other models at their family's usual input size."""
     table = list(_COMPARED)
-    shown = {row.name for row in table}
-    for name, kind in catalog.NETWORKS.items():
-        if name not in shown:
-            options = kind.options_model.model_validate(kind.options)
-            usual = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112)}
-            num_frames, side = usual.get(kind.module, (16 if "motion" in name else 8, 224))
+    listed = {row.name for row in table}
+    for name, entry in catalog.NETWORKS.items():
+        if name not in listed:
+            options = entry.options_model.model_validate(entry.options)
+            input_sizes = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112)}
+            num_frames, side = input_sizes.get(entry.module, (16 if "motion" in name else 8, 224))
             table.append(Row(name, options.clip_frames or num_frames, options.clip_side or side))
     return table
 
@@ -155,19 +155,13 @@ def count(
     counting: Counting = "all",
     options: dict[str, Any] | None = None,
 ) -> Count:
-    """Count one network, without data: on torch's meta device, with torch's own FLOP counter.
+    """Count a model's parameters and MACs with torch's FLOP counter on the meta device.
 
-    Args:
-        name: name in the catalog.
-        num_frames: frames of the clip.
-        side: height and width of the clip, in pixels.
-        num_classes: width of the logits.
-        in_channels: channels of a frame.
-        counting: ``weights`` leaves out biases and normalizations, as the papers did.
-        options: options beyond the name's.
+    The input has shape (1, in_channels, num_frames, side, side). ``counting="weights"`` excludes biases and
+    normalization parameters, as the papers do. ``options`` overrides the registered options.
 
     Raises:
-        UserError: there is no such network, or it does not take such a clip.
+        UserError: If the model is unknown or does not accept this input shape.
     """
     module, defaults = catalog.resolve(name)
     with torch.device("meta"), torch.no_grad():
@@ -177,25 +171,25 @@ def count(
         clip = torch.empty(1, in_channels, num_frames, side, side)
         with FlopCounterMode(display=False) as counter:
             network.eval()(clip)
-    least = 2 if counting == "weights" else 0
-    parameters = sum(p.numel() for p in network.parameters() if p.dim() >= least)
-    # The counter counts a multiply and an add as two.
+    min_ndim = 2 if counting == "weights" else 0
+    parameters = sum(p.numel() for p in network.parameters() if p.dim() >= min_ndim)
+    # FlopCounterMode counts one MAC as two FLOPs.
     return Count(parameters, counter.get_total_flops() / 2e9, (in_channels, num_frames, side, side))
 
 
 def describe(row: Row) -> dict[str, Any]:
-    """A row as plain data: ``name``, ``input``, ``parameters``, ``gmacs``, the paper's figures, the differences."""
-    found = count(row.name, row.num_frames, row.side, counting=row.counting, options=row.options)
-    ours = {"parameters": found.parameters, "parameters_m": found.parameters / 1e6, "gmacs": found.gmacs}
+    """Measure a row's model and return its counts, the published values and their differences as a dict."""
+    counts = count(row.name, row.num_frames, row.side, counting=row.counting, options=row.options)
+    measured = {"parameters": counts.parameters, "parameters_m": counts.parameters / 1e6, "gmacs": counts.gmacs}
     return {
         "name": row.name,
         "options": row.options,
-        "input": "×".join(map(str, found.shape)),
-        "parameters": found.parameters,
-        "gmacs": round(found.gmacs, 3),
+        "input": "×".join(map(str, counts.shape)),
+        "parameters": counts.parameters,
+        "gmacs": round(counts.gmacs, 3),
         "counting": row.counting,
         "paper": row.paper,
-        "difference": {key: round(ours[key] - value, 4) for key, value in row.paper.items()},
+        "difference": {key: round(measured[key] - value, 4) for key, value in row.paper.items()},
         "source": row.source,
         "note": row.note,
     }

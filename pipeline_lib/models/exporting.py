@@ -1,7 +1,7 @@
-"""Networks in a form that ONNX's exporter can trace for clips of any length and size.
+"""Make models traceable for ONNX export with dynamic clip length and resolution.
 
-Some layers choose their arithmetic by the clip's shape: TensorFlow's 'SAME' padding, the windows of Inception's head. A
-trace would keep one clip's choice. Inside ``traceable`` they compute the same numbers without a choice.
+TensorFlow 'SAME' padding and the pooling window of the Inception head branch on the input shape, and tracing would bake
+in one branch. ``traceable`` swaps in equivalent branch-free implementations.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -19,18 +19,18 @@ from pipeline_lib.models.network import VideoNetwork
 SHAPES_NO_ARTIFACT = True
 
 HEAD_WINDOW = 7
-"""Height and width of the window of Inception's head."""
+"""Spatial size of the Inception head's pooling window."""
 
 
 def same_pads(sizes: Sequence[Any], kernel: Sequence[int], stride: Sequence[int]) -> list[Any]:
-    """``same_padding`` of each axis, the last axis first as ``F.pad`` takes it, in arithmetic that can be traced."""
-    flat: list[Any] = []
+    """Compute ``same_padding`` for all axes with traceable ops, in ``F.pad`` order (last axis first)."""
+    pads: list[Any] = []
     for size, window, step in zip(sizes, kernel, stride, strict=True):
         total = ((size + step - 1) // step - 1) * step + window - size
         # max(total, 0)
         total = (total + abs(total)) // 2
-        flat = [total // 2, total - total // 2, *flat]
-    return flat
+        pads = [total // 2, total - total // 2, *pads]
+    return pads
 
 
 def _convolution(layer: PaddedConv3d, input: Tensor) -> Tensor:
@@ -48,23 +48,21 @@ def _pooling(layer: PaddedMaxPool3d, x_BCTHW: Tensor) -> Tensor:
 
 
 def window_weights(size: Any, window: int) -> Tensor:
-    """What each position of an axis weighs in the mean over all windows' means, float32 (size,); they sum to 1.
+    """Return per-position weights equivalent to stride-1 average pooling followed by a global mean.
 
-    Args:
-        size: of the axis.
-        window: its length; an axis that is shorter is one window.
+    The result is float32 of shape (size,) and sums to 1. The window is clamped to ``size``.
     """
     length = torch.as_tensor(size)
-    # A trace keeps the length as a tensor.
-    place = torch.arange(length)  # type: ignore[call-overload]
+    # During tracing the length is a tensor.
+    position = torch.arange(length)  # type: ignore[call-overload]
     width = torch.clamp(length, max=window)
-    windows = length - width + 1
-    holding = torch.minimum(torch.minimum(place + 1, length - place), torch.minimum(width, windows))
-    return holding.float() / (width * windows).float()
+    num_windows = length - width + 1
+    coverage = torch.minimum(torch.minimum(position + 1, length - position), torch.minimum(width, num_windows))
+    return coverage.float() / (width * num_windows).float()
 
 
 def _head(layer: InceptionHead, x_BCTHW: Tensor) -> Tensor:
-    # The classifier is linear, so it may come after the mean over what its windows see.
+    # The classifier is linear, so it commutes with the averaging.
     t, h, w = x_BCTHW.shape[2:]
     weights = window_weights(t, layer.temporal_kernel)[:, None, None]
     weights = weights * window_weights(h, HEAD_WINDOW)[:, None] * window_weights(w, HEAD_WINDOW)
@@ -80,21 +78,21 @@ _FORMS: dict[type[nn.Module], Callable[..., Tensor]] = {
 
 @contextmanager
 def traceable(network: nn.Module) -> Iterator[nn.Module]:
-    """The network, whose layers make no choices by the clip's shape until the block ends; it is in evaluation mode."""
-    changed: list[tuple[nn.Module, str]] = []
+    """Temporarily patch out shape-dependent control flow. The model must be in eval mode."""
+    patched: list[tuple[nn.Module, str]] = []
     for module in network.modules():
-        form = _FORMS.get(type(module))
-        if form is not None:
-            module.forward = form.__get__(module)
-            changed.append((module, "forward"))
+        traceable_forward = _FORMS.get(type(module))
+        if traceable_forward is not None:
+            module.forward = traceable_forward.__get__(module)
+            patched.append((module, "forward"))
         if isinstance(module, VideoNetwork):
-            # Without the check of the shape, which is Python's.
+            # Skip the input shape check, which cannot be traced.
             module._prepare = _prepared.__get__(module)  # type: ignore[method-assign]
-            changed.append((module, "_prepare"))
+            patched.append((module, "_prepare"))
     try:
         yield network
     finally:
-        for module, name in changed:
+        for module, name in patched:
             delattr(module, name)
 
 

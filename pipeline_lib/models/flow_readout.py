@@ -1,4 +1,4 @@
-"""What reads the flow of a clip from one endpoint of a network: a decoder, and the unit in which it speaks."""
+"""Auxiliary head that predicts optical flow from an intermediate layer."""
 
 import torch
 from torch import Tensor, nn
@@ -11,21 +11,16 @@ from pipeline_lib.models.network import VideoNetwork
 
 
 class FlowReadout(nn.Module):
-    """Reads (magnitude, sin θ, cos θ) from the features at an endpoint.
-
-    Args:
-        network: whose features it reads.
-        settings: endpoint, decoder and unit.
-        bound: of the motion kind, pixels.
+    """Head that predicts (magnitude, sin θ, cos θ) from the features at one endpoint.
 
     Attributes:
-        endpoint: name of the activation that it reads.
-        decoder: None where the endpoint is flow itself.
-        bound: pixels of the clip that the unit of flow clips is.
-        pixels: the same of the magnitudes that it predicts.
+        endpoint: Name of the input layer.
+        decoder: Flow decoder, or None if the endpoint already outputs flow.
+        bound: Flow clipping bound in pixels, i.e. the displacement that a value of 1 represents in a flow clip.
+        pixels: Displacement in pixels that a predicted magnitude of 1 represents.
 
     Raises:
-        UserError: there is no decoder and the endpoint is not flow.
+        UserError: If there is no decoder and the endpoint does not output flow.
     """
 
     def __init__(self, network: VideoNetwork, settings: FlowRegression, bound: float) -> None:
@@ -41,30 +36,31 @@ class FlowReadout(nn.Module):
                 f"s3dg_predicted_flow; {self.endpoint} is not"
             )
         self.bound = bound
-        # A decoder learns the unit of its target. Flow that a network predicts for itself has the unit of flow clips,
-        # because a temporal stream reads it.
+        # A decoder learns the unit of its target. Flow predicted inside the model feeds a temporal stream, so it is
+        # normalized by the bound like a flow clip.
         self.pixels = 1.0 if settings.unit == "pixels" and self.decoder is not None else bound
 
     def forward(self, features_BCTHW: Tensor) -> Tensor:
-        """(B, 3, T, H, W): magnitude in units of ``pixels``, sin θ, cos θ."""
+        """Return (magnitude, sin θ, cos θ), shape (B, 3, T, H, W), with the magnitude in units of ``pixels``."""
         prediction: Tensor = features_BCTHW if self.decoder is None else self.decoder(features_BCTHW)
         return prediction
 
 
 def longer(polar: Tensor, factor: float) -> Tensor:
-    """(magnitude, sin θ, cos θ) (B, 3, T, H, W) with the magnitude multiplied by a factor."""
+    """Scale the magnitude channel of polar flow (B, 3, T, H, W) by ``factor``."""
     return polar if factor == 1.0 else torch.cat([polar[:, :1] * factor, polar[:, 1:]], dim=1)
 
 
 def predicted_flow(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
-    """The flow that a network with a readout predicts of clips.
+    """Predict optical flow for a batch of clips.
 
     Args:
-        network: its ``ending`` is a ``FlowReadout``.
-        clip_BCTHW: what it sees, float in [-1, 1].
+        network: Model whose ``ending`` is a ``FlowReadout``.
+        clip_BCTHW: Float clips in [-1, 1].
 
     Returns:
-        float32 (B, 3, T', H', W') on the endpoint's grid: magnitude in pixels of the clip, sin θ, cos θ.
+        (magnitude, sin θ, cos θ) as float32 (B, 3, T', H', W') at the endpoint's resolution. The magnitude is in input
+            pixels.
     """
     readout = network.ending
     assert isinstance(readout, FlowReadout)
@@ -73,6 +69,6 @@ def predicted_flow(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
 
 
 def complete(network: VideoNetwork, specification: TrainingSpecification) -> None:
-    """Give a network the readout that its training had; see ``ObjectiveSettings.ending``."""
+    """Attach the flow head used in training. See ``ObjectiveSettings.ending``."""
     assert isinstance(specification.objective, FlowRegression) and specification.motion_kind is not None
     network.ending = FlowReadout(network, specification.objective, specification.motion_kind.bound)

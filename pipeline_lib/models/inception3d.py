@@ -1,12 +1,12 @@
-"""The Inception-3D family of S3D-G's paper and the non-local S3D-G of D3D's supplement, from one table.
+"""Inception-3D models: I3D, I2D, S3D and S3D-G (S3D-G paper), and the non-local S3D-G (D3D supplement).
 
-Layer K of Figure 2 counts the eleven spatio-temporal layers from the pixels up: 0 is the stem, 1 is ``Conv2d_2c_3x3``,
-2 … 10 are the nine Mixed blocks. ``first_temporal_layer`` and ``last_temporal_layer`` are both inclusive: a layer
-between them convolves over time, every other layer is 2D.
+As in Figure 2 of S3D-G, K indexes the eleven spatiotemporal layers: 0 is the stem, 1 is ``Conv2d_2c_3x3`` and 2 … 10
+are the nine Mixed blocks. Layers from ``first_temporal_layer`` to ``last_temporal_layer`` (inclusive) are 3D, the rest
+are 2D.
 
-Constants: widths and endpoint names of Inception v1 as in TF-slim ``research/slim/nets/s3dg.py``; batch
-normalization ε 10⁻³, decay 0.999, no scale; weights truncated normal, σ 0.01; the temporal half of a separable
-convolution without normalization, with a bias, starting as the identity (``i3d_utils.py``).
+Widths and endpoint names follow Inception v1 in TF-slim's ``research/slim/nets/s3dg.py``, as do the defaults: BatchNorm
+with eps 1e-3, decay 0.999 and no scale, and truncated normal init with std 0.01. The temporal half of a separable
+convolution has a bias, no BatchNorm and identity init (``i3d_utils.py``).
 """
 
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ MIXED: dict[str, tuple[int, int, int, int, int, int]] = {
     "Mixed_5b": (256, 160, 320, 32, 128, 128),
     "Mixed_5c": (384, 192, 384, 48, 128, 128),
 }
-# Pool before a block: kernel and stride over (T, H, W).
+# Max pooling before a block: name, kernel and stride over (T, H, W).
 POOLS: dict[str, tuple[str, Triple, Triple]] = {
     "Conv2d_2b_1x1": ("MaxPool_2a_3x3", (1, 3, 3), (1, 2, 2)),
     "Mixed_3b": ("MaxPool_3a_3x3", (1, 3, 3), (1, 2, 2)),
@@ -44,12 +44,12 @@ POOLS: dict[str, tuple[str, Triple, Triple]] = {
 TEMPORAL_LAYERS: tuple[str, ...] = ("Conv2d_1a_7x7", "Conv2d_2c_3x3", *MIXED)
 LAST_LAYER = len(TEMPORAL_LAYERS) - 1
 DIFFERENCES_GAIN = 100.0
-"""How much larger than slim's the filters of differences start; chosen on gestures (docs/claim_trainings.md)."""
+"""Scale of the frame-difference stem init relative to TF-slim's init. Tuned on gestures (docs/claim_trainings.md)."""
 
 
 @dataclass(frozen=True)
 class Convention:
-    """How an implementation builds its layers: slim's or torchvision's."""
+    """Layer settings that vary between implementations (TF-slim, torchvision)."""
 
     padding: Padding
     temporal_norm: bool
@@ -61,29 +61,21 @@ class Convention:
     gate_pooling: GatePooling
 
     def norm(self, channels: int) -> nn.BatchNorm3d:
-        """A batch normalization of this convention."""
+        """Create a BatchNorm layer."""
         return batch_norm(channels, eps=self.eps, momentum=self.momentum, scale=self.norm_scale)
 
     def gate(self, channels: int) -> SelfGate:
-        """A gate of this convention."""
+        """Create a feature gate."""
         return SelfGate(channels, bias=self.gate_bias, pooling=self.gate_pooling)
 
 
 class SpatioTemporalLayer(nn.Module):
-    """One convolutional layer: 2D, full 3D, or spatial then temporal (S3D-G, section 4.4), then a gate if wanted (4.6).
+    """A 2D, 3D or separable convolution (S3D-G, section 4.4) with optional feature gating (section 4.6).
 
-    A gate follows the layer's last ReLU, as in the released code; the paper does not say on which side of it.
+    The gate follows the last ReLU, as in the released code. The paper does not specify the order.
 
-    Args:
-        in_channels: channels of the input.
-        out_channels: channels of the output.
-        kernel: side of the spatial window.
-        temporal_kernel: length of the temporal window; 1 makes the layer 2D.
-        stride: (T, H, W).
-        separable: whether the temporal window is a convolution of its own.
-        gated: whether a self-gate follows, whatever the layer is; with the convention's ``temporal_convolutions`` one
-            follows every separable layer.
-        convention: see ``Convention``.
+    ``kernel`` is the spatial kernel size, ``temporal_kernel=1`` makes the layer 2D, and ``stride`` is (T, H, W).
+    ``gated`` forces a gate. With ``convention.gates == "temporal_convolutions"`` every separable layer has one.
     """
 
     def __init__(
@@ -100,9 +92,9 @@ class SpatioTemporalLayer(nn.Module):
     ) -> None:
         super().__init__()
         padding = convention.padding
-        split = separable and temporal_kernel > 1
-        first_kernel = (1 if split else temporal_kernel, kernel, kernel)
-        first_stride = (1 if split else stride[0], stride[1], stride[2])
+        factorized = separable and temporal_kernel > 1
+        first_kernel = (1 if factorized else temporal_kernel, kernel, kernel)
+        first_stride = (1 if factorized else stride[0], stride[1], stride[2])
         norm = convention.norm(out_channels)
         self.spatial = ConvNorm(in_channels, out_channels, first_kernel, first_stride, norm=norm, padding=padding)
         self.temporal = (
@@ -114,14 +106,14 @@ class SpatioTemporalLayer(nn.Module):
                 norm=convention.norm(out_channels) if convention.temporal_norm else None,
                 padding=padding,
             )
-            if split
+            if factorized
             else None
         )
-        gated = gated or (split and convention.gates == "temporal_convolutions")
+        gated = gated or (factorized and convention.gates == "temporal_convolutions")
         self.gate = convention.gate(out_channels) if gated else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = self.spatial(x)
         if self.temporal is not None:
             x = self.temporal(x)
@@ -131,7 +123,7 @@ class SpatioTemporalLayer(nn.Module):
 
 
 class Branch(nn.Module):
-    """A branch of a Mixed block: its layers under slim's names, in order."""
+    """One branch of a Mixed block: a sequence of layers with TF-slim's names."""
 
     def __init__(self, **layers: nn.Module) -> None:
         super().__init__()
@@ -139,14 +131,14 @@ class Branch(nn.Module):
             self.add_module(name, layer)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the layer to features of shape (B, C, T, H, W)."""
         for layer in self.children():
             x = layer(x)
         return x
 
 
 class Mixed(nn.Module):
-    """An Inception block (S3D-G, Figure 3): four branches side by side, concatenated over the channels."""
+    """Inception block with four parallel branches, concatenated along channels (S3D-G, Figure 3)."""
 
     def __init__(
         self,
@@ -162,7 +154,7 @@ class Mixed(nn.Module):
         super().__init__()
         w0, w1_reduce, w1, w2_reduce, w2, w3 = widths
         t = 3 if temporal else 1
-        # Footnote 5: a separable temporal convolution may also follow the two branches of 1×1×1 convolutions.
+        # Footnote 5: the two 1×1×1 branches may also be followed by a temporal convolution.
         t_pointwise = t if temporal_branches == 4 and separable else 1
 
         def layer(c_in: int, c_out: int, kernel: int, t_kernel: int, gate: bool) -> SpatioTemporalLayer:
@@ -187,15 +179,15 @@ class Mixed(nn.Module):
         self.gate = convention.gate(w0 + w1 + w2 + w3) if convention.gates == "blocks" else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = torch.cat([self.Branch_0(x), self.Branch_1(x), self.Branch_2(x), self.Branch_3(x)], 1)
         return x if self.gate is None else self.gate(x)
 
 
 class InceptionHead(nn.Module):
-    """Average pool (t×7×7, stride 1), dropout, 1×1×1 convolution, mean over what remains (slim ``s3dg.py``).
+    """Classifier head of TF-slim's ``s3dg.py``: t×7×7 average pooling (stride 1), dropout, 1×1×1 conv, global mean.
 
-    If the input is smaller than the window, the window shrinks, so that small clips work.
+    The pooling window is clamped to the feature size to support small inputs.
     """
 
     def __init__(self, in_channels: int, num_classes: int, dropout: float, temporal_kernel: int) -> None:
@@ -205,7 +197,7 @@ class InceptionHead(nn.Module):
         self.conv = nn.Conv3d(in_channels, num_classes, 1)
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Logits (B, num_classes) of features (B, C, T, H, W)."""
+        """Map features (B, C, T, H, W) to logits (B, num_classes)."""
         t, h, w = x_BCTHW.shape[2:]
         pooled = F.avg_pool3d(x_BCTHW, (min(self.temporal_kernel, t), min(7, h), min(7, w)), 1)
         logits: Tensor = self.conv(self.dropout(pooled)).mean((2, 3, 4))
@@ -213,7 +205,7 @@ class InceptionHead(nn.Module):
 
 
 def initialize(network: nn.Module, temporal_start: TemporalStart) -> None:
-    """Slim's initial weights: truncated normal σ 0.01, cut at 2σ; separable temporal convolutions as asked for."""
+    """Apply TF-slim's init (normal with std 0.01, truncated at 2 std), and ``temporal_start`` to temporal convs."""
     for name, module in network.named_modules():
         if not isinstance(module, nn.Conv3d):
             continue
@@ -230,56 +222,50 @@ def initialize(network: nn.Module, temporal_start: TemporalStart) -> None:
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build a member of the family.
+    """Build an Inception-3D model with TF-slim's endpoint names.
 
-    Args:
-        num_classes: width of the logits, ≥ 1.
-        in_channels: 3 for RGB, 2 for flow.
-        options: see ``InceptionOptions``.
-
-    Returns:
-        The network, with slim's endpoint names.
+    ``in_channels`` is 3 for RGB and 2 for flow. See ``InceptionOptions`` for ``options``.
 
     Raises:
-        UserError: an option is unknown or out of its range.
+        UserError: If an option is unknown or out of range.
     """
-    given = parsed(InceptionOptions, options, "model.options")
-    torchvision_like = given.variant == "torchvision"
+    config = parsed(InceptionOptions, options, "model.options")
+    torchvision_like = config.variant == "torchvision"
     convention = Convention(
-        padding=given.padding or ("symmetric" if torchvision_like else "same"),
+        padding=config.padding or ("symmetric" if torchvision_like else "same"),
         temporal_norm=torchvision_like,
-        norm_scale=torchvision_like if given.norm_scale is None else given.norm_scale,
-        eps=given.batch_norm_eps,
-        momentum=given.batch_norm_momentum,
-        gates=given.gates,
-        gate_bias=given.gate_bias,
-        gate_pooling=given.gate_pooling,
+        norm_scale=torchvision_like if config.norm_scale is None else config.norm_scale,
+        eps=config.batch_norm_eps,
+        momentum=config.batch_norm_momentum,
+        gates=config.gates,
+        gate_bias=config.gate_bias,
+        gate_pooling=config.gate_pooling,
     )
-    separable = given.convolution == "separable"
+    separable = config.convolution == "separable"
     is_temporal = {
-        name: given.first_temporal_layer <= index <= given.last_temporal_layer
+        name: config.first_temporal_layer <= index <= config.last_temporal_layer
         for index, name in enumerate(TEMPORAL_LAYERS)
     }
 
     def depth(channels: int) -> int:
-        return max(int(channels * given.depth_multiplier), given.min_depth)
+        return max(int(channels * config.depth_multiplier), config.min_depth)
 
     stages: dict[str, nn.Module] = {}
 
     def add_pool_before(name: str) -> None:
         pool, kernel, stride = POOLS[name]
-        if not given.temporal_stride:
+        if not config.temporal_stride:
             kernel, stride = (1, *kernel[1:]), (1, *stride[1:])
         stages[pool] = PaddedMaxPool3d(kernel, stride, convention.padding)
 
-    stem_time = given.stem_kernel if is_temporal["Conv2d_1a_7x7"] else 1
+    stem_time = config.stem_kernel if is_temporal["Conv2d_1a_7x7"] else 1
     stages["Conv2d_1a_7x7"] = stem = SpatioTemporalLayer(
         in_channels,
         depth(64),
         7,
         stem_time,
-        (2 if given.temporal_stride else 1, 2, 2),
-        separable=given.separable_stem,
+        (2 if config.temporal_stride else 1, 2, 2),
+        separable=config.separable_stem,
         gated=False,
         convention=convention,
     )
@@ -294,31 +280,31 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         3 if is_temporal["Conv2d_2c_3x3"] else 1,
         (1, 1, 1),
         separable=separable,
-        gated=given.gates in ("branches", "blocks"),
+        gated=config.gates in ("branches", "blocks"),
         convention=convention,
     )
     channels = depth(192)
     for name, widths in MIXED.items():
         if name in POOLS:
             add_pool_before(name)
-        if given.non_local and name in ("Mixed_5b", "Mixed_5c"):
+        if config.non_local and name in ("Mixed_5b", "Mixed_5c"):
             stages[name.replace("Mixed", "NonLocal")] = NonLocal(channels)
-        scaled = tuple(depth(width) for width in widths)
+        scaled_widths = tuple(depth(width) for width in widths)
         stages[name] = Mixed(
             channels,
-            scaled,
+            scaled_widths,
             temporal=is_temporal[name],
-            temporal_branches=given.temporal_branches,
-            branch_2_kernel=given.branch_2_kernel,
+            temporal_branches=config.temporal_branches,
+            branch_2_kernel=config.branch_2_kernel,
             separable=separable,
             convention=convention,
         )
-        channels = scaled[0] + scaled[2] + scaled[4] + scaled[5]
-    # Fig. 2: the average pool spans two time steps where the last blocks are 3D, one where they are 2D.
-    head = InceptionHead(channels, num_classes, given.dropout or 0.0, 2 if is_temporal["Mixed_5c"] else 1)
+        channels = scaled_widths[0] + scaled_widths[2] + scaled_widths[4] + scaled_widths[5]
+    # Figure 2: average pooling spans two time steps if the last blocks are 3D, and one if they are 2D.
+    head = InceptionHead(channels, num_classes, config.dropout or 0.0, 2 if is_temporal["Mixed_5c"] else 1)
     network = StagedNetwork(stages, head, ClipInput(in_channels), num_classes)
-    initialize(network, given.temporal_start)
-    if given.stem_start == "differences":
-        # With stride 2 and 'SAME' this tap and the next never meet the padding of a clip of even length.
+    initialize(network, config.temporal_start)
+    if config.stem_start == "differences":
+        # With stride 2 and 'SAME' padding, this tap and the next never read padding on even-length clips.
         start_as_differences(stem.spatial.conv.weight, stem_time // 2 - 1, DIFFERENCES_GAIN)
     return network

@@ -1,7 +1,7 @@
-"""A video network's first weights from an image network of its family (I3D's way; S3D-G, section 4.3).
+"""Initialize a video model by inflating 2D image weights, as in I3D (S3D-G, section 4.3).
 
-The image network's tensors have the names of a 2D network here: ``i2d`` for Inception v1, ``resnet_18`` … ``resnet_50``
-for ResNets, with kernels (out, in, 1, k, k).
+Image weights must use the keys of the matching 2D model in this library (``i2d`` for Inception v1, ``resnet_18`` …
+``resnet_50`` for ResNets), with kernels of shape (out, in, 1, k, k).
 """
 
 import re
@@ -16,58 +16,60 @@ INPUT = ("input_scale", "input_shift")
 
 
 def is_new(name: str) -> bool:
-    """Whether a tensor is of a part that image networks lack: a gate or a non-local block. It stays as built."""
+    """Return True for keys of gates and non-local blocks, which have no counterpart in image models."""
     return ".gate." in name or ".NonLocal" in name
 
 
 def inflate(image: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Tensor]:
-    """Tensors of a video network from those of its 2D relative.
+    """Inflate a 2D state dict to fit a video model.
 
-    - A k×k kernel is repeated over the t frames of its 3D kernel and divided by t, so that a clip of equal frames gives
-      the image's features away from the clip's ends.
-    - A temporal convolution becomes the identity (slim's center initialization); its normalization stays as built. If a
-      (2+1)D pair has another width than the 2D layer, as many filters as fit are copied, and the identity joins them. A
-      ReLU lies in between, so this is a starting point and not the same function.
-    - Where frames are read as channels (R(2+1)D, section 3.1), each gets the same filter, divided by their number.
-    - Where the network sees another number of channels than the image network (flow), its stem is averaged over them
-      (``average_stem``).
+    - A k×k kernel is repeated t times along time and divided by t, so a static clip reproduces the image features
+      (except near the clip boundaries).
+    - Temporal convolutions are set to the identity (TF-slim's center initialization) and their BatchNorm is left
+      unchanged. If a (2+1)D pair differs in width from the 2D layer, as many filters as fit are copied. Because of the
+      ReLU in between, the result only approximates the 2D model.
+    - If frames are stacked as channels (R(2+1)D, section 3.1), the filter is repeated for each frame and divided by the
+      number of frames.
+    - If the number of input channels differs (flow), the stem is averaged with ``average_stem``.
 
     Args:
-        image: name → tensor, as the file of a 2D network holds them.
-        network: the video network, as built; it is not changed.
+        image: State dict of the 2D model.
+        network: Target video model. Not modified.
 
     Returns:
-        Name → tensor under the network's names. The head and what ``is_new`` tells are left out. A tensor that finds no
-        place keeps its name or its shape, so that whoever fills the network notices.
+        A state dict with the video model's keys, without the head and the keys matched by ``is_new``. Tensors that do
+            not fit keep their key or shape, so that loading reports them.
     """
-    own = network.state_dict()
-    image = _as_named_in(own, {name: tensor for name, tensor in image.items() if not name.startswith("head.")})
-    stem = next(name for name, tensor in own.items() if tensor.dim() == 5)
+    model_state = network.state_dict()
+    image = _as_named_in(model_state, {name: tensor for name, tensor in image.items() if not name.startswith("head.")})
+    stem = next(name for name, tensor in model_state.items() if tensor.dim() == 5)
     if stem in image and network.input.channels != len(image.get(INPUT[0], torch.ones(3))):
         image = average_stem(image, network.input.channels, stem)
-    filled = dict(image)
-    for name, reference in own.items():
+    inflated = dict(image)
+    for name, reference in model_state.items():
         if ".temporal.conv.weight" in name:
             identity = torch.zeros_like(reference)
-            shared = torch.arange(min(reference.shape[:2]))
-            identity[shared, shared, reference.shape[2] // 2] = 1
-            filled[name] = identity
+            diagonal = torch.arange(min(reference.shape[:2]))
+            identity[diagonal, diagonal, reference.shape[2] // 2] = 1
+            inflated[name] = identity
         elif ".temporal." in name:
-            filled.setdefault(name, reference)
+            inflated.setdefault(name, reference)
         elif name in image:
-            pair = name.replace(".spatial.", ".temporal.").replace(".norm.", ".conv.").rpartition(".")[0] + ".weight"
-            filled[name] = _inflate_one(image[name], reference, pair in own and ".spatial." in name)
-    return filled
+            temporal_key = (
+                name.replace(".spatial.", ".temporal.").replace(".norm.", ".conv.").rpartition(".")[0] + ".weight"
+            )
+            inflated[name] = _inflate_one(image[name], reference, temporal_key in model_state and ".spatial." in name)
+    return inflated
 
 
 def _as_named_in(own: Mapping[str, Tensor], image: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """A 2D ResNet, which has the names of ``slow_resnet``, under those of the network that it fills."""
+    """Translate 2D ResNet keys from the ``slow_resnet`` layout to the target model's."""
     if not any(name.startswith("stages.conv2_x.") for name in own):
         return dict(image)
-    places = {"a": "conv1.spatial", "b": "conv2.spatial", "c": "conv3.spatial", "shortcut": "shortcut"}
+    submodules = {"a": "conv1.spatial", "b": "conv2.spatial", "c": "conv3.spatial", "shortcut": "shortcut"}
 
     def place(match: re.Match[str]) -> str:
-        return f"stages.conv{match[1]}_x.{match[2]}.{places[match[3]]}."
+        return f"stages.conv{match[1]}_x.{match[2]}.{submodules[match[3]]}."
 
     renamed = {}
     for name, tensor in image.items():
@@ -81,34 +83,34 @@ def _inflate_one(tensor: Tensor, reference: Tensor, is_factorized: bool) -> Tens
         return tensor
     if tensor.dim() == 5 and tensor.shape[2] == 1:
         tensor = tensor.expand(-1, -1, reference.shape[2], -1, -1) / reference.shape[2]
-        folds, rest = divmod(reference.shape[1], tensor.shape[1])
-        if folds > 1 and not rest and len(tensor) == len(reference):
-            # The channels of a folded clip are its first channel in every frame, then its second, …
+        folds, remainder = divmod(reference.shape[1], tensor.shape[1])
+        if folds > 1 and not remainder and len(tensor) == len(reference):
+            # Stacked frames are channel-major: channel 0 of all frames, then channel 1, and so on.
             tensor = tensor.repeat_interleave(folds, 1) / folds
     if is_factorized and tensor.shape[1:] == reference.shape[1:]:
-        rows = min(len(tensor), len(reference))
+        num_filters = min(len(tensor), len(reference))
         widened = reference.clone()
-        widened[:rows] = tensor[:rows]
+        widened[:num_filters] = tensor[:num_filters]
         return widened
     return tensor
 
 
 def average_stem(state: Mapping[str, Tensor], in_channels: int, stem: str) -> dict[str, Tensor]:
-    """A stem for another modality: the mean over the input channels, for each new one.
+    """Adapt the stem to another modality by averaging its kernel over the input channels.
 
-    So starts TSN's flow network (Wang et al. 2016, section 3.2, cross modality pre-training). S3D-G's Table 4 has flow
-    networks that start from ImageNet, and does not say how.
+    This is TSN's cross-modality pretraining (Wang et al. 2016, section 3.2). S3D-G (Table 4) initializes flow models
+    from ImageNet but does not say how.
 
     Args:
-        state: tensors under the names here.
-        in_channels: channels of the new modality.
-        stem: name of the stem's kernel.
+        state: State dict with this library's keys.
+        in_channels: Number of channels of the new modality.
+        stem: Key of the stem kernel.
 
     Returns:
-        The tensors; the normalization of the colors is replaced by none.
+        A new state dict, with the input normalization reset to the identity.
     """
-    changed = dict(state)
-    kernel = changed[stem].mean(1, keepdim=True)
-    changed[stem] = kernel.expand(-1, in_channels, *kernel.shape[2:]).contiguous()
-    changed[INPUT[0]], changed[INPUT[1]] = torch.ones(in_channels), torch.zeros(in_channels)
-    return changed
+    adapted = dict(state)
+    kernel = adapted[stem].mean(1, keepdim=True)
+    adapted[stem] = kernel.expand(-1, in_channels, *kernel.shape[2:]).contiguous()
+    adapted[INPUT[0]], adapted[INPUT[1]] = torch.ones(in_channels), torch.zeros(in_channels)
+    return adapted

@@ -1,4 +1,4 @@
-"""Convolution, normalization and pooling of all networks, with TensorFlow's 'SAME' padding if wanted."""
+"""Convolution, normalization and pooling layers, with optional TensorFlow 'SAME' padding."""
 
 from collections.abc import Iterable
 from typing import Any, cast
@@ -14,34 +14,26 @@ Triple = tuple[int, int, int]
 
 
 def same_padding(size: int, kernel: int, stride: int) -> tuple[int, int]:
-    """Zeros before and after an axis under TensorFlow's 'SAME'.
+    """Return the (before, after) padding of one axis under TensorFlow's 'SAME' rule.
 
-    The output has ceil(size / stride) positions; an odd number of zeros puts the extra one at the end, so that a
-    window of an even-sized input starts elsewhere than with PyTorch's symmetric padding (TensorFlow,
-    ``tensorflow/core/framework/common_shape_fns.cc``, GetWindowedOutputSizeVerbose).
-
-    Args:
-        size: length of the axis.
-        kernel: length of the window.
-        stride: step of the window.
-
-    Returns:
-        (before, after), both ≥ 0.
+    The output length is ceil(size / stride). If the total padding is odd, the extra element goes at the end, so windows
+    can be shifted relative to PyTorch's symmetric padding. See GetWindowedOutputSizeVerbose in
+    ``tensorflow/core/framework/common_shape_fns.cc``.
     """
     total = max((-(-size // stride) - 1) * stride + kernel - size, 0)
     return total // 2, total - total // 2
 
 
 class _TimeConvolution(torch.autograd.Function):
-    """A convolution over time alone, whose weight's gradient is a sum of matrix products.
+    """Temporal convolution that computes its weight gradient with matmuls.
 
-    oneDNN takes up to four times as long for that gradient, which is half of the layer's training time
+    oneDNN is up to 4× slower for this gradient, which is half of the layer's training time
     (benchmarks/training_step.py).
     """
 
     @staticmethod
     def forward(ctx: Any, x_BCTP: Tensor, weight: Tensor, bias: Tensor | None, stride: int) -> Tensor:
-        """Convolve (B, C, T, P), P positions, with a kernel (C', C, k, 1) of odd length, half of it beyond each end."""
+        """Convolve (B, C, T, P), where P = H·W, with a kernel (C', C, k, 1) of odd k and padding k // 2."""
         ctx.save_for_backward(x_BCTP, weight)
         ctx.stride = stride
         return F.conv2d(x_BCTP, weight, bias, (stride, 1), (weight.shape[2] // 2, 0))
@@ -49,27 +41,29 @@ class _TimeConvolution(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        """Gradients of the input, the weight and the bias."""
+        """Compute the gradients of the input, weight and bias."""
         x_BCTP, weight = ctx.saved_tensors
-        of_x = of_weight = of_bias = None
+        grad_input = grad_weight = grad_bias = None
         if ctx.needs_input_grad[0]:
             padding = (weight.shape[2] // 2, 0)
-            of_x = torch.ops.aten.convolution_backward(
+            grad_input = torch.ops.aten.convolution_backward(
                 gradient, x_BCTP, weight, None, (ctx.stride, 1), padding, (1, 1), False, (0, 0), 1, (True, False, False)
             )[0]
         if ctx.needs_input_grad[1]:
-            of_weight = _gradient_of_taps(gradient.permute(0, 2, 3, 1), x_BCTP.permute(0, 2, 3, 1), weight, ctx.stride)
+            grad_weight = _gradient_of_taps(
+                gradient.permute(0, 2, 3, 1), x_BCTP.permute(0, 2, 3, 1), weight, ctx.stride
+            )
         if ctx.needs_input_grad[2]:
-            of_bias = gradient.sum((0, 2, 3))
-        return of_x, of_weight, of_bias, None
+            grad_bias = gradient.sum((0, 2, 3))
+        return grad_input, grad_weight, grad_bias, None
 
 
 def _gradient_of_taps(gradient_BTPC: Tensor, x_BTPC: Tensor, weight: Tensor, stride: int) -> Tensor:
-    """The gradient of ``_TimeConvolution``'s weight: each of its k taps multiplies other frames of the input."""
+    """Compute the weight gradient of ``_TimeConvolution``, one temporal tap at a time."""
     kernel, num_frames = weight.shape[2], x_BTPC.shape[1]
     taps = []
     for offset in range(-(kernel // 2), kernel // 2 + 1):
-        # Output t reads frame t · stride + offset, if there is one.
+        # Output t reads input frame t · stride + offset. Skip outputs that read padding.
         first = max(0, -(offset // stride))
         last = min(gradient_BTPC.shape[1], (num_frames - 1 - offset) // stride + 1)
         if first >= last:
@@ -81,12 +75,12 @@ def _gradient_of_taps(gradient_BTPC: Tensor, x_BTPC: Tensor, weight: Tensor, str
 
 
 class PaddedConv3d(nn.Conv3d):
-    """A 3D convolution whose padding is symmetric (kernel // 2) or TensorFlow's 'SAME'.
+    """Conv3d with symmetric (kernel // 2) or TensorFlow 'SAME' padding.
 
-    On the CPU, a convolution over time alone (k×1×1, 1×1×1) runs as a 2D one over (T, H·W), and one over space alone
-    (1×k×k) as a 2D one over the frames. The sums are the same, and oneDNN's 2D kernels are up to three times as fast as
-    its 3D ones (benchmarks/training_step.py). In training a 1×1×1 convolution is a matrix product, because on small
-    maps oneDNN takes longer to prepare it than to compute it.
+    On CPU, temporal convolutions (k×1×1, 1×1×1) run as 2D convolutions over (T, H·W), and spatial ones (1×k×k) as
+    per-frame 2D convolutions, because oneDNN's 2D kernels are up to 3× faster than its 3D ones
+    (benchmarks/training_step.py). During training a 1×1×1 convolution runs as a matmul, because oneDNN's setup cost
+    dominates on small feature maps.
     """
 
     def __init__(
@@ -100,22 +94,22 @@ class PaddedConv3d(nn.Conv3d):
         padding: Padding = "symmetric",
         spatial_dilation: int = 1,
     ) -> None:
-        half = (kernel[0] // 2, spatial_dilation * (kernel[1] // 2), spatial_dilation * (kernel[2] // 2))
+        half_kernel = (kernel[0] // 2, spatial_dilation * (kernel[1] // 2), spatial_dilation * (kernel[2] // 2))
         dilation = (1, spatial_dilation, spatial_dilation)
-        super().__init__(in_channels, out_channels, kernel, stride, half, dilation, bias=bias)
-        # With stride 1 and an odd kernel both conventions agree, and the convolution itself pads without a copy.
+        super().__init__(in_channels, out_channels, kernel, stride, half_kernel, dilation, bias=bias)
+        # With stride 1 and an odd kernel, 'SAME' equals symmetric padding and needs no padded copy.
         self._explicit = padding == "same" and any(s != 1 or k % 2 == 0 for k, s in zip(kernel, stride, strict=True))
-        # Strided ones too, though that is not faster: in the backward pass of a 7×1×1 convolution of stride 2 over five
-        # frames in channels_last_3d oneDNN 3.x writes past its buffers.
+        # Strided convolutions are included although they gain no speed: oneDNN 3.x overruns its buffers in the backward
+        # pass of a stride-2 7×1×1 convolution over five frames in channels_last_3d.
         self._over_time = kernel[1:] == (1, 1) and stride[1:] == (1, 1) and kernel[0] % 2 == 1 and not self._explicit
         self._over_space = kernel[0] == 1 and stride[0] == 1 and not self._explicit
         self._pointwise = kernel == stride == (1, 1, 1)
 
     def forward(self, input: Tensor) -> Tensor:
-        """Convolve (B, C, T, H, W)."""
+        """Convolve an input of shape (B, C, T, H, W)."""
         # oneDNN has no float64 kernels.
         if input.device.type == "cpu" and input.dtype == torch.float32:
-            # In another memory format the matrix product and the convolution of frames would copy the input.
+            # In other memory formats the matmul and per-frame paths would copy the input.
             channels_last = input.is_contiguous(memory_format=torch.channels_last_3d)
             if self._pointwise and channels_last and torch.is_grad_enabled():
                 return F.linear(input.movedim(1, 4), self.weight.flatten(1), self.bias).movedim(4, 1)
@@ -123,26 +117,26 @@ class PaddedConv3d(nn.Conv3d):
                 return self._convolve_time(input)
             if self._over_space and channels_last:
                 return self._convolve_frames(input)
-            # On some processors with AVX-512 oneDNN 3.x gets the weight's gradient wrong, or crashes, if it pads five
-            # to seven frames itself for a kernel of 7 with stride 2.
+            # Pad explicitly: on some AVX-512 CPUs, oneDNN 3.x crashes or returns a wrong weight gradient when it pads
+            # five to seven frames for a kernel of 7 with stride 2.
             strided = self.stride[0] > 1 and not self._explicit
             if strided and torch.is_grad_enabled() and input.shape[2] <= self.kernel_size[0]:
-                frames, rows, columns = cast(Triple, self.padding)
-                padded = F.pad(input, (0, 0, 0, 0, frames, frames))
-                return F.conv3d(padded, self.weight, self.bias, self.stride, (0, rows, columns), self.dilation)
+                pad_t, pad_h, pad_w = cast(Triple, self.padding)
+                padded = F.pad(input, (0, 0, 0, 0, pad_t, pad_t))
+                return F.conv3d(padded, self.weight, self.bias, self.stride, (0, pad_h, pad_w), self.dilation)
         if not self._explicit:
             return super().forward(input)
         pads = [same_padding(n, k, s) for n, k, s in zip(input.shape[2:], self.kernel_size, self.stride, strict=True)]
         if all(before == after for before, after in pads):
             symmetric = (pads[0][0], pads[1][0], pads[2][0])
             return F.conv3d(input, self.weight, self.bias, self.stride, symmetric)
-        flat = [n for pair in reversed(pads) for n in pair]
-        return F.conv3d(F.pad(input, flat), self.weight, self.bias, self.stride)
+        flat_pads = [n for pair in reversed(pads) for n in pair]
+        return F.conv3d(F.pad(input, flat_pads), self.weight, self.bias, self.stride)
 
     def _convolve_time(self, x_BCTHW: Tensor) -> Tensor:
         b, c, t, h, w = x_BCTHW.shape
         x, weight, stride = x_BCTHW.reshape(b, c, t, h * w), self.weight.squeeze(4), self.stride[0]
-        # An exporter, which needs no gradient, shall see a plain convolution; for 1×1×1 both ways take equally long.
+        # Export runs without gradients and needs a plain convolution. For 1×1×1 both paths are equally fast.
         if self.kernel_size[0] > 1 and torch.is_grad_enabled():
             y = cast(Tensor, _TimeConvolution.apply(x, weight, self.bias, stride))  # type: ignore[no-untyped-call]
         else:
@@ -152,17 +146,17 @@ class PaddedConv3d(nn.Conv3d):
     def _convolve_frames(self, x_BCTHW: Tensor) -> Tensor:
         b, c, t, h, w = x_BCTHW.shape
         frames = x_BCTHW.transpose(1, 2).reshape(b * t, c, h, w)
-        half = (self.dilation[1] * (self.kernel_size[1] // 2), self.dilation[2] * (self.kernel_size[2] // 2))
-        y = F.conv2d(frames, self.weight.squeeze(2), self.bias, self.stride[1:], half, self.dilation[1:])
+        half_kernel = (self.dilation[1] * (self.kernel_size[1] // 2), self.dilation[2] * (self.kernel_size[2] // 2))
+        y = F.conv2d(frames, self.weight.squeeze(2), self.bias, self.stride[1:], half_kernel, self.dilation[1:])
         return y.reshape(b, t, self.out_channels, *y.shape[2:]).transpose(1, 2)
 
 
 class PaddedMaxPool3d(nn.Module):
-    """Max pooling over (T, H, W) with symmetric padding or TensorFlow's 'SAME', without a padded copy.
+    """MaxPool3d with symmetric or TensorFlow 'SAME' padding that avoids a padded copy where possible.
 
-    'SAME' pads only ``before``; at the end windows run over the edge (``ceil_mode``), which gives the same, because
-    padding is never the maximum. Symmetric padding follows torchvision's ``s3d``: kernel // 2 for odd kernels, none for
-    even ones. An axis that is shorter than its unpadded kernel is pooled as a whole.
+    'SAME' uses the leading padding plus ``ceil_mode``, which is equivalent because padding never wins the max.
+    Symmetric padding follows torchvision's ``s3d``: kernel // 2 for odd kernels and none for even ones. An unpadded
+    kernel is clamped to the input size.
     """
 
     def __init__(self, kernel: Triple, stride: Triple, padding: Padding = "symmetric") -> None:
@@ -170,39 +164,32 @@ class PaddedMaxPool3d(nn.Module):
         self.kernel, self.stride, self.padding = kernel, stride, padding
 
     def extra_repr(self) -> str:
-        """The parameters, for ``print(network)``."""
+        """Describe the layer for ``repr``."""
         return f"kernel={self.kernel}, stride={self.stride}, padding={self.padding}"
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Pool (B, C, T, H, W)."""
+        """Pool an input of shape (B, C, T, H, W)."""
         sizes = x_BCTHW.shape[2:]
         if self.padding == "same":
             axes = list(zip(sizes, self.kernel, self.stride, strict=True))
             pads = [same_padding(*axis) for axis in axes]
             before = [pad[0] for pad in pads]
-            windows = [-(-(n + 2 * b - k) // s) + 1 for (n, k, s), b in zip(axes, before, strict=True)]
-            if windows == [-(-n // s) for n, _, s in axes]:
+            num_windows = [-(-(n + 2 * b - k) // s) + 1 for (n, k, s), b in zip(axes, before, strict=True)]
+            if num_windows == [-(-n // s) for n, _, s in axes]:
                 return F.max_pool3d(x_BCTHW, self.kernel, self.stride, before, ceil_mode=True)
-            # An even kernel at stride 1 has no window that runs over the end.
+            # ceil_mode adds no trailing window for an even kernel at stride 1, so pad explicitly.
             padded = F.pad(x_BCTHW, [n for pair in reversed(pads) for n in pair], value=-torch.inf)
             return F.max_pool3d(padded, self.kernel, self.stride)
         kernel = [min(k, n) if k % 2 == 0 else k for k, n in zip(self.kernel, sizes, strict=True)]
-        half = [k // 2 if k % 2 else 0 for k in self.kernel]
-        return F.max_pool3d(x_BCTHW, kernel, self.stride, half)
+        half_kernel = [k // 2 if k % 2 else 0 for k in self.kernel]
+        return F.max_pool3d(x_BCTHW, kernel, self.stride, half_kernel)
 
 
 class ConvNorm(nn.Module):
-    """Convolution, optional batch normalization, optional ReLU.
+    """Convolution followed by optional BatchNorm and ReLU.
 
-    Args:
-        in_channels: channels of the input.
-        out_channels: channels of the output.
-        kernel: (T, H, W).
-        stride: (T, H, W).
-        norm: the batch normalization, or None for a convolution with a bias.
-        activation: whether a ReLU follows.
-        padding: see ``PaddedConv3d``.
-        spatial_dilation: pixels between the taps of the kernel along H and W; only with symmetric padding.
+    ``kernel`` and ``stride`` are (T, H, W). The convolution has a bias only if ``norm`` is None. ``spatial_dilation``
+    applies to H and W and requires symmetric padding.
     """
 
     def __init__(
@@ -231,18 +218,18 @@ class ConvNorm(nn.Module):
         self.activation = activation
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = self.conv(x)
         if self.norm is not None:
             x = self.norm(x)
-        # A convolution's output may be a view; the gradient of a change in place of a view is copied three times.
+        # The convolution may return a view, and an in-place op on a view costs three gradient copies.
         return F.relu(x, inplace=self.norm is not None) if self.activation else x
 
 
 def batch_norm(channels: int, *, eps: float, momentum: float, scale: bool = True) -> nn.BatchNorm3d:
-    """A batch normalization; without ``scale`` its weight is the constant 1 (TF-slim's default).
+    """Create a BatchNorm3d. With ``scale=False`` (TF-slim's default) its weight is fixed to 1.
 
-    The constant is a buffer that is not saved, because the fused kernels need a weight.
+    The fixed weight is kept as a non-persistent buffer because the fused kernels require one.
     """
     norm = nn.BatchNorm3d(channels, eps=eps, momentum=momentum)
     if not scale:
@@ -253,17 +240,17 @@ def batch_norm(channels: int, *, eps: float, momentum: float, scale: bool = True
 
 
 POOLED_AXES: dict[GatePooling, tuple[int, ...]] = {"space_time": (2, 3, 4), "space": (3, 4), "time": (2,)}
-"""Axes of (B, C, T, H, W) that a gate averages over."""
+"""Dimensions of (B, C, T, H, W) that each gate pooling mode averages over."""
 
 
 class SelfGate(nn.Module):
-    """Feature gating of S3D-G (section 4.6): x · σ(W · pool(x) + b), per channel.
+    """Feature gating (S3D-G, section 4.6): x · σ(W · pool(x) + b), per channel.
 
     Args:
-        channels: of the input and of the output.
-        bias: whether b is there, as in the paper's equation; the released code has none (slim ``s3dg.py``,
-            self_gating).
-        pooling: what pool averages over; the paper found space and time together better than either alone.
+        channels: Number of input and output channels.
+        bias: Include b, as in the paper's equation. The released code omits it (``self_gating`` in TF-slim's
+            ``s3dg.py``).
+        pooling: Dimensions to average over. The paper found space and time together to work best.
     """
 
     def __init__(self, channels: int, *, bias: bool, pooling: GatePooling = "space_time") -> None:
@@ -272,15 +259,15 @@ class SelfGate(nn.Module):
         self.conv = PaddedConv3d(channels, channels, (1, 1, 1), bias=bias)
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Gate (B, C, T, H, W)."""
-        # The gradient of ``mean`` is written out at the size of x, in another memory format; that of a sum is a view.
+        """Gate features of shape (B, C, T, H, W)."""
+        # The backward of ``mean`` materializes a full-size gradient in another memory format; ``sum`` uses a view.
         total = x_BCTHW.sum(self.axes, keepdim=True)
         weights: Tensor = self.conv(total / (x_BCTHW.numel() // total.numel())).sigmoid()
         return x_BCTHW * weights
 
 
 def he_initialize(modules: Iterable[nn.Module]) -> None:
-    """Draw the weights of all 3D convolutions as He et al. do for networks with ReLUs (ICCV 2015), by their outputs."""
+    """Apply Kaiming normal init (fan-out, ReLU) to all 3D convolutions (He et al., ICCV 2015)."""
     for module in modules:
         for convolution in module.modules():
             if isinstance(convolution, nn.Conv3d):
@@ -289,14 +276,13 @@ def he_initialize(modules: Iterable[nn.Module]) -> None:
 
 @torch.no_grad()
 def start_as_differences(weight: Tensor, tap: int, gain: float) -> None:
-    """Make random filters into filters of the difference of two neighboring frames, in place.
+    """Turn random filters into temporal difference filters over two adjacent frames, in place.
 
     Args:
-        weight: (C', C, T, H, W).
-        tap: the earlier of the two frames, 0 … T − 2.
-        gain: factor on the filters. A normalization follows, so their size changes only how fast they learn. It should
-            bring them near σ = 1, because with small ones a few steps of AdamW let the still background through, which
-            is far stronger than what moves.
+        weight: Kernel of shape (C', C, T, H, W).
+        tap: Index of the earlier frame, in [0, T − 2].
+        gain: Scale factor. BatchNorm follows, so it only affects the effective learning rate. Aim for a std near 1:
+            with small weights, a few AdamW steps let through the static background, which dominates the motion signal.
     """
     filters = gain * weight[:, :, 0]
     weight.zero_()

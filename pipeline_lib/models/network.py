@@ -1,4 +1,4 @@
-"""What every video network offers: logits, named endpoints with their shapes, and a description of its input."""
+"""Base classes and heads for video models, with feature extraction at named layers (endpoints)."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -17,13 +17,13 @@ LOGITS = "logits"
 
 @dataclass(frozen=True)
 class ClipInput:
-    """Which clips a network takes: float (B, channels, T, H, W) in [-1, 1].
+    """Input requirements of a model. Clips are float tensors (B, channels, T, H, W) in [-1, 1].
 
     Attributes:
         channels: 3 for RGB, 2 for flow.
-        num_frames: the only T that it takes, or None if it takes any.
-        side: the only H and W that it takes, in pixels, or None if it takes any.
-        min_side: smallest H and W whose features still have a meaning, in pixels.
+        num_frames: Required T, or None for any.
+        side: Required H and W in pixels, or None for any.
+        min_side: Minimum H and W in pixels.
     """
 
     channels: int
@@ -32,7 +32,7 @@ class ClipInput:
     min_side: int = 16
 
     def check(self, shape: tuple[int, ...]) -> None:
-        """Raise ``UserError`` if the network cannot see a clip of this shape."""
+        """Raise ``UserError`` if the model does not accept this input shape."""
         if len(shape) != 5:
             raise UserError(
                 f"a clip has five axes (batch, channels, frames, height, width); this one has shape {shape}"
@@ -60,22 +60,21 @@ class ClipInput:
 
 
 class VideoNetwork(nn.Module, ABC):
-    """A network from clips to logits with named activations. A subclass computes them.
+    """Base class for models that map clips to logits and expose intermediate features by name.
 
     Args:
-        endpoints: names of the activations in order; ``logits`` is added as the last.
-        input: which clips it takes.
-        num_classes: width of the logits.
+        endpoints: Feature names in execution order. ``logits`` is appended.
+        input: Input requirements.
+        num_classes: Number of logits.
 
     Attributes:
-        head: from the trunk's output to logits; a training without a classifier replaces it. The subclass sets it after
-            the trunk, because weights are drawn in the order of the modules.
-        input_scale, input_shift: (C,) buffers; a clip is first mapped to clip · scale + shift. They are 1 and 0 except
-            for imported weights that were trained with another normalization than [-1, 1], which are saved with them.
-        ending: what a training added behind an endpoint and kept (``ObjectiveSettings.ending``); most networks lack it.
-            Another training that starts from the weights leaves it out.
-        added_parts: prefixes of tensor names. The network may start from the weights of a smaller network that lacks
-            these tensors; they then keep their random values.
+        head: Maps backbone features to logits. Objectives without a classifier replace it. Subclasses must assign it
+            after the backbone, because random initialization follows module order.
+        input_scale, input_shift: Buffers of shape (C,), applied as clip · scale + shift. They are the identity unless
+            pretrained weights expect a normalization other than [-1, 1], and are saved in the state dict.
+        ending: Optional task head attached to an endpoint (``ObjectiveSettings.ending``). It is dropped when another
+            run is initialized from these weights.
+        added_parts: Key prefixes that may be missing from the initial weights. Those tensors keep their random init.
     """
 
     head: nn.Module
@@ -94,27 +93,24 @@ class VideoNetwork(nn.Module, ABC):
         self._rescales = False
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
-        # Weights without these buffers (a plain state dictionary) take clips in [-1, 1].
-        ours = dict(self.named_buffers(recurse=False))
+        # A state dict without these buffers expects inputs in [-1, 1].
+        buffers = dict(self.named_buffers(recurse=False))
         for name, identity in (("input_scale", torch.ones), ("input_shift", torch.zeros)):
-            state_dict.setdefault(prefix + name, identity(self.input.channels, dtype=ours[name].dtype))
+            state_dict.setdefault(prefix + name, identity(self.input.channels, dtype=buffers[name].dtype))
         super()._load_from_state_dict(state_dict, prefix, *others)
         scale, shift = state_dict[prefix + "input_scale"], state_dict[prefix + "input_shift"]
         self._rescales = not scale.is_meta and bool((scale != 1).any() or (shift != 0).any())
 
     @abstractmethod
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
-        """Activations of a clip that is checked and normalized; see ``forward_features``.
-
-        Nothing after the deepest of the named endpoints is computed.
-        """
+        """Compute the named endpoints of a validated, normalized clip, stopping at the deepest one."""
 
     @abstractmethod
     def blocks(self) -> list[nn.Module]:
-        """The modules of the trunk that run one after the other, as small as they are whole: residual blocks, say."""
+        """Return the backbone's sequential building blocks (e.g. residual blocks) in execution order."""
 
     def end_in_features(self) -> None:
-        """Leave the classifier out: what follows on the trunk is the mean over time and space."""
+        """Replace the classifier head with global average pooling."""
         self.head = FeatureHead()
 
     def _prepare(self, clip_BCTHW: Tensor) -> Tensor:
@@ -124,90 +120,82 @@ class VideoNetwork(nn.Module, ABC):
         return clip_BCTHW
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
-        """Logits (B, num_classes) of float clips (B, C, T, H, W).
+        """Map float clips (B, C, T, H, W) to logits (B, num_classes).
 
         Raises:
-            UserError: the network does not take clips of this shape.
+            UserError: If the model does not accept this input shape.
         """
         return self.compute(self._prepare(clip_BCTHW), (LOGITS,))[LOGITS]
 
     def check_names(self, names: Iterable[str]) -> list[str]:
-        """The names as a list.
-
-        Raises:
-            UserError: one of them is not an endpoint of this network; the message lists the endpoints.
-        """
-        wanted = list(names)
-        unknown = sorted(set(wanted) - set(self.endpoints))
+        """Return ``names`` as a list, raising ``UserError`` if any is not an endpoint."""
+        requested = list(names)
+        unknown = sorted(set(requested) - set(self.endpoints))
         if unknown:
             raise UserError(f"no endpoint {', '.join(unknown)}; this network has {', '.join(self.endpoints)}")
-        return wanted
+        return requested
 
     def forward_features(self, clip_BCTHW: Tensor, names: Iterable[str]) -> dict[str, Tensor]:
-        """The named endpoints; nothing after the deepest of them is computed.
+        """Extract features at the named endpoints, skipping all layers after the deepest one.
 
         Args:
-            clip_BCTHW: float clips.
-            names: endpoints; ``logits`` is one.
+            clip_BCTHW: Float clips in [-1, 1].
+            names: Endpoint names, which may include ``logits``.
 
         Returns:
-            Name → activation (B, C', T', H', W'), and logits (B, num_classes), in the network's order.
+            Features (B, C', T', H', W') by name, in execution order. ``logits`` has shape (B, num_classes).
 
         Raises:
-            UserError: an unknown endpoint, or a clip that does not suit the network.
+            UserError: If an endpoint is unknown or the input shape is invalid.
         """
-        wanted = self.check_names(names)
-        return self.compute(self._prepare(clip_BCTHW), wanted)
+        requested = self.check_names(names)
+        return self.compute(self._prepare(clip_BCTHW), requested)
 
     def endpoint_shapes(
         self, names: Iterable[str] | None = None, num_frames: int | None = None, side: int | None = None
     ) -> dict[str, tuple[int, ...]]:
-        """Shapes of endpoints for one clip, without the batch axis, computed without data on the device ``meta``.
+        """Infer endpoint shapes, without the batch dimension, on the meta device.
 
         Args:
-            names: endpoints; None is all.
-            num_frames: frames of the clip; None is what the network takes, or 16.
-            side: height and width of the clip in pixels; None is what the network takes, or 32 and more.
+            names: Endpoint names. Defaults to all.
+            num_frames: Clip length. Defaults to the model's required length, or 16.
+            side: Input height and width in pixels. Defaults to the model's required size, or max(min_side, 32).
 
         Returns:
-            Name → (C', T', H', W'), and (num_classes,) of the logits.
+            Shapes (C', T', H', W') by name. ``logits`` has shape (num_classes,).
 
         Raises:
-            UserError: an unknown endpoint, or a clip that does not suit the network.
+            UserError: If an endpoint is unknown or the input shape is invalid.
         """
         num_frames = num_frames or self.input.num_frames or 16
         side = side or self.input.side or max(self.input.min_side, 32)
-        shadow = deepcopy(self).to("meta").eval()
+        meta_model = deepcopy(self).to("meta").eval()
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
         with torch.no_grad():
-            found = shadow.forward_features(clip, self.endpoints if names is None else names)
-        return {name: tuple(activation.shape[1:]) for name, activation in found.items()}
+            features = meta_model.forward_features(clip, self.endpoints if names is None else names)
+        return {name: tuple(activation.shape[1:]) for name, activation in features.items()}
 
     def parameters_before(self, endpoint: str) -> set[str]:
-        """Names of the parameters that an endpoint's activation depends on; found without data, on ``meta``.
+        """Return the names of the parameters that an endpoint depends on, traced on the meta device.
 
         Raises:
-            UserError: an unknown endpoint.
+            UserError: If the endpoint is unknown.
         """
-        shadow = deepcopy(self).to("meta").eval().requires_grad_(True)
+        meta_model = deepcopy(self).to("meta").eval().requires_grad_(True)
         num_frames, side = self.input.num_frames or 16, self.input.side or max(self.input.min_side, 32)
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
         with torch.enable_grad():
-            activation = shadow.forward_features(clip, [endpoint])[endpoint]
-            names, parameters = zip(*shadow.named_parameters(), strict=True)
+            activation = meta_model.forward_features(clip, [endpoint])[endpoint]
+            names, parameters = zip(*meta_model.named_parameters(), strict=True)
             gradients = torch.autograd.grad(activation.sum(), parameters, allow_unused=True)
         return {name for name, gradient in zip(names, gradients, strict=True) if gradient is not None}
 
 
 class StagedNetwork(VideoNetwork):
-    """A chain of named stages, each an endpoint, and a head.
+    """A sequence of named stages followed by a head. Every stage is an endpoint.
 
-    Args:
-        stages: name → stage, as the papers call them, in order.
-        head: from the last stage's (B, C, T, H, W) to logits.
-        input: which clips it takes.
-        num_classes: width of the logits.
-        folds_time: whether the first stage reads the frames as channels of one image.
+    The head maps the last stage's (B, C, T, H, W) output to logits. With ``folds_time``, frames are stacked along the
+    channel dimension before the first stage.
     """
 
     def __init__(
@@ -226,20 +214,20 @@ class StagedNetwork(VideoNetwork):
 
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
         """See ``VideoNetwork.compute``."""
-        # R(2+1)D, section 3.1: the frames are read as channels, 3L × H × W.
+        # R(2+1)D, section 3.1: stack the frames as channels, 3L × H × W.
         x = clip_BCTHW.flatten(1, 2).unsqueeze(2) if self.folds_time else clip_BCTHW
         remaining = set(names)
-        found: dict[str, Tensor] = {}
+        features: dict[str, Tensor] = {}
         for name, stage in self.stages.items():
             if not remaining:
-                return found
+                return features
             x = stage(x)
             if name in remaining:
-                found[name] = x
+                features[name] = x
                 remaining.remove(name)
         if LOGITS in remaining:
-            found[LOGITS] = self.head(x)
-        return found
+            features[LOGITS] = self.head(x)
+        return features
 
     def blocks(self) -> list[nn.Module]:
         """See ``VideoNetwork.blocks``."""
@@ -247,24 +235,24 @@ class StagedNetwork(VideoNetwork):
 
 
 def _links(module: nn.Module) -> list[nn.Module]:
-    """The modules of a chain, or the module itself."""
+    """Return the children of an ``nn.Sequential``, or the module itself."""
     return list(module) if isinstance(module, nn.Sequential) else [module]
 
 
 class _DeepestReached(Exception):  # noqa: N818
-    """Raised when every wanted activation is computed, so that the rest does not run."""
+    """Raised by a hook to end the forward pass once all requested features are computed."""
 
 
 class HookedNetwork(VideoNetwork):
-    """Any module that ends in pooled features (B, C), and a head; forward hooks read its submodules.
+    """Wrapper that extracts features from an arbitrary backbone with forward hooks.
 
     Args:
-        body: the module, without its own classifier.
-        head: from (B, C) to logits.
-        endpoints: name of a submodule of ``body`` → function from its output to an activation (B, C', T', H', W'). The
-            submodules run in this order, each once.
-        input: which clips it takes.
-        num_classes: width of the logits.
+        body: Backbone without a classifier. Must return pooled features (B, C).
+        head: Maps (B, C) to logits.
+        endpoints: Maps submodule names of ``body`` to functions that convert their output to (B, C', T', H', W'). The
+            submodules must run in this order, once each.
+        input: Input requirements.
+        num_classes: Number of logits.
     """
 
     def __init__(
@@ -285,26 +273,26 @@ class HookedNetwork(VideoNetwork):
         hooked = [name for name in self.endpoints if name in names and name != LOGITS]
         if not hooked:
             return {LOGITS: self.head(self.body(clip_BCTHW))} if names else {}
-        found: dict[str, Tensor] = {}
+        features: dict[str, Tensor] = {}
 
         def keep(name: str) -> Callable[[nn.Module, Any, Any], None]:
             def hook(_module: nn.Module, _inputs: Any, output: Any) -> None:
-                found[name] = self._as_activation[name](output)
+                features[name] = self._as_activation[name](output)
                 if name == hooked[-1] and LOGITS not in names:
                     raise _DeepestReached
 
             return hook
 
-        # The hooks exist for one pass only, so that a copied, saved or exported network has none.
+        # Register hooks for this call only, so that copied, saved or exported models have none.
         handles = [self.body.get_submodule(name).register_forward_hook(keep(name)) for name in hooked]
         try:
-            found[LOGITS] = self.head(self.body(clip_BCTHW))
+            features[LOGITS] = self.head(self.body(clip_BCTHW))
         except _DeepestReached:
             pass
         finally:
             for handle in handles:
                 handle.remove()
-        return found
+        return features
 
     def blocks(self) -> list[nn.Module]:
         """See ``VideoNetwork.blocks``."""
@@ -312,28 +300,28 @@ class HookedNetwork(VideoNetwork):
 
 
 def pooled(x: Tensor) -> Tensor:
-    """Mean over time and space (B, C) of (B, C, T, H, W); pooled features stay as they are."""
+    """Average (B, C, T, H, W) over time and space to (B, C). Pass 2D inputs through."""
     return x if x.dim() == 2 else F.adaptive_avg_pool3d(x, 1).flatten(1)
 
 
 class FeatureHead(nn.Module):
-    """Global average over time and space: a head without its classifier."""
+    """Head without a classifier: global average pooling only."""
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Features (B, C) of (B, C, T, H, W), or of features that the trunk has pooled itself."""
+        """Pool features (B, C, T, H, W) to (B, C). Already pooled features pass through."""
         return pooled(x_BCTHW)
 
 
 class ProjectionHead(nn.Module):
-    """Linear layers with ReLUs between them, from pooled features to an embedding (MoDist, section 4.1: 128 values).
+    """MLP that projects pooled features to an embedding (128-d in MoDist, section 4.1).
 
     Args:
-        in_features: channels of the features.
-        num_outputs: width of the embedding.
-        num_hidden: hidden layers.
-        hidden_width: their width; None is that of the features.
-        normalized: a batch normalization after every layer, the last one without scale and shift, as in SimCLR's heads
-            (Chen et al. 2020). It centers embeddings, so that the pathways do not stay in separate cones.
+        in_features: Input dimension.
+        num_outputs: Embedding dimension.
+        num_hidden: Number of hidden layers.
+        hidden_width: Hidden dimension. Defaults to ``in_features``.
+        normalized: Add BatchNorm after every layer, the last one non-affine, as in SimCLR (Chen et al. 2020). This
+            centers the embeddings, so the two pathways do not stay in separate cones.
     """
 
     def __init__(
@@ -347,33 +335,27 @@ class ProjectionHead(nn.Module):
         super().__init__()
         widths = [in_features, *[hidden_width or in_features] * num_hidden, num_outputs]
         self.layers = nn.ModuleList(nn.Linear(a, b) for a, b in zip(widths[:-1], widths[1:], strict=True))
-        # A 3D normalization on 1×1×1 maps, because that kind is synchronized over processes.
-        norms = [nn.BatchNorm3d(c, affine=at < num_hidden) for at, c in enumerate(widths[1:])] if normalized else []
+        # Use BatchNorm3d on 1×1×1 maps because only that class is converted to SyncBatchNorm.
+        norms = [nn.BatchNorm3d(c, affine=i < num_hidden) for i, c in enumerate(widths[1:])] if normalized else []
         self.norms = nn.ModuleList(norms)
 
     def forward(self, features_BC: Tensor) -> Tensor:
-        """Embeddings (B, num_outputs), not normalized."""
+        """Map features (B, C) to embeddings (B, num_outputs), without L2 normalization."""
         x = features_BC
-        for position, layer in enumerate(self.layers):
-            x = layer(F.relu(x) if position else x)
+        for i, layer in enumerate(self.layers):
+            x = layer(F.relu(x) if i else x)
             if self.norms:
-                x = self.norms[position](x[..., None, None, None]).flatten(1)
+                x = self.norms[i](x[..., None, None, None]).flatten(1)
         return x
 
 
 class PooledHead(nn.Module):
-    """Global average over time and space, dropout, then linear layers with ReLUs between them.
+    """Global average pooling, dropout and a linear layer or MLP.
 
-    One layer is the classifier of R(2+1)D (its Table 1) and SlowFast. More make a projection head for contrastive
-    learning: MoDist (section 4.1) projects both pathways to 128; its depth is not printed, CVRL's has three hidden
-    layers (Qian et al., Spatiotemporal Contrastive Video Representation Learning, section 3.2).
-
-    Args:
-        in_features: channels of the last stage.
-        num_outputs: width of the logits or of the embedding.
-        dropout: probability of dropping a feature, in [0, 1).
-        num_hidden: hidden layers, each as wide as the features.
-        std: of the initial weights.
+    With ``num_hidden=0`` this is the classifier of R(2+1)D (Table 1) and SlowFast. With hidden layers, each
+    ``in_features`` wide, it is a projection head for contrastive learning. MoDist (section 4.1) projects both pathways
+    to 128-d but does not report the depth; CVRL uses three hidden layers (Qian et al., "Spatiotemporal Contrastive
+    Video Representation Learning", section 3.2). Weights are initialized from N(0, ``std``²).
     """
 
     def __init__(
@@ -388,7 +370,7 @@ class PooledHead(nn.Module):
             nn.init.zeros_(layer.bias)
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Logits (B, num_outputs) of features (B, C, T, H, W), or (B, C) where the trunk has pooled them itself."""
+        """Map features (B, C, T, H, W), or pooled features (B, C), to logits (B, num_outputs)."""
         x = self.dropout(pooled(x_BCTHW))
         for layer in self.hidden:
             x = F.relu(layer(x))

@@ -1,6 +1,6 @@
-"""The options of each family of networks: types, ranges, defaults. This is plain data and imports no torch.
+"""Typed options for each model family. Does not import torch.
 
-A specification holds every option with its value, so that a changed default trains again every network with it.
+Job specs store every option's value, so changing a default retrains all models that use it.
 """
 
 from typing import Annotated, Any, Literal, Self
@@ -12,7 +12,7 @@ from pipeline_lib.configuration.networks import ImageNet, NetworkOptions
 SHAPES_NO_ARTIFACT = True
 
 LAST_LAYER = 10
-"""The number of Inception's highest layer that may convolve over time (S3D-G, Figure 2)."""
+"""Index of the last Inception layer that can be 3D (S3D-G, Figure 2)."""
 
 INCEPTION_ENDPOINTS = (
     *("Conv2d_1a_7x7", "MaxPool_2a_3x3", "Conv2d_2b_1x1", "Conv2d_2c_3x3", "MaxPool_3a_3x3", "Mixed_3b", "Mixed_3c"),
@@ -39,58 +39,70 @@ Positive = Annotated[int, Field(ge=1)]
 
 
 class InceptionOptions(NetworkOptions):
-    """I3D, I2D, S3D, S3D-G and what lies between them (pipeline_lib/models/inception3d.py)."""
+    """Options for I3D, I2D, S3D, S3D-G and their hybrids (pipeline_lib/models/inception3d.py)."""
 
     convolution: Literal["full", "separable"] = "separable"
-    """``full`` is I3D's k×k×k, ``separable`` is S3D's 1×k×k then k×1×1."""
+    """``full`` is I3D's k×k×k convolution. ``separable`` is S3D's 1×k×k followed by k×1×1."""
     first_temporal_layer: int = Field(default=0, ge=0, le=LAST_LAYER + 1)
-    """Lowest layer K that convolves over time (S3D-G, Figure 2); 11 makes an I2D."""
+    """Index K of the first 3D layer (S3D-G, Figure 2). 11 gives I2D."""
     last_temporal_layer: int = Field(default=LAST_LAYER, ge=-1, le=LAST_LAYER)
-    """Highest such layer."""
+    """Index of the last 3D layer, inclusive."""
     stem_kernel: Odd = 3
-    """Temporal window of the stem: 7 in I3D and in the papers' S3D (their Figure 2's stem), 3 in the released S3D-G."""
+    """Temporal kernel size of the stem: 7 in I3D and the paper's S3D (Figure 2), 3 in the released S3D-G."""
     separable_stem: bool = False
-    """Whether a separable network's stem is separable too: S3D-G's section 4.4 replaces "each 3D convolution", its
-    released code (slim) keeps one k×7×7 convolution."""
+    """Factorize the stem too.
+
+    S3D-G (section 4.4) replaces "each 3D convolution", but the released TF-slim code keeps a k×7×7 stem.
+    """
     temporal_branches: Literal[2, 4] = 2
-    """Whether two or all four branches of a separable block convolve over time (S3D-G, footnote 5)."""
+    """Number of branches with a temporal convolution in each separable block (S3D-G, footnote 5)."""
     branch_2_kernel: Literal[1, 3] = 3
-    """Side of branch 2's second convolution; 1 is how the paper counted I3D's 12.06 M."""
+    """Spatial kernel size of the second convolution in branch 2. 1 reproduces the paper's 12.06 M I3D parameters."""
     gates: Gates = "none"
-    """Where S3D-G's feature gates stand (section 4.6). ``temporal_convolutions``: directly after each k×1×1
-    convolution, a separable stem's too, which the section found best. ``branches``: after ``Conv2d_2c_3x3`` and at the
-    end of all four branches, as in the released code. ``blocks``: after ``Conv2d_2c_3x3`` and each Mixed block."""
+    """Placement of the feature gates (S3D-G, section 4.6).
+
+    ``temporal_convolutions``: after every k×1×1 convolution, including a separable stem's (best in the paper).
+    ``branches``: after ``Conv2d_2c_3x3`` and at the end of all four branches (the released code). ``blocks``: after
+    ``Conv2d_2c_3x3`` and each Mixed block.
+    """
     gate_pooling: GatePooling = "space_time"
-    """What a gate averages over: ``space_time`` gives one weight per channel; ``space`` one per channel and frame, and
-    ``time`` one per channel and position, both of which section 4.6 found worse."""
+    """Dimensions that a gate averages over.
+
+    ``space_time`` gives one weight per channel. ``space`` (per channel and frame) and ``time`` (per channel and
+    position) performed worse in section 4.6.
+    """
     gate_bias: bool = False
-    """A bias in the gate, as in the paper's equation and not in the released code."""
+    """Add a bias to the gates, as in the paper's equation. The released code has none."""
     non_local: bool = False
-    """Non-local blocks right before ``Mixed_5b`` and ``Mixed_5c`` (D3D's supplement, section 4)."""
+    """Insert non-local blocks before ``Mixed_5b`` and ``Mixed_5c`` (D3D supplement, section 4)."""
     variant: Literal["slim", "torchvision"] = "slim"
-    """``torchvision`` has temporal normalization, a scale in each normalization, and symmetric padding."""
+    """``torchvision`` adds BatchNorm after temporal convolutions, learns BatchNorm scales and pads symmetrically."""
     padding: Padding | None = None
-    """Overrides the variant's: ``same`` is TensorFlow's, which slim's released weights need."""
+    """Override the variant's padding. The released TF-slim weights need TensorFlow's ``same``."""
     norm_scale: bool | None = None
-    """Overrides whether normalization has a scale; torchvision's 2D Inception v1 needs it."""
+    """Override whether BatchNorm learns a scale. torchvision's 2D Inception v1 weights need one."""
     temporal_stride: bool = True
-    """False removes temporal strides and temporal pooling, so that an I2D does not see the order."""
+    """False removes temporal strides and pooling, which makes I2D invariant to frame order."""
     temporal_start: TemporalStart = "identity"
-    """What a separable layer's k×1×1 convolutions do before training. ``identity``, as in the released code: an
-    inflated image network first sees each frame alone, as it did. ``random`` (He et al. 2015) is for a network that
-    starts from random weights: it mixes frames from the first step, and so finds motion sooner."""
+    """Initialization of the k×1×1 convolutions in separable layers.
+
+    With ``identity`` (the released code), an inflated image model initially processes each frame independently.
+    ``random`` (He et al. 2015) mixes frames from the first step and learns motion sooner when training from scratch.
+    """
     stem_start: StemStart = "random"
-    """What the stem's filters are before training. ``random``, as in the released code. With ``differences`` each one
-    subtracts a frame from the next: an RGB network from random weights first sees only what changes, and learns
-    classes of motion in far fewer steps (docs/claim.md). Weights of a ``start`` replace either."""
+    """Initialization of the stem. Ignored when weights are loaded from ``start``.
+
+    ``random`` follows the released code. ``differences`` initializes each filter as a difference of adjacent frames, so
+    an RGB model trained from scratch learns motion classes in far fewer steps (docs/claim.md).
+    """
     depth_multiplier: float = Field(default=1.0, gt=0)
-    """Scales every width."""
+    """Width multiplier for all layers."""
     min_depth: Positive = 16
-    """Least number of channels of a layer, as slim's ``min_depth``."""
+    """Minimum number of channels per layer (TF-slim's ``min_depth``)."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
-    """Weight of a new batch in the running statistics; short runs need more."""
+    """BatchNorm momentum (PyTorch convention). Increase it for short runs."""
     batch_norm_eps: float = Field(default=1e-3, gt=0)
-    """ε of the batch normalizations."""
+    """BatchNorm epsilon."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -111,7 +123,7 @@ class InceptionOptions(NetworkOptions):
 
     @property
     def has_linear_head(self) -> bool:
-        """Its classifier is a convolution, whose output is averaged over time."""
+        """False: the classifier is a convolution whose output is averaged over time."""
         return False
 
     @property
@@ -119,12 +131,12 @@ class InceptionOptions(NetworkOptions):
         """See ``NetworkOptions``."""
         if not self.non_local:
             return INCEPTION_ENDPOINTS
-        *lower, first, second = INCEPTION_ENDPOINTS
-        return (*lower, "NonLocal_5b", first, "NonLocal_5c", second)
+        *lower, mixed_5b, mixed_5c = INCEPTION_ENDPOINTS
+        return (*lower, "NonLocal_5b", mixed_5b, "NonLocal_5c", mixed_5c)
 
     @property
     def imagenet(self) -> ImageNet | None:
-        """Inception v1; torchvision's normalizations have a scale, which TF-slim's lack."""
+        """Inception v1 weights. Unlike TF-slim's, torchvision's BatchNorm layers have a scale."""
         return ImageNet("torchvision/googlenet", {"norm_scale": True})
 
     @property
@@ -140,7 +152,7 @@ class InceptionOptions(NetworkOptions):
         """See ``NetworkOptions``."""
         layers = range(self.first_temporal_layer, self.last_temporal_layer + 1)
         separable = self.convolution == "separable"
-        # Every width of the papers is a multiple of 8.
+        # All widths in the papers are multiples of 8.
         widths = [max(int(width * self.depth_multiplier), self.min_depth) for width in range(16, 385, 8)]
         return {
             "convolution": self.convolution,
@@ -160,24 +172,24 @@ class InceptionOptions(NetworkOptions):
 
 
 class PredictedFlowOptions(NetworkOptions):
-    """S3D-G's temporal stream on flow that first layers predict (pipeline_lib/models/predicted_flow.py)."""
+    """Options for an S3D-G temporal stream on flow predicted from RGB (pipeline_lib/models/predicted_flow.py)."""
 
     endpoint: str = "MaxPool_3a_3x3"
-    """The flow predictor's last endpoint, "3A" in D3D."""
+    """Last backbone layer of the flow predictor ("3A" in D3D)."""
     decoder: Literal["simple", "spatial", "pwc"] = "pwc"
-    """The predictor's decoder: the Simple one in D3D's section 4.1, the PWC one in its section 5.6."""
+    """Flow decoder. D3D uses Simple in section 4.1 and PWC in section 5.6."""
     stem_kernel: Odd = 3
-    """Temporal window of both stems."""
+    """Temporal kernel size of both stems."""
     depth_multiplier: float = Field(default=1.0, gt=0)
-    """Scales every width of both."""
+    """Width multiplier for the predictor and the temporal stream."""
     min_depth: Positive = 16
-    """Least number of channels of a layer."""
+    """Minimum number of channels per layer."""
     norm_scale: bool = False
-    """Whether the normalizations of both have a scale, as a temporal stream from torchvision's 2D Inception v1 does."""
+    """Learn BatchNorm scales. Needed if the temporal stream was inflated from torchvision's Inception v1."""
     temporal_start: TemporalStart = "identity"
-    """What the k×1×1 convolutions of both do before training (see ``InceptionOptions``)."""
+    """Initialization of the k×1×1 convolutions. See ``InceptionOptions``."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
-    """Weight of a new batch in the running statistics."""
+    """BatchNorm momentum (PyTorch convention)."""
 
     @property
     def has_linear_head(self) -> bool:
@@ -191,7 +203,7 @@ class PredictedFlowOptions(NetworkOptions):
 
     @property
     def stream(self) -> InceptionOptions:
-        """Either S3D-G."""
+        """Options shared by the two S3D-G models."""
         return InceptionOptions(gates="branches", **self.model_dump(exclude={"endpoint", "decoder"}))
 
     @property
@@ -201,19 +213,19 @@ class PredictedFlowOptions(NetworkOptions):
 
     @property
     def trunk(self) -> tuple[NetworkOptions, str]:
-        """The temporal stream."""
+        """Options and modality of the temporal stream."""
         return self.stream, "flow"
 
 
 class _ResNetRelative(NetworkOptions):
-    """A network with the blocks of an image ResNet, from which it can start."""
+    """Base options for models that can be initialized from a 2D ResNet."""
 
     depth: Literal[18, 34, 50]
     width: Positive = 64
 
     @property
     def imagenet(self) -> ImageNet | None:
-        """The ResNet of the same depth."""
+        """Weights of the 2D ResNet with the same depth."""
         return ImageNet(f"torchvision/resnet{self.depth}")
 
     @property
@@ -223,24 +235,27 @@ class _ResNetRelative(NetworkOptions):
 
 
 class ResNetOptions(_ResNetRelative):
-    """R2D, f-R2D, MCx, rMCx, R3D, R(2+1)D (pipeline_lib/models/resnet3d.py)."""
+    """Options for R2D, f-R2D, MCx, rMCx, R3D and R(2+1)D (pipeline_lib/models/resnet3d.py)."""
 
     kinds: tuple[Kind, ...] = Field(default=("3d",) * 5, min_length=5, max_length=5)
-    """Convolutions of conv1, conv2_x … conv5_x."""
+    """Convolution type of conv1 and conv2_x … conv5_x."""
     depth: Literal[18, 34] = 18
     fold_time: bool = False
-    """R2D (R(2+1)D, section 3.1): the frames are channels of the first layer, after which there is no time axis."""
+    """Stack the frames as input channels, removing the time dimension (R2D; R(2+1)D, section 3.1)."""
     num_frames: Positive = 8
-    """Frames of a clip, for R2D only: its first layer is as wide as the clip is long."""
+    """Clip length. Only used by R2D, whose number of input channels depends on it."""
     width_rule: WidthRule = "per_convolution"
-    """M of the (2+1)D pairs: per convolution (R(2+1)D, section 3.5; add_conv in VMZ's
-    c2/lib/models/builder/video_model.py), or, as in torchvision, the first one's M for both of a block."""
+    """How to compute the midplanes M of (2+1)D convolutions.
+
+    ``per_convolution`` follows R(2+1)D, section 3.5 (``add_conv`` in VMZ's c2/lib/models/builder/video_model.py).
+    ``torchvision`` uses the first convolution's M for both convolutions of a block.
+    """
     width: Positive = 64
-    """Channels of the stem and conv2_x; the later groups double it. Less than 64 is for demonstrations."""
+    """Width of the stem and conv2_x, doubled in each later stage. Values below 64 are for demos."""
     batch_norm_momentum: float = Field(default=0.1, gt=0, le=1)
-    """Weight of a new batch in the running statistics."""
+    """BatchNorm momentum (PyTorch convention)."""
     batch_norm_eps: float = Field(default=1e-3, gt=0)
-    """ε of the batch normalizations: 1e-3 in VMZ (c2/lib/models/builder/video_model.py), 1e-5 in torchvision."""
+    """BatchNorm epsilon: 1e-3 in VMZ (c2/lib/models/builder/video_model.py), 1e-5 in torchvision."""
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -265,40 +280,50 @@ class ResNetOptions(_ResNetRelative):
 
 
 class SlowOptions(_ResNetRelative):
-    """SlowFast's Slow networks and MoDist's pathways (pipeline_lib/models/slow_resnet.py)."""
+    """Options for SlowFast's Slow-only models and MoDist's pathways (pipeline_lib/models/slow_resnet.py)."""
 
     depth: Literal[18, 34, 50] = 50
-    """18 and 34 have basic blocks, 50 bottlenecks."""
+    """Depths 18 and 34 use basic blocks, 50 uses bottleneck blocks."""
     stem_kernel: Odd = 1
-    """Temporal kernel of conv1: 5 in MoDist (section 3.3), 1 in PySlowFast."""
+    """Temporal kernel size of conv1: 5 in MoDist (section 3.3), 1 in PySlowFast."""
     stem_temporal_stride: Positive = 1
-    """2 in both pathways of MoDist's Table 1, 1 in PySlowFast."""
+    """Temporal stride of conv1: 2 in both MoDist pathways (Table 1), 1 in PySlowFast."""
     stem_start: StemStart = "random"
-    """With ``differences`` each filter of conv1 starts as the difference of two frames, so that an RGB network from
-    random weights first sees only what changes (docs/claim.md). Weights of a ``start`` replace either."""
+    """Initialization of conv1. Ignored when weights are loaded from ``start``.
+
+    ``differences`` initializes each filter as a difference of adjacent frames, so an RGB model trained from scratch
+    initially responds only to motion (docs/claim.md).
+    """
     temporal_kernels: tuple[Odd, Odd, Odd, Odd] = (1, 1, 3, 3)
-    """Temporal kernels of res2 … res5; 3 in res4 and res5 of both."""
+    """Temporal kernel sizes of res2 … res5. MoDist and PySlowFast both use 3 in res4 and res5."""
     width: Positive = 64
-    """Channels of conv1 and inside res2: 64, or 8 for the motion pathway (1/8, MoDist, section 3.3)."""
+    """Width of conv1 and inner width of res2: 64, or 8 for the motion pathway (MoDist, section 3.3)."""
     frames: Literal["clip", "stacked", "per_frame"] = "clip"
-    """``clip`` convolves over a clip. ``stacked`` reads the frames as channels of one image (MoDist's text: "stacking
-    16 motion frames"); ``per_frame`` runs the 2D network on each frame and averages (its Table 1's 1×7² kernels)."""
+    """How frames are processed.
+
+    ``clip`` convolves over time. ``stacked`` stacks frames as channels ("stacking 16 motion frames" in MoDist's text).
+    ``per_frame`` applies a 2D model to each frame and averages (the 1×7² kernels in MoDist's Table 1).
+    """
     num_frames: Positive = 16
-    """Clip length, for ``stacked`` only."""
+    """Clip length. Only used with ``stacked``."""
     num_hidden: int = Field(default=0, ge=0)
-    """Hidden layers of a projection head; 0 is a linear classifier."""
+    """Number of hidden layers in the head. 0 gives a linear classifier."""
     zero_init_final_norm: bool = True
-    """Whether the scale of each residual block's last batch normalization starts at 0, so that the block starts as its
-    shortcut: ``ZERO_INIT_FINAL_BN: True`` in MoDist's release (amazon-science/self-supervised-maclr, configs/UCF101)
-    and in PySlowFast's configs/Kinetics/SLOW_8x8_R50.yaml. Weights of a start replace it."""
+    """Zero-initialize the scale of each residual block's last BatchNorm. Ignored when loading from ``start``.
+
+    Matches ``ZERO_INIT_FINAL_BN: True`` in MoDist's release (amazon-science/self-supervised-maclr, configs/UCF101) and
+    PySlowFast's configs/Kinetics/SLOW_8x8_R50.yaml.
+    """
     dilated_res5: bool = False
-    """For detection: res5 keeps the grid of res4, 16 pixels a position instead of 32, and its 3×3 kernels have gaps of
-    one pixel instead, so that they see as much. The weights are those of the plain network (PySlowFast,
-    configs/AVA/SLOW_8x8_R50_SHORT.yaml: SPATIAL_STRIDES and SPATIAL_DILATIONS of 1 and 2)."""
+    """Replace the stride of res5 with dilation 2, for an output stride of 16 instead of 32. Used for detection.
+
+    Weights are compatible with the undilated model. See SPATIAL_STRIDES and SPATIAL_DILATIONS in PySlowFast's
+    configs/AVA/SLOW_8x8_R50_SHORT.yaml.
+    """
     batch_norm_momentum: float = Field(default=0.1, gt=0, le=1)
-    """Weight of a new batch in the running statistics."""
+    """BatchNorm momentum (PyTorch convention)."""
     batch_norm_eps: float = Field(default=1e-5, gt=0)
-    """ε of the batch normalizations."""
+    """BatchNorm epsilon."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -315,7 +340,7 @@ class SlowOptions(_ResNetRelative):
 
     @property
     def has_linear_head(self) -> bool:
-        """Without hidden layers."""
+        """True if the head has no hidden layers."""
         return self.num_hidden == 0
 
     @property
@@ -341,20 +366,20 @@ class SlowOptions(_ResNetRelative):
 
 
 class MViTOptions(NetworkOptions):
-    """MViTv2 (pipeline_lib/models/mvit.py)."""
+    """Options for MViTv2 (pipeline_lib/models/mvit.py)."""
 
     depths: tuple[Positive, ...] = Field(default=(1, 2, 11, 2), min_length=1)
-    """Blocks of each stage; two blocks or more in all."""
+    """Number of blocks per stage, at least two in total."""
     width: Positive = 96
-    """Channels of the first stage, a multiple of ``num_heads``; each later stage doubles them."""
+    """Embedding dimension of the first stage, doubled in each later stage. Must be divisible by ``num_heads``."""
     num_heads: Positive = 1
-    """Attention heads of the first stage; each later stage doubles them."""
+    """Number of attention heads in the first stage, doubled in each later stage."""
     num_frames: int = Field(default=16, ge=2, multiple_of=2)
-    """Frames of a clip: the tables of relative positions are made for them."""
+    """Clip length. Fixed, because it sets the size of the relative position embeddings."""
     side: Positive = 224
-    """Height and width of a clip in pixels, a multiple of 4 · 2^(stages − 1)."""
+    """Input height and width in pixels. Must be a multiple of 4 · 2^(stages − 1)."""
     stochastic_depth: float = Field(default=0.2, ge=0, lt=1)
-    """Probability of leaving out the last block in training; it grows linearly from 0."""
+    """Stochastic depth rate of the last block. It increases linearly from 0 at the first block."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -362,16 +387,16 @@ class MViTOptions(NetworkOptions):
             raise ValueError(f"depths: {list(self.depths)} has fewer than two blocks")
         if self.width % self.num_heads:
             raise ValueError(f"width: {self.width} is no multiple of num_heads, {self.num_heads}")
-        # A patch has 4×4 pixels; every later stage halves the grid.
-        coarsest = 4 * 2 ** (len(self.depths) - 1)
-        if self.side % coarsest:
-            raise ValueError(f"side: {self.side} is no multiple of {coarsest}")
+        # Patches are 4×4 pixels and each later stage halves the resolution.
+        output_stride = 4 * 2 ** (len(self.depths) - 1)
+        if self.side % output_stride:
+            raise ValueError(f"side: {self.side} is no multiple of {output_stride}")
         return self
 
     @property
     def endpoints(self) -> tuple[str, ...]:
         """See ``NetworkOptions``."""
-        return ("conv_proj", *(f"blocks.{number}" for number in range(sum(self.depths))))
+        return ("conv_proj", *(f"blocks.{i}" for i in range(sum(self.depths))))
 
     @property
     def clip_frames(self) -> int | None:
@@ -390,18 +415,18 @@ class MViTOptions(NetworkOptions):
 
 
 class SwinOptions(NetworkOptions):
-    """Video Swin Transformers on patches of 2×4×4 (pipeline_lib/models/swin3d.py)."""
+    """Options for Video Swin Transformer with 2×4×4 patches (pipeline_lib/models/swin3d.py)."""
 
     depths: tuple[Positive, ...] = Field(default=(2, 2, 6, 2), min_length=1)
-    """Blocks of each stage; two blocks or more in all."""
+    """Number of blocks per stage, at least two in total."""
     width: Positive = 96
-    """Channels of the first stage; each later stage doubles them."""
+    """Embedding dimension of the first stage, doubled in each later stage."""
     num_heads: tuple[Positive, ...] = (3, 6, 12, 24)
-    """Attention heads of each stage; they divide its channels."""
+    """Number of attention heads per stage. Must divide the stage's embedding dimension."""
     window: tuple[Positive, Positive, Positive] = (8, 7, 7)
-    """Patches over (T, H, W) that see each other."""
+    """Attention window size (T, H, W) in patches."""
     stochastic_depth: float = Field(default=0.1, ge=0, lt=1)
-    """Probability of leaving out the last block in training; it grows linearly from 0."""
+    """Stochastic depth rate of the last block. It increases linearly from 0 at the first block."""
 
     @model_validator(mode="after")
     def _parts_fit(self) -> Self:
@@ -415,7 +440,7 @@ class SwinOptions(NetworkOptions):
     @property
     def endpoints(self) -> tuple[str, ...]:
         """See ``NetworkOptions``."""
-        return ("patch_embed", *(f"features.{number}" for number in range(2 * len(self.depths) - 1)))
+        return ("patch_embed", *(f"features.{i}" for i in range(2 * len(self.depths) - 1)))
 
     @property
     def shapes(self) -> dict[str, Any]:

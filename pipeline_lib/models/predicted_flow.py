@@ -1,6 +1,6 @@
-"""A temporal stream on flow that the first layers of a 3D CNN predict from RGB, trained end to end.
+"""Temporal stream on flow predicted from RGB by the early layers of a 3D CNN, trained end to end.
 
-D3D, section 4.1, "Flow as a Learnable Input Representation"; Table 6, "S3D-G with 3D CNN flow".
+See D3D, section 4.1 ("Flow as a Learnable Input Representation") and Table 6 ("S3D-G with 3D CNN flow").
 """
 
 from typing import Any, Literal
@@ -17,20 +17,17 @@ from pipeline_lib.models.network import LOGITS, ClipInput, StagedNetwork
 from pipeline_lib.models.options import PredictedFlowOptions
 
 PREDICTION, RESAMPLED = "predicted_flow", "resampled_flow"
-# If (sin θ, cos θ) is shorter than this, the direction is uncertain, and the flow fades to 0.
+# If the norm of (sin θ, cos θ) is below this, the direction is unreliable and the flow fades to 0.
 SHORTEST = 1e-2
 
 
 class FlowFromFirstLayers(nn.Module):
-    """The layers of a network up to an endpoint, and a decoder on it.
+    """Flow predictor: a backbone truncated at an endpoint, followed by a flow decoder.
 
-    Args:
-        network: the layers after the endpoint are left out.
-        endpoint: "3A" in the paper.
-        kind: of the decoder: the "Simple" one in section 4.1, the "PWC" one in section 5.6.
+    D3D truncates at "3A" and uses the Simple decoder in section 4.1 and the PWC decoder in section 5.6.
 
     Raises:
-        UserError: no such endpoint.
+        UserError: If the endpoint is unknown or is ``logits``.
     """
 
     def __init__(self, network: StagedNetwork, endpoint: str, kind: Literal["simple", "spatial", "pwc"]) -> None:
@@ -43,7 +40,7 @@ class FlowFromFirstLayers(nn.Module):
         self.layers = nn.ModuleDict({name: network.stages[name] for name in names[: names.index(endpoint) + 1]})
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
-        """(B, 3, T', H', W'): magnitude in units of the bound, sin θ, cos θ."""
+        """Predict (magnitude, sin θ, cos θ), shape (B, 3, T', H', W'), with the magnitude in units of the bound."""
         x = clip_BCTHW
         for layer in self.layers.values():
             x = layer(x)
@@ -52,62 +49,54 @@ class FlowFromFirstLayers(nn.Module):
 
 
 class Resampling(nn.Module):
-    """(magnitude, sin θ, cos θ) on a coarse grid → (u, v) on the clip's grid, which the temporal stream expects.
-
-    Args:
-        factors: how much finer the clip's grid is, over (T, H, W).
-    """
+    """Convert coarse (magnitude, sin θ, cos θ) to (u, v) at input resolution, upsampling (T, H, W) by ``factors``."""
 
     def __init__(self, factors: tuple[int, int, int]) -> None:
         super().__init__()
         self.factors = tuple(float(factor) for factor in factors)
 
     def forward(self, polar_B3THW: Tensor) -> Tensor:
-        """(B, 2, T, H, W), trilinear, in [-1, 1]."""
+        """Return trilinearly upsampled flow (B, 2, T, H, W), clamped to [-1, 1]."""
         magnitude, sine, cosine = polar_B3THW.unbind(1)
         scale = magnitude * torch.rsqrt(sine.square() + cosine.square() + SHORTEST**2)
         flow = torch.stack([scale * cosine, scale * sine], 1)
-        finer = F.interpolate(flow, scale_factor=self.factors, mode="trilinear", align_corners=False)
-        return finer.clamp(-1.0, 1.0)
+        upsampled = F.interpolate(flow, scale_factor=self.factors, mode="trilinear", align_corners=False)
+        return upsampled.clamp(-1.0, 1.0)
 
 
 def _factors(network: StagedNetwork, endpoint: str) -> tuple[int, int, int]:
-    """How much coarser an endpoint is than the clip, over (T, H, W)."""
+    """Return the endpoint's output stride over (T, H, W)."""
     num_frames, side = 64, 224
     _, t, h, w = network.endpoint_shapes([endpoint], num_frames, side)[endpoint]
     return num_frames // t, side // h, side // w
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build S3D-G's temporal stream on flow that another S3D-G's first layers predict.
+    """Build an S3D-G temporal stream on flow predicted by the early layers of a second S3D-G.
 
-    Its stages are ``predicted_flow`` (for a flow loss), ``resampled_flow``, and those of the temporal stream under
-    their own names, so that it can start from a trained temporal stream.
-
-    Args:
-        num_classes: width of the logits, ≥ 1.
-        in_channels: 3 for RGB, 2 for flow.
-        options: see ``PredictedFlowOptions``.
+    The stages are ``predicted_flow`` (for a flow loss), ``resampled_flow`` and those of the temporal stream. The latter
+    keep their names, so a trained temporal stream's weights can be loaded. See ``PredictedFlowOptions`` for
+    ``options``.
 
     Raises:
-        UserError: an option is unknown or out of its range.
+        UserError: If an option is unknown or out of range.
     """
-    given = parsed(PredictedFlowOptions, options, "model.options")
+    config = parsed(PredictedFlowOptions, options, "model.options")
 
     def stream(num_channels: int) -> StagedNetwork:
-        return inception3d.build(num_classes, num_channels, **given.stream.model_dump())
+        return inception3d.build(num_classes, num_channels, **config.stream.model_dump())
 
     temporal = stream(2)
     with torch.device("meta"):
-        shadow = stream(in_channels)
-    predictor = FlowFromFirstLayers(stream(in_channels), given.endpoint, given.decoder)
-    stages = {PREDICTION: predictor, RESAMPLED: Resampling(_factors(shadow, given.endpoint))}
+        meta_model = stream(in_channels)
+    predictor = FlowFromFirstLayers(stream(in_channels), config.endpoint, config.decoder)
+    stages = {PREDICTION: predictor, RESAMPLED: Resampling(_factors(meta_model, config.endpoint))}
     network = StagedNetwork(
         {**stages, **temporal.stages},  # type: ignore[dict-item]
         temporal.head,
         ClipInput(in_channels),
         num_classes,
     )
-    # The temporal stream that it starts from saw flow, so its normalization does not apply to these RGB clips.
+    # A pretrained temporal stream's input normalization is for flow and does not apply to RGB.
     network.added_parts = (f"stages.{PREDICTION}.", "input_scale", "input_shift")
     return network

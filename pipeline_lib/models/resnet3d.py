@@ -1,10 +1,9 @@
-"""The ResNet-3D family of R(2+1)D's paper: R2D, f-R2D, MCx, rMCx, R3D, R(2+1)D at 18 and 34 layers, from one table.
+"""Video ResNets from the R(2+1)D paper: R2D, f-R2D, MCx, rMCx, R3D and R(2+1)D, with 18 or 34 layers.
 
-What varies is the kind of the convolutions per group (Figure 1). Blocks, widths and strides are Table 1's: the stem
-strides over space only; conv3_1, conv4_1 and conv5_1 stride over space, and over time where the group convolves
-over time (section 4.1: with 2D convolutions "downsampling becomes only spatial"). The widths of (2+1)D pairs and the
-constants of batch normalization (ε 10⁻³, a new batch's weight 0.1, Caffe2's momentum 0.9) are those of the authors'
-release (facebookresearch/VMZ, c2/lib/models/builder/video_model.py).
+The variants differ in the convolution type of each stage (Figure 1). Blocks, widths and strides follow Table 1. The
+stem has a spatial stride only. conv3_1, conv4_1 and conv5_1 downsample spatially, and also temporally unless the stage
+is 2D (section 4.1: "downsampling becomes only spatial"). The (2+1)D midplanes and the BatchNorm settings (eps 1e-3,
+momentum 0.1, i.e. 0.9 in Caffe2) follow the official code (facebookresearch/VMZ, c2/lib/models/builder/video_model.py).
 """
 
 from typing import Any
@@ -19,28 +18,20 @@ from pipeline_lib.models.options import Kind, ResNetOptions, WidthRule
 BLOCKS = {18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 WIDTHS = (64, 128, 256, 512)
 GROUPS = ("conv1", "conv2_x", "conv3_x", "conv4_x", "conv5_x")
-# Width between the stem's 1×7×7 and 3×1×1; the formula would give 83 (facebookresearch/VMZ, torchvision).
+# Midplanes between the stem's 1×7×7 and 3×1×1, as in facebookresearch/VMZ and torchvision. The formula would give 83.
 STEM_MIDDLE = 45
 
 
 def middle_width(in_channels: int, out_channels: int, t: int = 3, d: int = 3) -> int:
-    """M of section 3.5: the (2+1)D pair then has about as many weights as the t×d×d convolution that it replaces."""
+    """Return the midplanes M at which a (2+1)D pair has about as many parameters as a t×d×d conv (section 3.5)."""
     return (t * d * d * in_channels * out_channels) // (d * d * in_channels + t * out_channels)
 
 
 class Convolution(nn.Module):
-    """A 2D, 3D or (2+1)D convolution with its normalizations; between the (2+1)D halves lies a ReLU (section 3.5).
+    """A 2D, 3D or (2+1)D convolution with BatchNorm. (2+1)D has a ReLU between its two halves (section 3.5).
 
-    Args:
-        in_channels: channels of the input.
-        out_channels: channels of the output.
-        kernel: side of the spatial window; the temporal one is 3, or 1 for ``2d``.
-        stride: (T, H, W); the temporal part must be 1 for ``2d``.
-        kind: what varies.
-        middle: M, for ``2plus1d``.
-        activation: whether a ReLU follows.
-        eps: ε of the normalizations.
-        momentum: weight of a new batch in their running statistics.
+    ``kernel`` is the spatial kernel size; the temporal size is 3, or 1 for ``2d``. ``stride`` is (T, H, W), and its
+    temporal part must be 1 for ``2d``. ``middle`` is the midplanes M for ``2plus1d``. ``activation`` adds a final ReLU.
     """
 
     def __init__(
@@ -81,13 +72,13 @@ class Convolution(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = self.spatial(x)
         return x if self.temporal is None else self.temporal(x)
 
 
 class BasicBlock(nn.Module):
-    """relu(x + F(x)) with two convolutions (R(2+1)D, equation 1); the shortcut projects where the shape changes."""
+    """Residual block relu(x + F(x)) (R(2+1)D, equation 1), with a projection shortcut if the shape changes."""
 
     def __init__(
         self,
@@ -101,9 +92,9 @@ class BasicBlock(nn.Module):
         momentum: float,
     ) -> None:
         super().__init__()
-        first = middle_width(in_channels, out_channels)
-        # torchvision gives both convolutions the first one's M; the paper's formula gives each its own.
-        second = first if width_rule == "torchvision" else middle_width(out_channels, out_channels)
+        midplanes1 = middle_width(in_channels, out_channels)
+        # torchvision reuses the first convolution's M. The paper computes M for each convolution.
+        midplanes2 = midplanes1 if width_rule == "torchvision" else middle_width(out_channels, out_channels)
 
         def convolution(c_in: int, step: Triple, middle: int, activation: bool) -> Convolution:
             return Convolution(
@@ -118,9 +109,9 @@ class BasicBlock(nn.Module):
                 momentum=momentum,
             )
 
-        self.conv1 = convolution(in_channels, stride, first, True)
-        self.conv2 = convolution(out_channels, (1, 1, 1), second, False)
-        projects = in_channels != out_channels or stride != (1, 1, 1)
+        self.conv1 = convolution(in_channels, stride, midplanes1, True)
+        self.conv2 = convolution(out_channels, (1, 1, 1), midplanes2, False)
+        needs_projection = in_channels != out_channels or stride != (1, 1, 1)
         self.shortcut = (
             ConvNorm(
                 in_channels,
@@ -130,49 +121,43 @@ class BasicBlock(nn.Module):
                 norm=batch_norm(out_channels, eps=eps, momentum=momentum),
                 activation=False,
             )
-            if projects
+            if needs_projection
             else None
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the block to features of shape (B, C, T, H, W)."""
         residual = x if self.shortcut is None else self.shortcut(x)
         out: Tensor = self.conv2(self.conv1(x))
         return out.add_(residual).relu_()
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build a member of the family.
+    """Build a video ResNet with endpoints conv1 and conv2_x … conv5_x (Table 1).
 
-    Args:
-        num_classes: width of the logits, ≥ 1.
-        in_channels: 3 for RGB, 2 for flow.
-        options: see ``ResNetOptions``.
-
-    Returns:
-        The network; its endpoints are Table 1's conv1, conv2_x … conv5_x.
+    ``in_channels`` is 3 for RGB and 2 for flow. See ``ResNetOptions`` for ``options``.
 
     Raises:
-        UserError: an option is unknown or out of its range.
+        UserError: If an option is unknown or out of range.
     """
-    given = parsed(ResNetOptions, options, "model.options")
-    channels = in_channels * given.num_frames if given.fold_time else in_channels
+    config = parsed(ResNetOptions, options, "model.options")
+    channels = in_channels * config.num_frames if config.fold_time else in_channels
     stages: dict[str, nn.Module] = {
         "conv1": Convolution(
             channels,
-            given.width,
+            config.width,
             7,
             (1, 2, 2),
-            kind=given.kinds[0],
-            middle=max(STEM_MIDDLE * given.width // 64, 1),
+            kind=config.kinds[0],
+            middle=max(STEM_MIDDLE * config.width // 64, 1),
             activation=True,
-            eps=given.batch_norm_eps,
-            momentum=given.batch_norm_momentum,
+            eps=config.batch_norm_eps,
+            momentum=config.batch_norm_momentum,
         )
     }
-    channels = given.width
-    for index, (kind, num_blocks) in enumerate(zip(given.kinds[1:], BLOCKS[given.depth], strict=True)):
-        out_channels = WIDTHS[index] * given.width // 64
+    channels = config.width
+    for index, (kind, num_blocks) in enumerate(zip(config.kinds[1:], BLOCKS[config.depth], strict=True)):
+        out_channels = WIDTHS[index] * config.width // 64
         step = 1 if index == 0 else 2
         stride = (1 if kind == "2d" else step, step, step)
         blocks: list[nn.Module] = []
@@ -183,9 +168,9 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
                     out_channels,
                     stride,
                     kind=kind,
-                    width_rule=given.width_rule,
-                    eps=given.batch_norm_eps,
-                    momentum=given.batch_norm_momentum,
+                    width_rule=config.width_rule,
+                    eps=config.batch_norm_eps,
+                    momentum=config.batch_norm_momentum,
                 )
             )
             channels, stride = out_channels, (1, 1, 1)
@@ -193,8 +178,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     he_initialize(stages.values())
     return StagedNetwork(
         stages,
-        PooledHead(channels, num_classes, given.dropout or 0.0),
-        ClipInput(in_channels, given.num_frames if given.fold_time else None),
+        PooledHead(channels, num_classes, config.dropout or 0.0),
+        ClipInput(in_channels, config.num_frames if config.fold_time else None),
         num_classes,
-        folds_time=given.fold_time,
+        folds_time=config.fold_time,
     )

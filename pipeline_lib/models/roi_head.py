@@ -1,9 +1,9 @@
-"""The head of an action detector: from a network's features and boxes to what the people in them do.
+"""RoI head for action detection: classifies the actions in person boxes.
 
-MoDist (section 4.4) detects as SlowFast does (Feichtenhofer et al. 2019, section 5): boxes come from elsewhere,
-RoIAlign takes each one's features from the last stage, they are max-pooled over space, and a linear layer classifies
-them. PySlowFast's ``ResNetRoIHead`` (slowfast/models/head_helper.py) has the details: the mean over time first, 7×7
-cells, scale 1/stride, ``sampling_ratio`` 0, aligned, dropout, weights with a standard deviation of 0.01.
+MoDist (section 4.4) follows SlowFast (Feichtenhofer et al. 2019, section 5): RoIAlign extracts last-stage features for
+precomputed boxes, followed by spatial max pooling and a linear classifier. Details follow PySlowFast's
+``ResNetRoIHead`` (slowfast/models/head_helper.py): temporal average pooling first, 7×7 output, spatial scale 1/stride,
+``sampling_ratio`` 0, aligned, dropout, and normal init with std 0.01.
 """
 
 import torch
@@ -14,43 +14,34 @@ from pipeline_lib.configuration.detectors import Detection
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.models.network import VideoNetwork
 
-# Large enough that every endpoint has several positions.
+# Input size for inferring strides, large enough that no feature map collapses to 1×1.
 _SIDE = 256
 
 
 def box_scores(logits: Tensor, settings: Detection, num_classes: int) -> Tensor:
-    """Probabilities (N, C) of a head's logits; with ``sigmoid`` each class has its own."""
+    """Convert logits to class probabilities (N, C) with a sigmoid, or with a softmax and dropping the background."""
     if settings.activation == "sigmoid":
         return logits.sigmoid()
     return logits.softmax(dim=1)[:, :num_classes]
 
 
 def recognized(scores: Tensor, targets: Tensor) -> Tensor:
-    """Whether the most probable class of each box is one of its labels, float32 (N,).
+    """Return whether each box's top-1 class is among its labels, as float32 (N,).
 
-    Of somebody who does nothing that has a class: whether no class has a probability of one half or more.
-
-    Args:
-        scores: probabilities (N, C).
-        targets: (N, C), 1 for what somebody does.
+    ``scores`` are probabilities (N, C) and ``targets`` are multi-hot (N, C). A box without labels is correct if all its
+    scores are below 0.5.
     """
-    highest, best = scores.max(dim=1)
-    right = targets.gather(1, best[:, None])[:, 0] > 0
-    return torch.where(targets.any(dim=1), right, highest < 0.5).float()
+    top_score, top_class = scores.max(dim=1)
+    correct = targets.gather(1, top_class[:, None])[:, 0] > 0
+    return torch.where(targets.any(dim=1), correct, top_score < 0.5).float()
 
 
 class RoIHead(nn.Module):
-    """Classifies boxes by the features at an endpoint.
-
-    Args:
-        network: whose features it reads.
-        settings: endpoint, pooling and activation.
-        num_classes: C.
-        dropout: probability of dropping a feature, in [0, 1).
+    """Head that classifies boxes from the features at one endpoint.
 
     Attributes:
-        endpoint: name of the activation that it reads.
-        stride: pixels of the clip between two positions of it.
+        endpoint: Name of the input layer.
+        stride: Spatial stride of that layer in input pixels.
     """
 
     def __init__(self, network: VideoNetwork, settings: Detection, num_classes: int, dropout: float) -> None:
@@ -60,53 +51,55 @@ class RoIHead(nn.Module):
         channels, _, height, _ = network.endpoint_shapes([self.endpoint], side=side)[self.endpoint]
         self.stride = round(side / height)
         self.dropout = nn.Dropout(dropout)
-        # A softmax needs a class for those who do nothing; it is the last one.
+        # Softmax needs an extra background class, which comes last.
         self.fc = nn.Linear(channels, num_classes + (settings.activation == "softmax"))
         nn.init.normal_(self.fc.weight, std=0.01)
         nn.init.zeros_(self.fc.bias)
 
     def cells(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> Tensor:
-        """The features in each box after pooling over time, float32 (N, C, pool_size, pool_size)."""
+        """Apply temporal pooling and RoIAlign, returning float32 (N, C, pool_size, pool_size)."""
         features = features_BCTHW.float()
         pooled = features.mean(dim=2) if self.settings.temporal_pool == "mean" else features.amax(dim=2)
         size = self.settings.pool_size
-        cells: Tensor = roi_align(pooled, boxes_N5.float(), size, 1.0 / self.stride, aligned=self.settings.aligned)
-        return cells
+        roi_features: Tensor = roi_align(
+            pooled, boxes_N5.float(), size, 1.0 / self.stride, aligned=self.settings.aligned
+        )
+        return roi_features
 
     def forward(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> Tensor:
-        """Logits of boxes, float32.
+        """Classify boxes.
 
         Args:
-            features_BCTHW: at the endpoint.
-            boxes_N5: number of the clip, x1, y1, x2, y2 in pixels of the clip.
+            features_BCTHW: Features at the endpoint.
+            boxes_N5: Rows of (batch index, x1, y1, x2, y2) in input pixels.
 
         Returns:
-            (N, C); with ``softmax`` (N, C + 1).
+            float32 logits (N, C), or (N, C + 1) with ``softmax``.
         """
-        # In float32 throughout, because RoIAlign's coordinates and its sums lose too much in bfloat16.
+        # RoIAlign's coordinates and sums lose too much precision in bfloat16.
         with torch.autocast(features_BCTHW.device.type, enabled=False):
             logits: Tensor = self.fc(self.dropout(self.cells(features_BCTHW, boxes_N5).amax(dim=(2, 3))))
         return logits
 
     def detect(self, features_BCTHW: Tensor, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[Tensor]:
-        """What ``detect`` of ``region_proposals`` returns, from the features at the endpoint."""
+        """Return class probabilities (N, C) for each clip's boxes. See ``region_proposals.detect``."""
         scores = box_scores(self(features_BCTHW, boxes_N5), self.settings, self.num_classes)
         return list(torch.split(scores, boxes_per_clip(boxes_N5, len(clip_BCTHW))))
 
 
 def head_of(network: nn.Module) -> RoIHead:
-    """The head of a detector."""
+    """Return a detector's RoI head."""
     head = network.ending
     assert isinstance(head, RoIHead)
     return head
 
 
 def boxes_per_clip(boxes_N5: Tensor, num_clips: int) -> list[int]:
-    """How many boxes each clip of a batch has."""
+    """Count the boxes of each clip in a batch."""
     return torch.bincount(boxes_N5[:, 0].long().cpu(), minlength=num_clips).tolist()
 
 
 def complete(network: VideoNetwork, specification: TrainingSpecification) -> None:
-    """Give a network the head that its training had; see ``ObjectiveSettings.ending``."""
+    """Attach the RoI head used in training. See ``ObjectiveSettings.ending``."""
     assert isinstance(specification.objective, Detection)
     network.ending = RoIHead(network, specification.objective, network.num_classes, specification.recipe.dropout)

@@ -1,7 +1,7 @@
-"""Slow-only ResNets: MoDist's visual and motion pathways (MoDist, Table 1) and PySlowFast's Slow-R50, from one table.
+"""Slow-only ResNets: MoDist's visual and motion pathways (MoDist, Table 1) and PySlowFast's Slow-R50.
 
-What varies: the stem's temporal kernel and stride, the temporal kernel per group, the width, the depth, and whether
-the motion pathway reads its frames stacked or one by one.
+The variants differ in temporal kernel sizes, stem stride, width, depth, and whether the motion pathway stacks its
+frames or processes them independently.
 """
 
 import math
@@ -26,21 +26,11 @@ EXPANSION = {18: 1, 34: 1, 50: 4}
 
 
 class ResidualBlock(nn.Module):
-    """A bottleneck (T×1×1, 1×3×3, 1×1×1) or a basic block (T×3×3, 1×3×3), as PySlowFast's ``resnet_helper.py``.
+    """Bottleneck (T×1×1, 1×3×3, 1×1×1) or basic (T×3×3, 1×3×3) block, as in PySlowFast's ``resnet_helper.py``.
 
-    The spatial stride lies on the bottleneck's 1×3×3 and on the basic block's first convolution.
-
-    Args:
-        in_channels: channels of the input.
-        inner: channels inside.
-        out_channels: channels of the output.
-        temporal_kernel: T, odd.
-        stride: spatial stride.
-        bottleneck: which of the two blocks.
-        zero_init_final_norm: whether the scale of the last normalization starts at 0 (``transform_final_bn`` there).
-        eps: ε of the normalizations.
-        momentum: weight of a new batch in their running statistics.
-        dilation: pixels between the taps of the 3×3 kernels.
+    T is ``temporal_kernel`` and must be odd. ``stride`` is spatial and applies to the bottleneck's 1×3×3 or the basic
+    block's first convolution. ``dilation`` applies to the 3×3 kernels. ``zero_init_final_norm`` zeroes the scale of the
+    last BatchNorm (PySlowFast's ``transform_final_bn``).
     """
 
     def __init__(
@@ -76,11 +66,11 @@ class ResidualBlock(nn.Module):
         last = self.b if self.c is None else self.c
         if zero_init_final_norm and last.norm is not None:
             nn.init.zeros_(last.norm.weight)
-        projects = in_channels != out_channels or stride != 1
-        self.shortcut = unit(in_channels, out_channels, (1, 1, 1), stride, False) if projects else None
+        needs_projection = in_channels != out_channels or stride != 1
+        self.shortcut = unit(in_channels, out_channels, (1, 1, 1), stride, False) if needs_projection else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Transform (B, C, T, H, W)."""
+        """Apply the block to features of shape (B, C, T, H, W)."""
         residual = x if self.shortcut is None else self.shortcut(x)
         out: Tensor = self.b(self.a(x))
         if self.c is not None:
@@ -89,33 +79,27 @@ class ResidualBlock(nn.Module):
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build a visual or a motion pathway.
+    """Build a visual or motion pathway with endpoints conv1, pool1 and res2 … res5.
 
-    Args:
-        num_classes: width of the logits, ≥ 1.
-        in_channels: 3 for RGB, 2 for flow.
-        options: see ``SlowOptions``.
-
-    Returns:
-        The network; its endpoints are conv1, pool1, res2 … res5.
+    ``in_channels`` is 3 for RGB and 2 for flow. See ``SlowOptions`` for ``options``.
 
     Raises:
-        UserError: an option is unknown or out of its range.
+        UserError: If an option is unknown or out of range.
     """
-    given = parsed(SlowOptions, options, "model.options")
-    stacked = given.frames == "stacked"
-    norm = batch_norm(given.width, eps=given.batch_norm_eps, momentum=given.batch_norm_momentum)
-    stem_channels = in_channels * given.num_frames if stacked else in_channels
-    kernel = (given.stem_kernel, 7, 7)
-    stem = ConvNorm(stem_channels, given.width, kernel, (given.stem_temporal_stride, 2, 2), norm=norm)
+    config = parsed(SlowOptions, options, "model.options")
+    stacked = config.frames == "stacked"
+    norm = batch_norm(config.width, eps=config.batch_norm_eps, momentum=config.batch_norm_momentum)
+    stem_channels = in_channels * config.num_frames if stacked else in_channels
+    kernel = (config.stem_kernel, 7, 7)
+    stem = ConvNorm(stem_channels, config.width, kernel, (config.stem_temporal_stride, 2, 2), norm=norm)
     stages: dict[str, nn.Module] = {"conv1": stem, "pool1": PaddedMaxPool3d((1, 3, 3), (1, 2, 2))}
-    channels = given.width
+    channels = config.width
     for index, (num_blocks, temporal_kernel) in enumerate(
-        zip(BLOCKS[given.depth], given.temporal_kernels, strict=True)
+        zip(BLOCKS[config.depth], config.temporal_kernels, strict=True)
     ):
-        inner = given.width * 2**index
-        out_channels = inner * EXPANSION[given.depth]
-        is_dilated = given.dilated_res5 and index == 3
+        inner = config.width * 2**index
+        out_channels = inner * EXPANSION[config.depth]
+        is_dilated = config.dilated_res5 and index == 3
         blocks: list[nn.Module] = []
         for block in range(num_blocks):
             blocks.append(
@@ -125,23 +109,24 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
                     out_channels,
                     temporal_kernel,
                     2 if block == 0 and index > 0 and not is_dilated else 1,
-                    bottleneck=given.depth == 50,
-                    zero_init_final_norm=given.zero_init_final_norm,
-                    eps=given.batch_norm_eps,
-                    momentum=given.batch_norm_momentum,
+                    bottleneck=config.depth == 50,
+                    zero_init_final_norm=config.zero_init_final_norm,
+                    eps=config.batch_norm_eps,
+                    momentum=config.batch_norm_momentum,
                     dilation=2 if is_dilated else 1,
                 )
             )
             channels = out_channels
         stages[f"res{index + 2}"] = nn.Sequential(*blocks)
     he_initialize(stages.values())
-    if given.stem_start == "differences":
-        # The gain undoes He's σ. With stride 2 this tap and the next never meet the padding of a clip of even length.
-        start_as_differences(stem.conv.weight, given.stem_kernel // 2, math.sqrt(given.width * math.prod(kernel) / 2))
+    if config.stem_start == "differences":
+        # The gain cancels the Kaiming std. With stride 2, this tap and the next never read padding on even-length
+        # clips.
+        start_as_differences(stem.conv.weight, config.stem_kernel // 2, math.sqrt(config.width * math.prod(kernel) / 2))
     return StagedNetwork(
         stages,
-        PooledHead(channels, num_classes, given.dropout or 0.0, given.num_hidden),
-        ClipInput(in_channels, given.num_frames if stacked else None),
+        PooledHead(channels, num_classes, config.dropout or 0.0, config.num_hidden),
+        ClipInput(in_channels, config.num_frames if stacked else None),
         num_classes,
         folds_time=stacked,
     )

@@ -1,4 +1,4 @@
-"""Video Swin Transformer, torchvision's own network (Liu et al., "Video Swin Transformer", CVPR 2022)."""
+"""Wrapper for torchvision's Video Swin Transformer (Liu et al., "Video Swin Transformer", CVPR 2022)."""
 
 from functools import partial
 from typing import Any
@@ -12,37 +12,31 @@ from pipeline_lib.models.options import SwinOptions
 
 
 def channels_first(x_BTHWC: Tensor) -> Tensor:
-    """(B, T, H, W, C) → (B, C, T, H, W)."""
+    """Permute (B, T, H, W, C) to (B, C, T, H, W)."""
     return x_BTHWC.permute(0, 4, 1, 2, 3)
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwork:
-    """Build a Video Swin Transformer on patches of 2×4×4.
+    """Build a Video Swin Transformer with 2×4×4 patches.
 
-    Args:
-        num_classes: width of the logits, ≥ 1.
-        in_channels: 3 for RGB, 2 for flow.
-        options: see ``SwinOptions``.
-
-    Returns:
-        The network; its endpoints are ``patch_embed`` and ``features.0`` … : the stages (even) and the mergings of
-        2×2 patches between them (odd).
+    The endpoints are ``patch_embed`` and ``features.N``, where even N are stages and odd N are 2×2 patch merging
+    layers. ``in_channels`` is 3 for RGB and 2 for flow. See ``SwinOptions`` for ``options``.
 
     Raises:
-        UserError: an option is unknown or out of its range.
+        UserError: If an option is unknown or out of range.
     """
-    given = parsed(SwinOptions, options, "model.options")
+    config = parsed(SwinOptions, options, "model.options")
     body = SwinTransformer3d(
         patch_size=[2, 4, 4],
-        embed_dim=given.width,
-        depths=list(given.depths),
-        num_heads=list(given.num_heads),
-        window_size=list(given.window),
-        stochastic_depth_prob=given.stochastic_depth,
+        embed_dim=config.width,
+        depths=list(config.depths),
+        num_heads=list(config.num_heads),
+        window_size=list(config.window),
+        stochastic_depth_prob=config.stochastic_depth,
         num_classes=1,
         patch_embed=partial(PatchEmbed3d, in_channels=in_channels),
     )
     body.head = nn.Identity()  # type: ignore[assignment]
-    names = ["patch_embed", *(f"features.{at}" for at in range(len(body.features)))]
-    head = PooledHead(body.num_features, num_classes, given.dropout or 0.0, std=0.02)
+    names = ["patch_embed", *(f"features.{i}" for i in range(len(body.features)))]
+    head = PooledHead(body.num_features, num_classes, config.dropout or 0.0, std=0.02)
     return HookedNetwork(body, head, dict.fromkeys(names, channels_first), ClipInput(in_channels), num_classes)

@@ -1,4 +1,4 @@
-"""Two networks of one kind, one on RGB and one on flow, joined at their features."""
+"""Two-stream model that fuses RGB and flow features."""
 
 from collections.abc import Collection
 from dataclasses import replace
@@ -10,17 +10,14 @@ from pipeline_lib.models.network import VideoNetwork
 
 
 class TwoStreams(VideoNetwork):
-    """Its activation at an endpoint is the mean of both networks', and so are its logits.
+    """Two-stream model that averages the features and logits of an RGB and a flow model.
 
-    S3D-G's detectors see RGB and flow (section 5.3, Table 6); the paper does not say where the streams meet. A detector
-    that finds its own boxes must join them before its head, because two of them would judge different boxes.
+    S3D-G's detectors use RGB and flow (section 5.3, Table 6), but the paper does not say where they are fused. A
+    detector with an RPN must fuse before its head, or the two streams would score different boxes.
 
     Args:
-        rgb: on the first channels of a clip.
-        flow: on those behind them; as ``rgb``, apart from its input channels.
-
-    Attributes:
-        streams: ``rgb`` and ``flow``.
+        rgb: Model applied to the leading input channels.
+        flow: Model applied to the remaining channels. Same architecture as ``rgb`` except for its input channels.
     """
 
     def __init__(self, rgb: VideoNetwork, flow: VideoNetwork) -> None:
@@ -34,15 +31,15 @@ class TwoStreams(VideoNetwork):
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
         """See ``VideoNetwork.compute``."""
         networks = self._networks()
-        clips = torch.split(clip_BCTHW, [one.input.channels for one in networks], dim=1)
-        rgb, flow = (one.forward_features(clip, names) for one, clip in zip(networks, clips, strict=True))
+        clips = torch.split(clip_BCTHW, [stream.input.channels for stream in networks], dim=1)
+        rgb, flow = (stream.forward_features(clip, names) for stream, clip in zip(networks, clips, strict=True))
         return {name: (activation + flow[name]) / 2 for name, activation in rgb.items()}
 
     def blocks(self) -> list[nn.Module]:
         """See ``VideoNetwork.blocks``."""
-        return [block for one in self._networks() for block in one.blocks()]
+        return [block for stream in self._networks() for block in stream.blocks()]
 
     def end_in_features(self) -> None:
         """See ``VideoNetwork.end_in_features``."""
-        for one in self._networks():
-            one.end_in_features()
+        for stream in self._networks():
+            stream.end_in_features()

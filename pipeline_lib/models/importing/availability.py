@@ -1,6 +1,6 @@
-"""Where a public checkpoint lies on this machine, whether it can be fetched, and fetching it.
+"""Locate and download pretrained checkpoints.
 
-Neither torch nor torchvision is imported, since the plan of a run asks.
+Does not import torch or torchvision, because it is used when planning a run.
 """
 
 import http.client
@@ -23,25 +23,25 @@ BLOCK_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class Unfetchable:
-    """Why a checkpoint cannot be fetched, and how to get it all the same."""
+    """The reason a checkpoint cannot be downloaded, with instructions for getting it manually."""
 
     reason: str
     fetch: str
 
     def with_ways_out(self, own: str, other: str) -> str:
-        """The reason and three ways out: to fetch it elsewhere, ``own`` and ``other``."""
+        """Format the reason with three workarounds: a manual download, ``own`` and ``other``."""
         return f"{self.reason}. There are three ways out: {self.fetch}; {own}; or {other}."
 
 
 def download_place(source: Source, layout: Layout) -> Path | None:
-    """Where the file of a source lies after it was fetched; None for a source without an address."""
+    """Return the local download path of a checkpoint, or None if the source has no URL or Hub ID."""
     if source.hub is not None:
         return layout.public_checkpoints() / f"{source.hub.replace('/', '_')}.safetensors"
     return None if source.url is None else layout.public_checkpoints() / source.url.rpartition("/")[2]
 
 
 def _address(source: Source) -> tuple[str, str]:
-    """The server of a source's file, and what to ask it for."""
+    """Return the host and a description of the remote file."""
     if source.hub is not None:
         return hub.host(), f"{hub.WEIGHTS} of {source.hub} on Hugging Face's hub"
     url = source.url or ""
@@ -49,65 +49,55 @@ def _address(source: Source) -> tuple[str, str]:
 
 
 def unfetchable(name: str, source: Source, layout: Layout) -> Unfetchable | None:
-    """Why a source's file, which is not imported yet, cannot be fetched; None if it is there or can be.
-
-    Args:
-        name: of the source.
-        source: the source.
-        layout: of the output root, where downloads lie.
-    """
-    by_hand = f"python -m pipeline_lib weights import {name} FILE --root {layout.root}"
-    place = download_place(source, layout)
-    if place is None:
-        return Unfetchable("only a web page leads to them", f"get {source.about}, and run `{by_hand}`")
-    if place.is_file() or (source.hub is not None and hub.cached(source.hub)):
+    """Return why a checkpoint cannot be downloaded, or None if it is cached or its host is reachable."""
+    import_command = f"python -m pipeline_lib weights import {name} FILE --root {layout.root}"
+    path = download_place(source, layout)
+    if path is None:
+        return Unfetchable("only a web page leads to them", f"get {source.about}, and run `{import_command}`")
+    if path.is_file() or (source.hub is not None and hub.cached(source.hub)):
         return None
     host, file = _address(source)
     failure = unreachable(host)
     if failure is None:
         return None
     return Unfetchable(
-        f"{host} cannot be reached ({failure})", f"fetch {file} where there is a network, and run `{by_hand}`"
+        f"{host} cannot be reached ({failure})", f"fetch {file} where there is a network, and run `{import_command}`"
     )
 
 
 def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool = False) -> Path:
-    """The checkpoint of a source; it is downloaded below the output root unless it is there already.
+    """Return the local path of a checkpoint, downloading it if it is not cached.
 
-    Args:
-        name: of the source.
-        source: the source.
-        layout: of the output root.
-        out: where its import will be written, for the message.
-        offline: never use the network.
+    ``out`` is the path of the converted weights and is only used in error messages.
 
     Raises:
-        UserError: it is not there and cannot be fetched; the message names the file and where to put it.
+        UserError: If the file is not cached and ``offline`` is set or the download fails. The message explains how to
+            download it manually.
     """
-    place = download_place(source, layout)
-    if place is None:
+    path = download_place(source, layout)
+    if path is None:
         raise UserError(f"{name} cannot be fetched: get {source.about}, and give the file as FILE")
-    if place.is_file():
-        return place
-    by_hand = (
-        f"Fetch {_address(source)[1]}\nput it at {place}\nand run again: python -m pipeline_lib weights import {name} "
-        f"{place} --out {out}"
+    if path.is_file():
+        return path
+    instructions = (
+        f"Fetch {_address(source)[1]}\nput it at {path}\nand run again: python -m pipeline_lib weights import {name} "
+        f"{path} --out {out}"
     )
     if source.hub is not None and (hub.cached(source.hub) or not offline):
         return hub.fetch(source.hub) / hub.WEIGHTS
     if offline:
-        raise UserError(f"{place.name} is not here, and --offline forbids fetching it. {by_hand}")
+        raise UserError(f"{path.name} is not here, and --offline forbids fetching it. {instructions}")
     assert source.url is not None
     print(f"fetching {source.url}", file=sys.stderr)
     try:
-        with atomic_path(place) as temporary:
+        with atomic_path(path) as temporary:
             with urllib.request.urlopen(source.url, timeout=60) as response, temporary.open("wb") as file:
                 while block := response.read(BLOCK_BYTES):
                     file.write(block)
-                # urllib takes a dropped connection for the end of the file.
-                size, announced = file.tell(), response.headers.get("Content-Length")
-            if announced is not None and size != int(announced):
-                raise OSError(f"the connection dropped after {size} of {announced} bytes")
+                # urllib treats a dropped connection as EOF.
+                size, content_length = file.tell(), response.headers.get("Content-Length")
+            if content_length is not None and size != int(content_length):
+                raise OSError(f"the connection dropped after {size} of {content_length} bytes")
     except (urllib.error.URLError, http.client.HTTPException, OSError) as error:
-        raise UserError(f"{place.name} could not be fetched ({error}). {by_hand}") from error
-    return place
+        raise UserError(f"{path.name} could not be fetched ({error}). {instructions}") from error
+    return path

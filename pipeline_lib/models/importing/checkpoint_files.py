@@ -1,7 +1,7 @@
-"""Public checkpoints as plain arrays, from several kinds of files, without running any code in them.
+"""Safely read tensors from third-party checkpoint files, without executing code.
 
-PyTorch files are read with ``weights_only=True``; PySlowFast's Caffe2 files are bare pickles, read by an unpickler
-that accepts only arrays and containers. npz files are read without objects. safetensors hold no code.
+PyTorch files are loaded with ``weights_only=True`` and npz files with ``allow_pickle=False``. PySlowFast's Caffe2
+pickles go through a restricted unpickler that accepts only arrays and containers. safetensors files hold no code.
 """
 
 import io
@@ -21,11 +21,11 @@ from torch import Tensor
 from pipeline_lib.errors import UserError
 from pipeline_lib.unpickling import ArraysUnpickler
 
-# Where the common training codes keep the state dictionary inside their checkpoint.
+# Keys under which common training frameworks nest the state dict.
 NESTED = ("state_dict", "model_state", "model_state_dict", "model", "blobs")
 
 WRAPPERS = ("module.", "_orig_mod.", "model.")
-"""What wrappers put before every name: PyTorch's data-parallel ones, ``torch.compile``, and most Lightning modules."""
+"""Key prefixes added by (Distributed)DataParallel, ``torch.compile`` and most Lightning modules."""
 
 EXPORT_TO_NPZ = (
     "TensorFlow's own format is not read here. Where TensorFlow is installed, run\n"
@@ -36,42 +36,38 @@ EXPORT_TO_NPZ = (
 
 
 def read_checkpoint(path: Path) -> dict[str, Tensor]:
-    """The named tensors of a checkpoint.
+    """Read a state dict of CPU tensors from a PyTorch (zip or legacy), pickle, npz or safetensors file.
 
-    Args:
-        path: a PyTorch file (zip or the older stream), a bare pickle of arrays, an npz or a safetensors file.
-
-    Returns:
-        Name → tensor on the CPU, as in the file; entries that are not numeric arrays are left out.
+    Entries that are not numeric arrays are dropped.
 
     Raises:
-        UserError: no such file, not a checkpoint, truncated, or carrying code.
+        UserError: If the file is missing, truncated, not a checkpoint, or requires executing code.
     """
     if not path.is_file():
         raise UserError(f"{path}: there is no such file")
     if path.suffix in (".index", ".meta") or ".data-" in path.name:
         raise UserError(f"{path}: {EXPORT_TO_NPZ}")
     with path.open("rb") as file:
-        start = file.read(16)
+        header = file.read(16)
     try:
-        if start[:2] == b"PK":
+        if header[:2] == b"PK":
             loaded = _zip(path)
-        elif start[8:9] == b"{":
+        elif header[8:9] == b"{":
             loaded = safetensors.torch.load_file(path)
-        elif start[:1] == b"\x80" or start[:1] in (b"(", b"}", b"c"):
+        elif header[:1] == b"\x80" or header[:1] in (b"(", b"}", b"c"):
             loaded = _pickle(path)
         elif path.suffix == ".ckpt":
             raise UserError(f"{path}: {EXPORT_TO_NPZ}")
         else:
-            raise UserError(f"{path} is not a checkpoint: it starts with {start[:8]!r}")
+            raise UserError(f"{path} is not a checkpoint: it starts with {header[:8]!r}")
     except UserError:
         raise
     except pickle.UnpicklingError as error:
-        # torch's first lines are advice to run the code.
-        named = re.search(r"GLOBAL (\S+)", str(error))
-        if named is not None:
+        # Do not relay torch's message, which starts by suggesting an unsafe load.
+        match = re.search(r"GLOBAL (\S+)", str(error))
+        if match is not None:
             raise UserError(
-                f"{path} is refused: it needs the code of {named[1]}, because it holds more than tensors. Save them "
+                f"{path} is refused: it needs the code of {match[1]}, because it holds more than tensors. Save them "
                 "alone where that code is: torch.save(network.state_dict(), FILE)"
             ) from error
         reason = str(error).splitlines()[0] if str(error) else "unreadable pickle"
@@ -88,7 +84,7 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
     ) as e:
         reason = str(e).splitlines()[0] if str(e) else type(e).__name__
         raise UserError(f"{path} cannot be read as a checkpoint; it may be truncated ({reason})") from e
-    # A damaged pickle can raise any error (AttributeError, TypeError, struct.error …).
+    # A corrupt pickle can raise anything (AttributeError, TypeError, struct.error, …).
     except Exception as error:
         raise UserError(f"{path} cannot be read as a checkpoint ({type(error).__name__}: {error})") from error
     tensors = _flatten(loaded)
@@ -108,15 +104,15 @@ def _zip(path: Path) -> Any:
 
 def _pickle(path: Path) -> Any:
     content = path.read_bytes()
-    first = ArraysUnpickler(io.BytesIO(content), encoding="latin1").load()
-    # Torch's older stream starts with a magic number, pickled by itself; the state dictionary comes after it.
-    if isinstance(first, int):
+    first_object = ArraysUnpickler(io.BytesIO(content), encoding="latin1").load()
+    # torch's legacy format starts with a separately pickled magic number.
+    if isinstance(first_object, int):
         return torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
-    return first
+    return first_object
 
 
 def _flatten(loaded: Any) -> dict[str, Tensor]:
-    """The state dictionary inside a checkpoint: what is nested under a usual key, or the whole."""
+    """Extract the state dict from a checkpoint and strip wrapper prefixes."""
     if not isinstance(loaded, Mapping):
         return {}
     for key in NESTED:
@@ -129,8 +125,10 @@ def _flatten(loaded: Any) -> dict[str, Tensor]:
             tensors[str(name)] = value.detach()
         elif isinstance(value, np.ndarray) and value.dtype.kind in "fiu":
             tensors[str(name)] = torch.from_numpy(np.array(value, order="C"))
-    # They may lie in each other: a compiled network in a Lightning module.
-    while wrapper := next((one for one in WRAPPERS if tensors and all(name.startswith(one) for name in tensors)), None):
+    # Wrappers can be nested, e.g. a compiled model inside a Lightning module.
+    while wrapper := next(
+        (prefix for prefix in WRAPPERS if tensors and all(name.startswith(prefix) for name in tensors)), None
+    ):
         tensors = {name.removeprefix(wrapper): tensor for name, tensor in tensors.items()}
     return tensors
 

@@ -1,4 +1,4 @@
-"""From a public checkpoint's tensors to the state dictionary of a network here."""
+"""Map third-party checkpoint tensors onto a model's state dict."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -9,13 +9,13 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.names import NameMap
 from pipeline_lib.models.network import VideoNetwork
 
-# Entries that a checkpoint may lack: counters that nothing reads, and the normalization of the input.
+# Keys that a checkpoint may omit: unused BatchNorm counters and the input normalization.
 OPTIONAL = ("num_batches_tracked", "input_scale", "input_shift")
 
 
 @dataclass
 class Mismatch:
-    """Where a checkpoint and a network differ."""
+    """Keys that differ between a checkpoint and a model."""
 
     missing: list[str] = field(default_factory=list)
     unexpected: list[str] = field(default_factory=list)
@@ -25,7 +25,7 @@ class Mismatch:
         return bool(self.missing or self.unexpected or self.misshaped)
 
     def message(self) -> str:
-        """Every key on a line, under what is wrong with it."""
+        """Format the keys one per line, grouped by type of mismatch."""
         lines: list[str] = []
         for title, keys in (
             ("missing (the network has them, the file does not)", self.missing),
@@ -38,70 +38,72 @@ class Mismatch:
 
 
 def rename(tensors: Mapping[str, Tensor], name_map: NameMap) -> tuple[dict[str, Tensor], list[str]]:
-    """Tensors under the names here, and the names that the map does not know.
+    """Rename checkpoint keys, returning the renamed tensors and the unrecognized keys.
 
-    TensorFlow's kernels (…, in, out) are told by the leaf ``weights`` and transposed to PyTorch's (out, in, …).
+    TensorFlow kernels, identified by the suffix ``/weights``, are transposed from (…, in, out) to (out, in, …).
     """
     renamed: dict[str, Tensor] = {}
     unknown: list[str] = []
     for name, tensor in tensors.items():
         try:
-            ours = name_map(name)
+            new_name = name_map(name)
         except (KeyError, IndexError):
             unknown.append(name)
             continue
-        if ours is None:
+        if new_name is None:
             continue
         if name.endswith("/weights") and tensor.dim() in (4, 5):
             axes = range(tensor.dim())
             tensor = tensor.permute(tensor.dim() - 1, tensor.dim() - 2, *axes[:-2])
-        renamed[ours] = tensor.contiguous()
+        renamed[new_name] = tensor.contiguous()
     return renamed, unknown
 
 
 def resolve_last(renamed: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Tensor]:
-    """Replace ``LAST`` in names by the last half of that convolution: ``temporal`` where it is factorized."""
-    own = network.state_dict()
+    """Replace the ``LAST`` placeholder in keys with ``temporal`` for factorized convolutions, else ``spatial``."""
+    model_state = network.state_dict()
     resolved: dict[str, Tensor] = {}
     for name, tensor in renamed.items():
         temporal = name.replace("LAST", "temporal")
-        resolved[temporal if temporal in own else name.replace("LAST", "spatial")] = tensor
+        resolved[temporal if temporal in model_state else name.replace("LAST", "spatial")] = tensor
     return resolved
 
 
 def fit(
     tensors: Mapping[str, Tensor], network: VideoNetwork, unknown: Iterable[str] = (), *, needs_head: bool = True
 ) -> dict[str, Tensor]:
-    """A complete state dictionary of the network from tensors under its names.
+    """Validate renamed tensors against a model and return a complete state dict.
 
     Args:
-        tensors: name → tensor; the dtype becomes the network's.
-        network: the network to fill; it is not changed.
-        unknown: names that the map does not know, reported with the rest.
-        needs_head: False leaves the head out of the result and of the comparison.
+        tensors: Tensors with the model's keys. They are cast to the model's dtypes.
+        network: Target model. Not modified.
+        unknown: Unrecognized checkpoint keys, reported as unexpected.
+        needs_head: If False, the head is neither checked nor returned.
 
     Raises:
-        UserError: keys are missing, unexpected or mis-shaped; the message lists them all.
+        UserError: If keys are missing, unexpected or have the wrong shape. The message lists all of them.
     """
-    own = network.state_dict()
+    model_state = network.state_dict()
     mismatch = Mismatch(unexpected=sorted(unknown))
     state: dict[str, Tensor] = {}
-    for name, reference in own.items():
+    for name, reference in model_state.items():
         if not needs_head and name.startswith("head."):
             continue
         if name in tensors:
-            given = tensors[name]
-            # A Caffe2 classifier and a fully convolutional one differ by axes of length 1 only.
-            if given.numel() == reference.numel() and given.squeeze().shape == reference.squeeze().shape:
-                given = given.reshape(reference.shape)
-            if given.shape != reference.shape:
-                mismatch.misshaped.append(f"{name}: {tuple(given.shape)} in the file, {tuple(reference.shape)} here")
-            state[name] = given.to(reference.dtype)
+            tensor = tensors[name]
+            # Caffe2 and fully convolutional classifiers differ only by singleton dimensions.
+            if tensor.numel() == reference.numel() and tensor.squeeze().shape == reference.squeeze().shape:
+                tensor = tensor.reshape(reference.shape)
+            if tensor.shape != reference.shape:
+                mismatch.misshaped.append(f"{name}: {tuple(tensor.shape)} in the file, {tuple(reference.shape)} here")
+            state[name] = tensor.to(reference.dtype)
         elif name.endswith(OPTIONAL):
             state[name] = reference
         else:
             mismatch.missing.append(name)
-    mismatch.unexpected += sorted(set(tensors) - set(own) - {n for n in tensors if n.endswith("num_batches_tracked")})
+    mismatch.unexpected += sorted(
+        set(tensors) - set(model_state) - {n for n in tensors if n.endswith("num_batches_tracked")}
+    )
     if mismatch:
         raise UserError("the checkpoint does not fit the network.\n" + mismatch.message())
     return state

@@ -1,6 +1,6 @@
-"""The public weights that can be imported: what they are, where they lie, how their input was normalized.
+"""Registry of pretrained checkpoints, with their URLs and preprocessing.
 
-Plain data; neither torch nor torchvision is imported, since the plan of a run asks for addresses.
+Does not import torch or torchvision, because it is used when planning a run.
 """
 
 from collections.abc import Mapping
@@ -10,35 +10,33 @@ from typing import Any
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing import names
 
-# Mean and standard deviation on [0, 1]: torchvision's video presets (VideoClassification), PySlowFast's
-# DATA.MEAN/STD, ImageNet's.
+# (mean, std) for inputs in [0, 1]: torchvision's VideoClassification preset, PySlowFast's DATA.MEAN/STD, and ImageNet.
 TORCHVISION_VIDEO = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
 PYSLOWFAST = ((0.45, 0.45, 0.45), (0.225, 0.225, 0.225))
 IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
-# [-1, 1] on [0, 1]; torchvision's googlenet maps its ImageNet-normalized input back to this (transform_input).
+# Maps [0, 1] to [-1, 1]. torchvision's googlenet converts ImageNet-normalized input to this range (transform_input).
 SYMMETRIC = ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
 Normalization = tuple[tuple[float, float, float], tuple[float, float, float]]
 
 
 @dataclass(frozen=True)
 class Source:
-    """One kind of public checkpoint.
+    """Description of a pretrained checkpoint.
 
     Attributes:
-        model: the network that it fills by default; of an image network its 2D form here.
-        name_map: from its tensor names to those of the network's family.
-        normalization: mean and standard deviation of its input on [0, 1].
-        about: where the file comes from, as text.
-        url: where the file lies, or None if only a web page leads to it.
-        hub: name of the model on Hugging Face's hub, in place of ``url``.
-        torchvision: name of torchvision's weights, which know their classes; None for other sources.
-        classes_as: name of torchvision's weights with the same classes in the same order, for files with as many;
-            None if nobody says them.
-        two_dimensional: whether it is an image network. Its file serves every network of the family, which inflates it
-            where its training starts.
-        options: options of the network that this source needs.
-        clip: how its publisher took clips when it was judged, as keys of a recipe's ``sampling``; None if nobody says
-            it, so that nothing can be predicted with it.
+        model: Default target model. For image weights, the corresponding 2D model.
+        name_map: Maps checkpoint keys to the model's keys.
+        normalization: (mean, std) for inputs in [0, 1].
+        about: Human-readable origin of the file.
+        url: Direct download URL, if there is one.
+        hub: Hugging Face Hub model ID, used instead of ``url``.
+        torchvision: Name of the torchvision weights, which provide the class names.
+        classes_as: Name of torchvision weights with the same classes in the same order. Used only if the number of
+            classes matches.
+        two_dimensional: True for image weights, which any model of the family can inflate at the start of training.
+        options: Model options that these weights require.
+        clip: The publisher's evaluation preprocessing, as keys of a recipe's ``sampling``. If None, it is unknown and
+            the weights cannot be used directly for inference.
     """
 
     model: str
@@ -54,18 +52,18 @@ class Source:
     clip: Mapping[str, Any] | None = None
 
 
-# torchvision's presets (VideoClassification) resize before the crop; the documents of its weights say the rate and the
-# length of the clips that their accuracies were estimated with.
+# torchvision's VideoClassification preset resizes before cropping. The fps and clip lengths are those documented for
+# the reported accuracies.
 _RESNET_CLIP = {"num_frames": 16, "fps": 15.0, "resize": (128, 171), "crop": 112}
 _S3D_CLIP = {"num_frames": 128, "fps": 15.0, "resize": (256, 256), "crop": 224}
 _MVIT_CLIP = {"num_frames": 16, "fps": 7.5, "short_side": (256, 256), "crop": 224}
 _SWIN_CLIP = {"num_frames": 32, "fps": 15.0, "short_side": (256, 256), "crop": 224}
-# As the notebook beside D3D's weights takes them: 64 frames in a row, the central square resized.
+# As in the notebook released with the D3D weights: 64 consecutive frames, center square crop, resized.
 _D3D_CLIP = {"num_frames": 64, "short_side": (224, 224), "crop": 224}
 
 
 def _torchvision(model: str, name_map: names.NameMap, normalization: Normalization, file: str, **more: Any) -> Source:
-    """Weights of torchvision; ``file`` is the file of its default weights, NAME-DIGITS.pth."""
+    """Describe torchvision's default weights from their file name, NAME-HASH.pth."""
     about = f"{more.pop('about', 'Kinetics-400')}, torchvision"
     url = f"https://download.pytorch.org/models/{file}"
     return Source(model, name_map, normalization, about, url, torchvision=file.partition("-")[0], **more)
@@ -113,7 +111,7 @@ SOURCES |= {
         "maclr.pyth of github.com/amazon-science/self-supervised-maclr",
         "https://aws-cv-sci-motion-public.s3.us-west-2.amazonaws.com/MaCLR/model_zoos/maclr.pyth",
     ),
-    # Image networks.
+    # Image models.
     "slim/inception_v1": Source(
         "i2d",
         names.slim,
@@ -156,11 +154,7 @@ SOURCES |= {
 
 
 def find_source(name: str) -> Source:
-    """The source of that name.
-
-    Raises:
-        UserError: there is none; the message lists all.
-    """
+    """Look up a pretrained source by name, raising ``UserError`` if it is unknown."""
     if name not in SOURCES:
         raise UserError(f"no source of weights is called {name!r}; known are {', '.join(SOURCES)}")
     return SOURCES[name]
