@@ -1,11 +1,10 @@
-"""Activation checkpointing: the backward pass computes a block's activations again, so that none of them are kept.
+"""Activation checkpointing (Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost").
 
-The weights after a step are the same: random numbers are drawn again, and statistics are counted once. It costs about
-a third more time and saves most of the memory, so that a recipe whose batch normalization sees many clips, such as
-MoDist's, fits on fewer GPUs (Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost").
+Recomputing activations in the backward pass takes about a third more time and saves most of the memory, so recipes with
+large BatchNorm batches, such as MoDist's, fit on fewer GPUs. Results are unchanged: the RNG state is replayed and
+BatchNorm statistics are updated only once.
 
-Whether a GPU has room for a pass without it is tried and not computed: what cuDNN wants beside the activations depends
-on card and version.
+Whether checkpointing is needed is decided by a dry run, because cuDNN's workspace size depends on the GPU and version.
 """
 
 from collections.abc import Callable, Iterator
@@ -21,23 +20,23 @@ from pipeline_lib.errors import gpu_is_full
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.training.batch_norm import batch_norms
 
-# Of a GPU's memory: clips with more boxes than those of the trial need more, and so does memory in pieces.
+# GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
 _SPARE_FRACTION = 0.05
-# A trained value's gradient, what an optimizer keeps of it (two moments at most), and its moving average.
+# Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
 _COPIES_OF_WEIGHTS = 4
 
 
 @contextmanager
 def _counted_already(block: nn.Module) -> Iterator[None]:
-    """Leave the running statistics as they are: the first pass has counted the batch."""
+    """Keep BatchNorm running statistics from being updated again during recomputation."""
     norms = batch_norms(block)
-    before = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
+    saved = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
     try:
         for norm in norms:
             norm.momentum = 0.0
         yield
     finally:
-        for norm, (momentum, num_batches) in zip(norms, before, strict=True):
+        for norm, (momentum, num_batches) in zip(norms, saved, strict=True):
             norm.momentum = momentum
             cast(torch.Tensor, norm.num_batches_tracked).copy_(num_batches)
 
@@ -53,11 +52,7 @@ def _run(block: nn.Module, forward: Callable[..., Any], *inputs: Any) -> Any:
 
 
 def checkpoint_activations(module: nn.Module) -> None:
-    """Let every block of every video network in a module compute its activations again in the backward pass.
-
-    Args:
-        module: what is trained; its tensors and their names stay.
-    """
+    """Enable activation checkpointing on every block of every ``VideoNetwork`` in a module. Keeps state dict keys."""
     for network in module.modules():
         if isinstance(network, VideoNetwork):
             for block in network.blocks():
@@ -65,28 +60,29 @@ def checkpoint_activations(module: nn.Module) -> None:
 
 
 def has_room(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
-    """Whether a device has room for a forward and a backward pass that keep all activations.
+    """Return True if a forward and backward pass fits in device memory without activation checkpointing.
 
     Args:
-        module: what is trained, in train mode; its weights and statistics stay as they are. Batch normalizations must
-            not be synchronized, because a process that finds no room would leave the others waiting.
-        total_loss: computes the loss of a step's largest pass.
-        device: where it runs. Only a GPU is tried: a CPU's process that wants too much memory is ended, and not told.
+        module: Model in train mode. Its weights and buffers are preserved. It must not use SyncBatchNorm, because a
+            rank that runs out of memory would deadlock the others.
+        total_loss: Computes the loss of the largest micro-batch.
+        device: Device to test. CPU always returns True, because running out of RAM kills the process instead of raising
+            an error.
     """
     if device.type == "cpu":
         return True
-    _, whole = torch.cuda.mem_get_info(device)
-    return fits(module, total_loss, int(_SPARE_FRACTION * whole), device)
+    _, total_bytes = torch.cuda.mem_get_info(device)
+    return fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
 
 
 def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:
-    """``has_room``, with the bytes that shall stay free beside what a step needs."""
-    statistics = [(buffer, buffer.clone()) for buffer in module.buffers()]
+    """Return True if a forward and backward pass leaves memory for the training state plus ``spare_bytes``."""
+    saved_buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
     weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    beside = _COPIES_OF_WEIGHTS * sum(weight.numel() * weight.element_size() for weight in weights)
+    state_bytes = _COPIES_OF_WEIGHTS * sum(weight.numel() * weight.element_size() for weight in weights)
     reserved = None
     try:
-        reserved = torch.empty(beside + spare_bytes, dtype=torch.uint8, device=device)
+        reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
         torch.autograd.backward(total_loss())
     except RuntimeError as error:
         if not gpu_is_full(error):
@@ -97,6 +93,6 @@ def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes:
         for weight in weights:
             weight.grad = None
         with torch.no_grad():
-            for buffer, before in statistics:
-                buffer.copy_(before)
+            for buffer, saved in saved_buffers:
+                buffer.copy_(saved)
     return True

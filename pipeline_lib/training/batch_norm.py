@@ -1,4 +1,4 @@
-"""Batch normalization: frozen or not, its momentum, statistics computed again at the end, and several processes."""
+"""BatchNorm utilities: freezing, momentum, PreciseBN and cross-rank synchronization."""
 
 from collections.abc import Callable, Iterable
 from typing import Self, TypeVar
@@ -13,7 +13,7 @@ Batch = TypeVar("Batch")
 
 
 class _FixedStatistics(_BatchNorm):
-    """Normalizes by the statistics that it has, in training too; scale and shift may be trained."""
+    """BatchNorm that always uses its running statistics. The affine parameters remain trainable."""
 
     def train(self, mode: bool = True) -> Self:  # noqa: ARG002
         """Stay in eval mode."""
@@ -21,37 +21,37 @@ class _FixedStatistics(_BatchNorm):
 
 
 class FixedBatchNorm2d(_FixedStatistics, nn.BatchNorm2d):
-    """Of pictures."""
+    """BatchNorm2d with frozen running statistics."""
 
 
 class FixedBatchNorm3d(_FixedStatistics, nn.BatchNorm3d):
-    """Of clips."""
+    """BatchNorm3d with frozen running statistics."""
 
 
 def fix_statistics(network: nn.Module) -> None:
-    """Let every batch normalization of a network keep its running statistics from now on."""
+    """Freeze the running statistics of all BatchNorm layers."""
     _replace(network, nn.BatchNorm2d, FixedBatchNorm2d)
     _replace(network, nn.BatchNorm3d, FixedBatchNorm3d)
 
 
 def freeze(network: nn.Module) -> None:
-    """Keep the statistics, scales and shifts of every batch normalization as they are now."""
+    """Freeze the running statistics and affine parameters of all BatchNorm layers."""
     for module in batch_norms(network):
         module.requires_grad_(False)
     fix_statistics(network)
 
 
 def batch_norms(network: nn.Module) -> list[_BatchNorm]:
-    """All batch normalizations of a network that learn their statistics."""
-    found = [module for module in network.modules() if isinstance(module, _BatchNorm)]
-    return [module for module in found if not isinstance(module, _FixedStatistics)]
+    """Return all BatchNorm layers whose statistics are not frozen."""
+    norms = [module for module in network.modules() if isinstance(module, _BatchNorm)]
+    return [module for module in norms if not isinstance(module, _FixedStatistics)]
 
 
 def set_momentum(network: nn.Module, momentum: float) -> None:
-    """Set the share that a new batch has in the running statistics.
+    """Set the momentum of all unfrozen BatchNorm layers.
 
-    S3D-G's 0.001 (decay 0.999, TF-slim) needs thousands of steps until the running statistics are right, so a short
-    recipe overrides it.
+    With S3D-G's 0.001 (TF-slim decay 0.999) the running statistics take thousands of steps to converge, so short
+    recipes override it.
     """
     for module in batch_norms(network):
         module.momentum = momentum
@@ -59,33 +59,32 @@ def set_momentum(network: nn.Module, momentum: float) -> None:
 
 @torch.no_grad()
 def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: Iterable[Batch]) -> None:
-    """Compute the running statistics again, as the plain mean over training batches with the final weights.
+    """Recompute the running statistics as a plain average over training batches (PreciseBN).
 
-    One process does this alone, so its normalizations must not be synchronized (``separate``).
-
-    Wu & Johnson, "Rethinking 'Batch' in BatchNorm" (2021), section 3.2 ("PreciseBN").
+    See Wu & Johnson, "Rethinking 'Batch' in BatchNorm" (2021), section 3.2. This runs on a single rank, so call
+    ``separate`` first if BatchNorm is synchronized.
 
     Args:
-        network: the statistics of the layers that ``forward`` runs are replaced; its mode is kept.
-        forward: runs the network on one of ``batches``.
-        batches: training batches, of the size that the training used.
+        network: Model to update. Only the layers that ``forward`` runs are affected. Its train/eval mode is restored.
+        forward: Runs the model on one batch.
+        batches: Training batches of the size used in training.
     """
     norms = batch_norms(network)
     momenta = [module.momentum for module in norms]
-    before = [{name: tensor.clone() for name, tensor in module.state_dict().items()} for module in norms]
+    saved_states = [{name: tensor.clone() for name, tensor in module.state_dict().items()} for module in norms]
     was_training = network.training
     network.train()
     for module in norms:
-        # Statistics that a step without a finite loss has spoilt would stay so under a mean that begins with them.
+        # Reset first: NaNs left by a non-finite step would survive the cumulative average.
         module.reset_running_stats()
         module.momentum = None
     for batch in batches:
         forward(batch)
-    for module, momentum, own in zip(norms, momenta, before, strict=True):
+    for module, momentum, state in zip(norms, momenta, saved_states, strict=True):
         module.momentum = momentum
-        # No batch passes the layers behind a detector's endpoint: they keep theirs.
+        # Layers after a detector's endpoint never run, so restore their statistics.
         if not module.num_batches_tracked:
-            module.load_state_dict(own)
+            module.load_state_dict(state)
     network.train(was_training)
 
 
@@ -95,26 +94,25 @@ def _sum_over_ranks(values: torch.Tensor) -> torch.Tensor:
 
 
 class SynchronizedBatchNorm3d(nn.BatchNorm3d):
-    """Batch normalization over the micro-batches of all processes, on the CPU.
+    """SyncBatchNorm for CPU tensors, which ``nn.SyncBatchNorm`` does not support.
 
-    torch's own ``SyncBatchNorm`` refuses CPU tensors; this one uses differentiable all-reduces, which gloo has. It
-    computes the mean and then the squared distances from it, as one process does.
+    Uses differentiable all-reduce on gloo, and computes the variance in two passes to match single-process BatchNorm.
     """
 
     def forward(self, input: torch.Tensor) -> torch.Tensor:
-        """Normalize (B, C, T, H, W)."""
+        """Normalize an input of shape (B, C, T, H, W)."""
         if not self.training:
             return super().forward(input)
         values = input.float()
         shape = (1, -1, 1, 1, 1)
-        # The processes may have different numbers of clips, so their means are weighted.
-        own = values.numel() // values.shape[1]
-        count = torch.tensor(own)
+        # Ranks can have different batch sizes, so weight their means.
+        local_count = values.numel() // values.shape[1]
+        count = torch.tensor(local_count)
         dist.all_reduce(count)
-        share = own / int(count)
-        mean = _sum_over_ranks(values.mean(dim=(0, 2, 3, 4)) * share)
+        fraction = local_count / int(count)
+        mean = _sum_over_ranks(values.mean(dim=(0, 2, 3, 4)) * fraction)
         centered = values - mean.view(shape)
-        variance = _sum_over_ranks(centered.square().mean(dim=(0, 2, 3, 4)) * share)
+        variance = _sum_over_ranks(centered.square().mean(dim=(0, 2, 3, 4)) * fraction)
         if self.track_running_stats:
             self._update(mean.detach(), variance.detach(), int(count))
         normalized = centered * torch.rsqrt(variance + self.eps).view(shape)
@@ -127,25 +125,20 @@ class SynchronizedBatchNorm3d(nn.BatchNorm3d):
     def _update(self, mean: torch.Tensor, variance: torch.Tensor, count: int) -> None:
         assert self.running_mean is not None and self.running_var is not None and self.num_batches_tracked is not None
         self.num_batches_tracked.add_(1)
-        share = 1.0 / float(self.num_batches_tracked) if self.momentum is None else self.momentum
-        self.running_mean.lerp_(mean, share)
-        self.running_var.lerp_(variance * (count / max(count - 1, 1)), share)
+        momentum = 1.0 / float(self.num_batches_tracked) if self.momentum is None else self.momentum
+        self.running_mean.lerp_(mean, momentum)
+        self.running_var.lerp_(variance * (count / max(count - 1, 1)), momentum)
 
 
 def synchronize(network: nn.Module, device: torch.device) -> None:
-    """Let every ``BatchNorm3d`` of a network see the clips of all processes; its parameters and statistics stay.
-
-    Args:
-        network: a network that is trained by several processes.
-        device: where it runs: torch's ``SyncBatchNorm`` on a GPU, ``SynchronizedBatchNorm3d`` on the CPU.
-    """
+    """Convert all ``BatchNorm3d`` layers in place to ``SyncBatchNorm`` (CUDA) or ``SynchronizedBatchNorm3d`` (CPU)."""
     _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else SynchronizedBatchNorm3d)
 
 
 def separate(network: nn.Module) -> None:
-    """Undo ``synchronize``, for work that one process does alone."""
-    for kind in (nn.SyncBatchNorm, SynchronizedBatchNorm3d):
-        _replace(network, kind, nn.BatchNorm3d)
+    """Revert ``synchronize`` so that the model can run on a single rank."""
+    for norm_type in (nn.SyncBatchNorm, SynchronizedBatchNorm3d):
+        _replace(network, norm_type, nn.BatchNorm3d)
 
 
 def _replace(network: nn.Module, old: type[_BatchNorm], new: type[_BatchNorm]) -> None:
@@ -155,10 +148,10 @@ def _replace(network: nn.Module, old: type[_BatchNorm], new: type[_BatchNorm]) -
                 replacement = new(
                     child.num_features, child.eps, child.momentum, child.affine, child.track_running_stats
                 )
-                # The same tensors and not copies, because an optimizer may hold them already.
+                # Share the tensors instead of copying them, because an optimizer may already reference them.
                 replacement.__dict__["_parameters"] = child._parameters
                 replacement.__dict__["_buffers"] = child._buffers
-                # A constant scale is a buffer that no file holds.
+                # A fixed scale is a non-persistent buffer and must stay out of the state dict.
                 replacement._non_persistent_buffers_set = child._non_persistent_buffers_set
                 replacement.train(child.training)
                 setattr(parent, name, replacement)

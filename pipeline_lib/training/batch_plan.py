@@ -1,4 +1,4 @@
-"""How a recipe's global batch is divided over the devices."""
+"""Split the global batch into micro-batches across ranks."""
 
 from collections import Counter
 from dataclasses import dataclass
@@ -9,13 +9,13 @@ from pipeline_lib.errors import UserError
 
 @dataclass(frozen=True)
 class Part:
-    """The clips of one forward pass: the places [``first``, ``first`` + ``num_clips``) of the global batch.
+    """One micro-batch: the slice [``first``, ``first`` + ``num_clips``) of the global batch.
 
     Attributes:
-        first: place of the first clip.
-        num_clips: ≥ 1.
-        number: of the pass among all passes of a step; it chooses the pass's random numbers.
-        counts: whether its loss counts. A process without a group of its own repeats the first group and adds nothing.
+        first: Offset in the global batch.
+        num_clips: Micro-batch size, at least 1.
+        number: Index among all micro-batches of the step, used to seed the RNG.
+        counts: False for the dummy micro-batch of an idle rank, which repeats the first group with zero loss weight.
     """
 
     first: int
@@ -26,17 +26,15 @@ class Part:
 
 @dataclass(frozen=True)
 class BatchPlan:
-    """Which clips each process takes.
+    """Assignment of micro-batches to ranks.
 
-    A step's loss is the mean over the clips of the global batch, whatever the number of processes: each pass weighs as
-    many clips as it has.
+    Micro-batch losses are weighted by size, so the step loss is the mean over the global batch for any world size.
 
     Attributes:
-        global_batch: clips of a step.
-        groups: sizes of the groups that a batch normalization sees, in the order of the global batch; all are equal,
-            but the last one may be smaller.
-        parts: of each process, one per forward pass, at least one.
-        synchronized: each group is spread over all processes.
+        global_batch: Number of clips per optimizer step.
+        groups: BatchNorm batch sizes in global batch order. All are equal except that the last may be smaller.
+        parts: Micro-batches of each rank, at least one per rank.
+        synchronized: Whether each group is spread over all ranks (SyncBatchNorm).
     """
 
     global_batch: int
@@ -46,61 +44,56 @@ class BatchPlan:
 
     @property
     def num_ranks(self) -> int:
-        """Number of processes."""
+        """World size."""
         return len(self.parts)
 
     @property
     def micro_batch(self) -> int:
-        """Clips of the largest forward pass."""
+        """Size of the largest micro-batch."""
         return max(part.num_clips for parts in self.parts for part in parts)
 
     @property
     def num_accumulated(self) -> int:
-        """Passes of the process that has the most."""
+        """Largest number of gradient accumulation steps on any rank."""
         return max(map(len, self.parts))
 
     @property
     def total_weight(self) -> float:
-        """Sum of ``weight`` over all passes of all processes."""
+        """Sum of ``weight`` over the micro-batches of all ranks."""
         return self.global_batch / self.micro_batch
 
     def weight(self, part: Part) -> float:
-        """Weight of a pass's loss in the step's: its clips, in units of the largest pass."""
+        """Return a micro-batch's loss weight: its size relative to the largest micro-batch, or 0 for a dummy."""
         return part.num_clips / self.micro_batch if part.counts else 0.0
 
     def arithmetic(self) -> str:
-        """The plan as a line of text."""
-        seen = f"batch normalization sees {self.groups[0]} clips"
+        """Describe the plan in one line for the log."""
+        bn_summary = f"batch normalization sees {self.groups[0]} clips"
         if self.groups[-1] != self.groups[0]:
-            seen += f", in the last group {self.groups[-1]}"
+            bn_summary += f", in the last group {self.groups[-1]}"
         processes = f"{self.num_ranks} process{'es' if self.num_ranks > 1 else ''}"
         if self.micro_batch * self.num_ranks * self.num_accumulated == self.global_batch:
             return (
                 f"global batch {self.global_batch} = {self.micro_batch} clips per forward pass × {processes} × "
-                f"{self.num_accumulated} accumulated passes; {seen}"
+                f"{self.num_accumulated} accumulated passes; {bn_summary}"
             )
         num_passes = Counter(sum(part.counts for part in parts) for parts in self.parts)
-        shares = ", ".join(f"{count} × {passes}" for passes, count in sorted(num_passes.items(), reverse=True))
+        breakdown = ", ".join(f"{count} × {passes}" for passes, count in sorted(num_passes.items(), reverse=True))
         return (
             f"global batch {self.global_batch} in {len(self.groups)} groups; processes × forward passes of up to "
-            f"{self.micro_batch} clips: {shares}; {seen}; processes with less to do wait for the others"
+            f"{self.micro_batch} clips: {breakdown}; {bn_summary}; processes with less to do wait for the others"
         )
 
 
 def plan_batches(recipe: Recipe, num_ranks: int, synchronized: bool = False) -> BatchPlan:
-    """Divide the global batch into the groups that batch normalization sees, and these over the processes.
+    """Split the global batch into BatchNorm groups and assign them to ranks.
 
-    The groups do not depend on the number of processes. Group k goes to process k modulo ``num_ranks``; if batch
-    normalization is synchronized, every process takes its share of each group.
-
-    Args:
-        recipe: names the global batch, and the batch that batch normalization sees (6 in S3D-G and D3D: 56 and 64
-            GPUs × 6 clips).
-        num_ranks: processes, one device each.
-        synchronized: batch normalization is synchronized over the processes.
+    Groups have ``recipe.batch_norm_batch`` clips regardless of the world size (6 in S3D-G and D3D, on 56 and 64 GPUs).
+    If that is None, the global batch is divided evenly among the ranks. Group k goes to rank k % ``num_ranks``. With
+    ``synchronized`` (SyncBatchNorm), every group is split across all ranks instead.
 
     Raises:
-        UserError: a group has fewer clips than there are processes to share it.
+        UserError: If a synchronized group has fewer clips than there are ranks.
     """
     total, size = recipe.global_batch, recipe.batch_norm_batch
     if size is None:
@@ -114,17 +107,17 @@ def plan_batches(recipe: Recipe, num_ranks: int, synchronized: bool = False) -> 
             f"{min(groups)} processes, or a larger batch_norm_batch that divides global_batch."
         )
     parts: list[list[Part]] = [[] for _ in range(num_ranks)]
-    first = 0
+    offset = 0
     for group, num_clips in enumerate(groups):
-        shares = enumerate(_even(num_clips, num_ranks)) if synchronized else [(group % num_ranks, num_clips)]
-        for rank, share in shares:
-            parts[rank].append(Part(first, share, len(parts[rank]) * num_ranks + rank))
-            first += share
+        rank_sizes = enumerate(_even(num_clips, num_ranks)) if synchronized else [(group % num_ranks, num_clips)]
+        for rank, micro_batch_size in rank_sizes:
+            parts[rank].append(Part(offset, micro_batch_size, len(parts[rank]) * num_ranks + rank))
+            offset += micro_batch_size
     idle = Part(0, groups[0], 0, counts=False)
-    return BatchPlan(total, tuple(groups), tuple(tuple(own) or (idle,) for own in parts), synchronized)
+    return BatchPlan(total, tuple(groups), tuple(tuple(rank_parts) or (idle,) for rank_parts in parts), synchronized)
 
 
 def _even(total: int, num_parts: int) -> list[int]:
-    """``num_parts`` sizes, as equal as whole numbers can be, larger ones first."""
-    size, rest = divmod(total, num_parts)
-    return [size + (part < rest) for part in range(num_parts)]
+    """Split ``total`` into ``num_parts`` near-equal sizes, largest first."""
+    size, remainder = divmod(total, num_parts)
+    return [size + (part < remainder) for part in range(num_parts)]

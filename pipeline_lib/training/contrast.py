@@ -1,28 +1,28 @@
-"""InfoNCE against memory banks that know which video each negative came from (MoDist, section 3.1)."""
+"""InfoNCE with memory banks that exclude negatives from the query's own video (MoDist, section 3.1)."""
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 EMPTY = -1
-"""Video index of a bank's empty row."""
+"""Video index that marks an empty bank entry."""
 
 NUM_NEIGHBORS, VOTE_TEMPERATURE = 20, 0.07
-"""Constants of the k-NN monitor; the weighting is that of Wu et al. 2018 (Instance Discrimination, section 3.4)."""
+"""Settings of the k-NN monitor. The weighting follows Wu et al. 2018 (Instance Discrimination, section 3.4)."""
 
 
 def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, temperature: float) -> Tensor:
-    """InfoNCE of MoDist's equation 1, averaged over the batch.
+    """Compute the InfoNCE loss (MoDist, equation 1), averaged over the batch.
 
     Args:
-        queries: (B, D) float, L2-normalized; gradients flow here.
-        keys: (B, D) float, L2-normalized; the positive of each query. No gradient flows into them.
-        negatives: (N, D) float, L2-normalized rows of a memory bank.
-        allowed: (B, N) bool, False where a negative must not count (the query's own video, an empty row).
-        temperature: τ > 0; the paper's value is 0.1.
+        queries: L2-normalized embeddings (B, D). The only input that receives gradients.
+        keys: L2-normalized positives (B, D).
+        negatives: L2-normalized memory bank entries (N, D).
+        allowed: Boolean mask (B, N), False for negatives to exclude (same video or empty entry).
+        temperature: τ > 0. The paper uses 0.1.
 
     Returns:
-        A scalar. A query without any allowed negative contributes zero.
+        A scalar. Queries without any allowed negatives contribute zero.
     """
     positive = (queries * keys.detach()).sum(dim=1, keepdim=True)
     negative = (queries @ negatives.detach().T).masked_fill(~allowed, float("-inf"))
@@ -31,14 +31,14 @@ def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, 
 
 
 class MemoryBank(nn.Module):
-    """A ring of momentum embeddings with the index of the video that each came from.
+    """FIFO queue of momentum embeddings and the index of each one's source video.
 
-    Empty rows are masked. Waiting until the bank is full would never end for a dataset that is smaller than the bank,
-    as in every trial; the first steps only have fewer negatives.
+    Empty entries are masked, so early steps simply have fewer negatives. We do not wait for the queue to fill, because
+    small datasets and debug runs may never fill it.
 
     Args:
-        size: number of rows; the paper keeps 65,536.
-        dimension: D of the embeddings; the paper projects to 128.
+        size: Number of entries (65,536 in the paper).
+        dimension: Embedding dimension D (128 in the paper).
     """
 
     embeddings: Tensor
@@ -56,19 +56,17 @@ class MemoryBank(nn.Module):
         self.register_buffer("cursor", torch.zeros((), dtype=torch.int64))
 
     def allowed(self, video_index: Tensor) -> Tensor:
-        """(B, size) bool: which rows are negatives for queries of the videos ``video_index`` (B,) int64."""
+        """Return a boolean mask (B, size) of the valid negatives for queries from ``video_index`` (int64, (B,))."""
         filled = self.video_index != EMPTY
-        other = self.video_index[None, :] != video_index[:, None]
-        return filled[None, :] & other
+        other_video = self.video_index[None, :] != video_index[:, None]
+        return filled[None, :] & other_video
 
     @torch.no_grad()
     def enqueue(self, keys: Tensor, video_index: Tensor, labels: Tensor | None = None) -> None:
-        """Overwrite the oldest rows with ``keys`` (B, D) of the videos ``video_index`` (B,) int64.
+        """Overwrite the oldest entries with ``keys`` (B, D).
 
-        ``labels`` (B,) int64 are the videos' labels, which only ``vote`` reads.
-
-        The caller gathers the keys of all ranks first, so that all banks are equal. Of a batch larger than the bank the
-        last rows remain.
+        ``video_index`` and ``labels`` are int64 (B,). Labels are only used by ``vote``. Gather the keys of all ranks
+        first to keep the banks in sync. If the batch is larger than the bank, only its last entries are kept.
         """
         size = self.embeddings.shape[0]
         keys, video_index = keys[-size:], video_index[-size:]
@@ -81,46 +79,42 @@ class MemoryBank(nn.Module):
 
 @torch.no_grad()
 def vote(bank: MemoryBank, queries: Tensor, video_index: Tensor) -> Tensor:
-    """The label that a bank's rows give each query: the k-NN monitor of a training without labels.
+    """Predict labels by weighted k-NN over the memory bank, to monitor self-supervised training.
 
-    The ``NUM_NEIGHBORS`` most similar rows of other videos vote, each with the weight exp(cosine / 0.07).
+    The ``NUM_NEIGHBORS`` nearest entries from other videos vote with weight exp(cosine / 0.07).
 
     Args:
-        bank: its rows carry labels.
-        queries: (B, D), L2-normalized.
-        video_index: (B,) int64, of the queries.
+        bank: Memory bank with labels.
+        queries: L2-normalized embeddings (B, D).
+        video_index: Source video of each query, int64 (B,).
 
     Returns:
-        (B,) int64; ``EMPTY`` if no row may vote.
+        Labels as int64 (B,), ``EMPTY`` for queries without valid neighbors.
     """
     similarity = (queries.detach() @ bank.embeddings.T).masked_fill(~bank.allowed(video_index), float("-inf"))
     nearest = similarity.topk(min(NUM_NEIGHBORS, similarity.shape[1]), dim=1)
-    # Weights relative to the largest (cosine 1) cannot overflow; rows that may not vote have the weight 0.
+    # Subtract the maximum cosine of 1 to avoid overflow. Masked entries get weight 0.
     weights = torch.exp((nearest.values - 1.0) / VOTE_TEMPERATURE)
     votes = bank.labels[nearest.indices]
-    same = votes[:, :, None] == votes[:, None, :]
-    strength = torch.where(same, weights[:, None, :], weights.new_zeros(())).sum(dim=2)
-    strength = strength.masked_fill(weights == 0.0, -1.0)
-    best = strength.argmax(dim=1, keepdim=True)
+    same_label = votes[:, :, None] == votes[:, None, :]
+    label_scores = torch.where(same_label, weights[:, None, :], weights.new_zeros(())).sum(dim=2)
+    label_scores = label_scores.masked_fill(weights == 0.0, -1.0)
+    best = label_scores.argmax(dim=1, keepdim=True)
     winner = votes.gather(1, best).squeeze(1)
     return torch.where(weights.amax(dim=1) > 0.0, winner, torch.full_like(winner, EMPTY))
 
 
 @torch.no_grad()
 def update_momentum(online: nn.Module, momentum: nn.Module, coefficient: float) -> None:
-    """θ′ ← m θ′ + (1 − m) θ over the parameters; MoDist calls m λ.
+    """Update the momentum encoder's parameters: θ′ ← m θ′ + (1 − m) θ.
 
-    The momentum network keeps its own buffers, because its batch normalization sees the keys, as in MoCo.
-
-    Args:
-        online: the network that the optimizer trains.
-        momentum: its slow copy, of the same structure.
-        coefficient: m, the momentum; the paper's value is 0.999.
+    ``coefficient`` is m (λ = 0.999 in MoDist). As in MoCo, buffers are not copied: the momentum encoder tracks its own
+    BatchNorm statistics on the keys.
     """
-    slow: list[Tensor] = list(momentum.parameters())
-    torch._foreach_lerp_(slow, [p.detach() for p in online.parameters()], 1.0 - coefficient)
+    momentum_params: list[Tensor] = list(momentum.parameters())
+    torch._foreach_lerp_(momentum_params, [p.detach() for p in online.parameters()], 1.0 - coefficient)
 
 
 def embed(features: Tensor) -> Tensor:
-    """Scale (B, D) embeddings to unit length, in float32."""
+    """L2-normalize embeddings (B, D) in float32."""
     return F.normalize(features.float(), dim=1)

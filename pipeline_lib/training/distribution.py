@@ -1,4 +1,4 @@
-"""One process or several: torchrun's environment, and the few collectives that the trainer needs."""
+"""Distributed training helpers: torchrun setup and collectives that also work in a single process."""
 
 import os
 import pickle
@@ -19,7 +19,7 @@ Made = TypeVar("Made")
 
 @dataclass(frozen=True)
 class Ranks:
-    """This process among all: ``rank`` of ``num_ranks``, the ``local_rank``-th of ``num_local`` on its machine."""
+    """Distributed context: the global rank and world size, and the local rank and number of ranks on this node."""
 
     rank: int = 0
     num_ranks: int = 1
@@ -28,27 +28,27 @@ class Ranks:
 
     @property
     def is_first(self) -> bool:
-        """Whether this process writes the files."""
+        """True on rank 0, which writes all files."""
         return self.rank == 0
 
     def say(self, text: str) -> None:
-        """Print a line, once for all processes."""
+        """Print a line to stderr on rank 0 only."""
         if self.is_first:
             print(text, file=sys.stderr)
 
     def barrier(self) -> None:
-        """Wait for all processes."""
+        """Wait for all ranks."""
         if self.num_ranks > 1:
             dist.barrier()
 
     def sum(self, values: torch.Tensor) -> torch.Tensor:
-        """Sum over the processes, in place."""
+        """Sum a tensor across ranks in place (all-reduce)."""
         if self.num_ranks > 1:
             dist.all_reduce(values)
         return values
 
     def gather(self, values: torch.Tensor) -> torch.Tensor:
-        """The tensors (…) of all processes, which agree in shape, as (num_ranks, …) in the order of the ranks."""
+        """All-gather equally shaped tensors (…) into (num_ranks, …), in rank order."""
         if self.num_ranks == 1:
             return values[None]
         parts = [torch.empty_like(values) for _ in range(self.num_ranks)]
@@ -56,7 +56,7 @@ class Ranks:
         return torch.stack(parts)
 
     def gather_rows(self, values: torch.Tensor) -> list[torch.Tensor]:
-        """The tensors (rows, …) of all processes in the order of the ranks; they may differ in their rows."""
+        """All-gather tensors whose first dimension may differ, in rank order."""
         if self.num_ranks == 1:
             return [values]
         counts = self.gather(torch.tensor(len(values), device=values.device)).tolist()
@@ -65,76 +65,77 @@ class Ranks:
         return [part[:count] for part, count in zip(self.gather(padded), counts, strict=True)]
 
     def share(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Overwrite tensors by those of the first process."""
+        """Broadcast tensors from rank 0 in place."""
         if self.num_ranks > 1:
             for tensor in tensors:
                 dist.broadcast(tensor, src=0)
 
     def once_per_machine(self, make: Callable[[], Made]) -> Made:
-        """What the first process of each machine makes; the others of the machine get it pickled.
+        """Call ``make`` on local rank 0 of each node and send the pickled result to the node's other ranks.
 
         Raises:
-            UserError: making it failed on some machine; every process raises it.
+            UserError: On every rank, if ``make`` raised it on any node.
         """
         if self.num_ranks == 1:
             return make()
-        own: object = None
+        result: object = None
         if self.local_rank == 0:
             try:
-                own = make()
+                result = make()
             except UserError as error:
-                own = error
-        # Bytes, because each object shall be loaded by the processes of its own machine alone.
-        told = (isinstance(own, UserError), pickle.dumps(own) if self.local_rank == 0 else b"")
-        boxes: list[tuple[bool, bytes]] = [(False, b"")] * self.num_ranks
-        dist.all_gather_object(boxes, told)
+                result = error
+        # Send bytes so that each object is only unpickled on its own node.
+        message = (isinstance(result, UserError), pickle.dumps(result) if self.local_rank == 0 else b"")
+        messages: list[tuple[bool, bytes]] = [(False, b"")] * self.num_ranks
+        dist.all_gather_object(messages, message)
         if self.local_rank:
-            # torchrun counts the processes machine after machine.
-            own = pickle.loads(boxes[self.rank - self.local_rank][1])
-        # The maker must not end before the others have loaded what it made.
+            # torchrun assigns consecutive ranks within a node.
+            result = pickle.loads(messages[self.rank - self.local_rank][1])
+        # Local rank 0 must not exit before the other ranks have loaded its result.
         self.barrier()
-        if any(failed for failed, _ in boxes):
-            raise own if isinstance(own, UserError) else UserError("another machine says in its log why it stopped")
-        return cast(Made, own)
+        if any(failed for failed, _ in messages):
+            raise (
+                result if isinstance(result, UserError) else UserError("another machine says in its log why it stopped")
+            )
+        return cast(Made, result)
 
     def from_first(self, value: object) -> object:
-        """What the first process holds."""
+        """Broadcast a picklable object from rank 0."""
         if self.num_ranks == 1:
             return value
-        box = [value]
-        dist.broadcast_object_list(box, src=0)
-        return box[0]
+        objects = [value]
+        dist.broadcast_object_list(objects, src=0)
+        return objects[0]
 
 
 def mean_in_rank_order(
     _state: object,
     bucket: dist.GradBucket,  # type: ignore[name-defined]
 ) -> torch.futures.Future[torch.Tensor]:
-    """DDP's hook: the mean of the processes' gradients, always summed from the first process to the last.
+    """Average gradients in a fixed rank order (a DDP communication hook for CPU training).
 
-    gloo's ring sums in another order at each place of a bucket, and DDP changes the order of its buckets after the
-    first step that it sees. So a resumed run would round differently from an uninterrupted one. This needs more traffic
-    than the ring and is for CPUs.
+    The summation order of gloo's ring all-reduce depends on the position in the bucket, and DDP rebuilds its buckets
+    after the first step. A resumed run would therefore round differently from an uninterrupted one. This hook is
+    deterministic at the cost of more traffic.
     """
-    own = bucket.buffer()
-    parts = [torch.empty_like(own) for _ in range(dist.get_world_size())]
-    work = dist.all_gather(parts, own, async_op=True)
+    gradients = bucket.buffer()
+    parts = [torch.empty_like(gradients) for _ in range(dist.get_world_size())]
+    work = dist.all_gather(parts, gradients, async_op=True)
 
     def mean(_done: object) -> torch.Tensor:
         for part in parts[1:]:
             parts[0].add_(part)
         return parts[0].div_(len(parts))
 
-    summed: torch.futures.Future[torch.Tensor] = work.get_future().then(mean)
-    return summed
+    future: torch.futures.Future[torch.Tensor] = work.get_future().then(mean)
+    return future
 
 
 @contextmanager
 def joined(device_type: str) -> Iterator[Ranks]:
-    """Join the processes that torchrun started; without torchrun there is one process.
+    """Initialize the process group from torchrun's environment, with NCCL for ``cuda`` and gloo for ``cpu``.
 
-    Args:
-        device_type: ``cuda`` uses nccl, ``cpu`` gloo.
+    Without torchrun, yields a single-process context.
     """
     num_ranks = int(os.environ.get("WORLD_SIZE", "1"))
     if num_ranks == 1:
@@ -143,9 +144,9 @@ def joined(device_type: str) -> Iterator[Ranks]:
     local_rank = int(os.environ["LOCAL_RANK"])
     if device_type == "cuda":
         torch.cuda.set_device(local_rank)
-    # The others wait while the first process reads lists of millions of videos, longer than nccl's own ten minutes.
+    # Rank 0 can take longer than NCCL's default 10-minute timeout to index millions of videos.
     dist.init_process_group("nccl" if device_type == "cuda" else "gloo", timeout=timedelta(minutes=30))
     yield Ranks(dist.get_rank(), num_ranks, local_rank, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
-    # Not after an error: nccl would wait here for the others, who wait for this process in a collective. It shall end
-    # and say why; torchrun then ends the others.
+    # Deliberately skipped on errors: NCCL would deadlock with the ranks that are waiting in a collective. This rank
+    # should exit with its error, and torchrun then stops the others.
     dist.destroy_process_group()

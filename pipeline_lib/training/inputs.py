@@ -1,4 +1,4 @@
-"""What a training sees: the lists of its dataset, and their clips in micro-batches, step after step."""
+"""Training data: the train and validation indexes, clip datasets and micro-batch loaders."""
 
 import sys
 from collections.abc import Iterator, Sequence
@@ -32,16 +32,10 @@ from pipeline_lib.training.validation import curve_videos
 def open_training_list(
     specification: TrainingSpecification, layout: Layout, objective: TrainingObjective, overfit: int | None = None
 ) -> ClipIndex:
-    """The videos that are trained on.
-
-    Args:
-        specification: names dataset, split and motion.
-        layout: of the output root.
-        objective: says whether motion is read.
-        overfit: take only the first so many videos.
+    """Build the index of training videos, keeping only the first ``overfit`` videos if given.
 
     Raises:
-        UserError: the objective needs motion and the experiment names none, or a file is missing or unreadable.
+        UserError: If the objective needs flow but no motion is configured, or a file is missing or unreadable.
     """
     motion = specification.motion if "flow" in objective.modalities else None
     if "flow" in objective.modalities and motion is None:
@@ -63,22 +57,24 @@ def open_training_list(
 
 
 def open_validation_list(specification: TrainingSpecification, layout: Layout) -> ClipIndex | None:
-    """The validation videos, if the training is judged on the way; None if it is not, or if there is none for a curve.
+    """Build the index of validation videos.
+
+    Returns None if the run does not validate, or if it only wants a validation curve and the subset is unavailable.
 
     Raises:
-        UserError: the recipe validates, and a file is missing or unreadable or the list is empty.
+        UserError: If ``validation_steps`` is set and the subset is empty or a file is missing or unreadable.
     """
     recipe, task = specification.recipe, specification.objective.task
-    draws_curve = task is not None and curve_videos(recipe) > 0
-    if not recipe.validation_steps and not draws_curve:
+    wants_curve = task is not None and curve_videos(recipe) > 0
+    if not recipe.validation_steps and not wants_curve:
         return None
-    place = (specification.dataset, specification.frame_format)
+    dataset_and_format = (specification.dataset, specification.frame_format)
     assert task is not None, "only a network that a task judges is validated"
     motion = specification.motion if "flow" in judged_modalities(task, specification.modality) else None
     try:
         index = build_index(
             layout,
-            *place,
+            *dataset_and_format,
             motion,
             specification.num_shards,
             specification.split,
@@ -89,7 +85,7 @@ def open_validation_list(specification: TrainingSpecification, layout: Layout) -
     except UserError as error:
         if recipe.validation_steps or isinstance(error, DamageError):
             raise
-        # A dataset need not have a validation list, and a curve decides nothing.
+        # The curve is only for monitoring, and not every dataset has a validation subset.
         print(f"no validation curve: {error}", file=sys.stderr)
         return None
 
@@ -97,51 +93,52 @@ def open_validation_list(specification: TrainingSpecification, layout: Layout) -
 def training_clips(
     index: ClipIndex, objective: TrainingObjective, specification: TrainingSpecification, decodes: bool = True
 ) -> Dataset[Batch]:
-    """Clips by global sample index: one of each video, or two views of it if the objective contrasts them.
+    """Build the training dataset, indexed by global sample index.
 
-    Args:
-        index: the videos.
-        objective: says what is read.
-        specification: how.
-        decodes: as for ``ClipReader``; RandAugment needs pixels, so its clips are decoded in any case.
+    Each sample is one clip, or two views of a video for contrastive objectives. ``decodes`` is passed to
+    ``ClipReader``, but is forced on with RandAugment, which needs pixels.
     """
     sampling, seed = specification.recipe.sampling, specification.seed
     reader = ClipReader(index, objective.modalities, decodes or sampling.rand_augment is not None)
-    flips = specification.horizontal_flip
+    flip_mode = specification.horizontal_flip
     if objective.views is not None:
-        # Without labels nobody knows which clips may be mirrored; if some may not, none is.
+        # Without labels we cannot tell which clips are safe to flip, so flip only if all are.
         motion = objective.views if "flow" in objective.modalities else None
-        return PairedClips(reader, sampling, seed, flips == "allowed", motion)
-    unmirrored = directional_labels(index.classes) if flips == "by_label" else frozenset()
+        return PairedClips(reader, sampling, seed, flip_mode == "allowed", motion)
+    no_flip_labels = directional_labels(index.classes) if flip_mode == "by_label" else frozenset()
     recipe = specification.recipe
     if specification.objective.needs_keyframes:
-        settings, mirrored = specification.objective, flips != "forbidden"
-        boxes, whole = settings.learned_boxes, settings.sees_whole_frames
-        return TrainingKeyframes(reader, sampling, seed, mirrored, unmirrored, recipe.global_batch, boxes, whole)
-    return TrainingClips(reader, sampling, seed, flips != "forbidden", unmirrored, recipe.mixing, recipe.global_batch)
+        settings, allow_flip = specification.objective, flip_mode != "forbidden"
+        boxes, whole_frames = settings.learned_boxes, settings.sees_whole_frames
+        return TrainingKeyframes(
+            reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch, boxes, whole_frames
+        )
+    return TrainingClips(
+        reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixing, recipe.global_batch
+    )
 
 
 def clip_bytes(sampling: Sampling, objective: TrainingObjective) -> int:
-    """Bytes of the pixels that a batch holds of one video: three channels of each modality, and two views if needed."""
+    """Return the size of one sample's pixels in bytes, assuming three channels per modality and view."""
     num_clips = len(objective.modalities) * (1 if objective.views is None else 2)
     return 3 * sampling.num_frames * sampling.crop**2 * num_clips
 
 
 def motion_start_counts(clips: Dataset[Batch]) -> StartCounts | None:
-    """How many videos have no or one start that MoDist's γ allows; None for clips that are not chosen by motion."""
+    """Count videos where MoDist's γ allows zero or one clip start. Return None without motion-based sampling."""
     return clips.start_counts() if isinstance(clips, PairedClips) else None
 
 
 @dataclass(frozen=True)
 class MicroBatches:
-    """The clips of a training in micro-batches, uint8.
+    """Factory for data loaders that yield uint8 micro-batches.
 
     Attributes:
-        clips: by global sample index.
-        plan: how many clips a forward pass takes.
-        num_workers: decoding processes; the clips do not depend on it.
-        pin_memory: page-locked batches, for a GPU.
-        clip_bytes: of the pixels of one video in a batch.
+        clips: Dataset indexed by global sample index.
+        plan: Assignment of micro-batches to ranks.
+        num_workers: Number of loader workers. Does not affect the samples.
+        pin_memory: Use pinned memory for faster copies to the GPU.
+        clip_bytes: Size of one sample's pixels in bytes.
     """
 
     clips: Dataset[Batch]
@@ -151,18 +148,18 @@ class MicroBatches:
     clip_bytes: int
 
     def of_rank(self, rank: int, first_step: int, last_step: int) -> Iterator[Batch]:
-        """Micro-batches of one process, from the first step to the one before the last."""
-        places = [(part.first, part.num_clips) for part in self.plan.parts[rank]]
-        return self._load(first_step, last_step, places)
+        """Iterate over one rank's micro-batches for the steps in [``first_step``, ``last_step``)."""
+        slices = [(part.first, part.num_clips) for part in self.plan.parts[rank]]
+        return self._load(first_step, last_step, slices)
 
     def largest(self, rank: int) -> Batch:
-        """The largest micro-batch of one process's first step, read here and now."""
+        """Load a rank's first micro-batch, which is its largest, in the main process."""
         return next(replace(self, num_workers=0).of_rank(rank, 0, 1))
 
     def of_all_ranks(self, first_step: int, num_batches: int) -> Iterator[Batch]:
-        """At least ``num_batches`` batches from a step on, whole steps, for one process.
+        """Iterate over at least ``num_batches`` batches on a single rank, rounded up to whole steps.
 
-        A batch holds all clips that a batch normalization sees, also if several processes shared them.
+        Each batch is a full BatchNorm group, even if training spreads the group across ranks.
         """
         sizes = self.plan.groups
         num_steps = -(-num_batches // len(sizes))

@@ -1,4 +1,4 @@
-"""A training's figures: JSON lines that are part of the artifact, and TensorBoard events that are not."""
+"""Training metrics logging: reproducible JSON lines (part of the artifact) and TensorBoard events (not part of it)."""
 
 import json
 import resource
@@ -17,36 +17,35 @@ from pipeline_lib.configuration.training import Recipe
 
 
 def tag(name: str) -> str:
-    """The name of a figure in TensorBoard, which groups what has the same first part.
-
-    ``train/`` has the losses and the rate, ``validation/`` what the validation list says, ``speed/`` and ``memory/``
-    what the machine does.
-    """
+    """Return a metric's TensorBoard tag, grouped under ``train/``, ``validation/``, ``speed/`` or ``memory/``."""
     if name.startswith("validation_"):
         return f"validation/{name.removeprefix('validation_')}"
-    measured = {"clips_per_second": "speed/clips_per_second", "gigabytes": "memory/gigabytes", "total": "train/loss"}
-    return measured.get(name, f"train/{name}")
+    special_tags = {
+        "clips_per_second": "speed/clips_per_second",
+        "gigabytes": "memory/gigabytes",
+        "total": "train/loss",
+    }
+    return special_tags.get(name, f"train/{name}")
 
 
 def peak_gigabytes(device: torch.device) -> float:
-    """The most memory that this process has held so far, GiB: the GPU's, or without one the machine's."""
+    """Return this process's peak memory in GiB: allocated GPU memory on CUDA, otherwise RSS."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device) / 2**30
-    # Linux counts it in KiB.
+    # Linux reports ru_maxrss in KiB.
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
 
 
 class MetricsLog:
-    """``metrics.jsonl`` and TensorBoard events.
+    """Writer for ``metrics.jsonl`` and TensorBoard events.
 
-    The JSON lines hold no times, so that two runs of one seed give equal bytes. TensorBoard events hold wall times, so
-    they are not part of the reproducible artifact.
+    The JSON lines contain no timings, so runs with the same seed produce identical files.
 
     Args:
-        path: the JSON lines.
-        tensorboard: folder of the events, or None for none.
-        content: of the log at the resumed checkpoint, which replaces whatever a killed run or a power cut left there.
-        step: the resumed step, or 0; TensorBoard hides later events (``purge_step``) and an earlier training.
+        path: JSON lines file.
+        tensorboard: TensorBoard log directory, or None to disable it.
+        content: Log contents from the resumed checkpoint. Overwrites anything left by an interrupted run.
+        step: Resumed step, or 0. TensorBoard hides existing events after it (``purge_step``).
     """
 
     def __init__(self, path: Path, tensorboard: Path | None, content: bytes, step: int) -> None:
@@ -59,9 +58,9 @@ class MetricsLog:
             self._writer = SummaryWriter(str(tensorboard), purge_step=step + 1)  # type: ignore[no-untyped-call]
 
     def write(self, step: int, values: Mapping[str, float], timed: Mapping[str, float]) -> None:
-        """Log one line; ``timed`` (rates, memory) goes to TensorBoard only."""
-        # Lines are kept until the next checkpoint. What a killed run writes after its checkpoint is cut off anyway, and
-        # so a disk that is full for a while loses no line.
+        """Log one line. ``timed`` (throughput, memory) goes to TensorBoard only."""
+        # Buffer lines until the next checkpoint. Resuming discards later lines anyway, and this way a temporarily full
+        # disk loses none.
         self._pending += (json.dumps({"step": step, **values}) + "\n").encode()
         try:
             if self._writer is not None:
@@ -72,10 +71,10 @@ class MetricsLog:
             self._writer = None
 
     def flush(self) -> bytes:
-        """Write all lines to the disk; returns the whole log (a line has some hundred bytes).
+        """Write the buffered lines to disk and return the whole log (a few hundred bytes per line).
 
         Raises:
-            OSError: the disk is full; the lines are kept for a later call.
+            OSError: If the disk is full. The lines stay buffered.
         """
         content = self.content + self._pending
         write_bytes(self._path, content)
@@ -83,64 +82,64 @@ class MetricsLog:
         return content
 
     def close(self) -> None:
-        """Close the events; lines after the last checkpoint are dropped, as after a kill."""
+        """Close the TensorBoard writer. Lines logged since the last checkpoint are dropped."""
         if self._writer is not None:
             with suppress(OSError):
                 self._writer.close()
 
 
 class Means:
-    """Sums of named values since the last line, kept on the device so that a step needs no synchronization."""
+    """Running averages of named scalars, accumulated on the device to avoid a sync per step."""
 
     def __init__(self) -> None:
         self.sums: dict[str, torch.Tensor] = {}
         self.count = 0
 
     def add(self, values: Mapping[str, torch.Tensor]) -> None:
-        """Count one step's values, scalars in float64."""
+        """Accumulate one step's float64 scalars."""
         for name, value in values.items():
             self.sums[name] = self.sums[name] + value if name in self.sums else value.clone()
         self.count += 1
 
     def take(self) -> dict[str, float]:
-        """The means; the sums start again at zero."""
+        """Return the averages and reset."""
         means = {name: float(value) / self.count for name, value in self.sums.items()}
         self.sums, self.count = {}, 0
         return means
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """Return the state to checkpoint."""
         return {"sums": {name: float(value) for name, value in self.sums.items()}, "count": self.count}
 
     def restore(self, state: Mapping[str, Any], device: torch.device) -> None:
-        """From a checkpoint."""
+        """Load the state from a checkpoint."""
         dtype = torch.float64
         self.sums = {name: torch.tensor(value, dtype=dtype, device=device) for name, value in state["sums"].items()}
         self.count = int(state["count"])
 
 
 class Metrics:
-    """The figures of a training while it runs: means over some steps for the log, and rates for its progress line.
+    """Logger for averaged training losses, throughput and the progress bar.
 
     Args:
-        recipe: how many steps there are, and how many a line covers.
-        label: of the run, for the progress line.
-        device: where the losses are summed.
-        log: the JSON lines; None in all processes but the first, because only that writes.
-        tensorboard: folder of the events.
+        recipe: Provides the number of steps and the logging interval.
+        label: Run name for the progress bar.
+        device: Device on which losses are accumulated.
+        log: JSON lines file on rank 0, None on other ranks.
+        tensorboard: TensorBoard log directory.
     """
 
     def __init__(self, recipe: Recipe, label: str, device: torch.device, log: Path | None, tensorboard: Path) -> None:
         self.recipe, self.label, self.device = recipe, label, device
         self._means = Means()
         self._path, self._tensorboard, self.log = log, tensorboard, b""
-        """The JSON lines up to the last checkpoint."""
+        """Log contents up to the last checkpoint."""
         self._log: MetricsLog | None = None
         self._progress: Progress | None = None
 
     @contextmanager
     def shown(self, step: int) -> Iterator[None]:
-        """Open log and progress after ``step`` steps; closed behind the block."""
+        """Open the log and progress bar for the duration of the context, starting at ``step``."""
         self._last_time, self._last_step = time.monotonic(), step
         if self._path is None:
             yield
@@ -153,50 +152,50 @@ class Metrics:
             self._log.close()
 
     def add(self, losses: Mapping[str, torch.Tensor]) -> None:
-        """Count the losses of a step, scalars in float64."""
+        """Accumulate one step's losses (float64 scalars)."""
         self._means.add(losses)
 
     def step_done(self, step: int, rate: float) -> None:
-        """Show that ``step`` steps are done, the last one with this learning rate; write a line if one is due."""
+        """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate ``rate``."""
         note = ""
         if step % self.recipe.log_steps == 0 or step == self.recipe.steps:
-            # In every process, because all of them continue from the first one's checkpoint.
+            # Reset on every rank, because all ranks resume from rank 0's checkpoint.
             values = {"rate": rate, **self._means.take()}
             if self._log is not None:
                 timed = self._rates(step)
                 self._log.write(step, values, timed)
-                shown = [f"{name} {value:.4g}" for name, value in {**values, **timed}.items()]
-                note = " ".join(shown).replace("clips_per_second", "clips/s")
+                fields = [f"{name} {value:.4g}" for name, value in {**values, **timed}.items()]
+                note = " ".join(fields).replace("clips_per_second", "clips/s")
         if self._progress is not None:
             self._progress.advance(1, note)
 
     def _rates(self, step: int) -> dict[str, float]:
         now = time.monotonic()
-        clips = (step - self._last_step) * self.recipe.global_batch
-        rates = {
-            "clips_per_second": clips / max(now - self._last_time, 1e-9),
+        num_clips = (step - self._last_step) * self.recipe.global_batch
+        stats = {
+            "clips_per_second": num_clips / max(now - self._last_time, 1e-9),
             "gigabytes": peak_gigabytes(self.device),
         }
         self._last_time, self._last_step = now, step
-        return rates
+        return stats
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
-        """Log a line with these figures."""
+        """Log additional metrics at ``step``."""
         if self._log is not None:
             self._log.write(step, values, {})
 
     def state(self) -> dict[str, Any]:
-        """The state for a checkpoint, in the process that writes; afterwards the lines so far are on the disk.
+        """Flush the log and return the state to checkpoint. Call on rank 0 only.
 
         Raises:
-            OSError: the disk is full; the lines are kept for a later call.
+            OSError: If the disk is full. The lines stay buffered.
         """
         assert self._log is not None
         self.log = self._log.flush()
-        # The checkpoint holds the log itself: its own digest then says whether both are whole, and of one state.
+        # Embed the log in the checkpoint, so that one checksum covers both and they cannot get out of sync.
         return {"means": self._means.state(), "log": self.log.decode()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """From a checkpoint, before the log is opened."""
+        """Load the state from a checkpoint. Call before the log is opened."""
         self._means.restore(state["means"], self.device)
         self.log = str(state["log"]).encode()

@@ -1,4 +1,4 @@
-"""Networks by specification: built, initialized, loaded for evaluation."""
+"""Build, initialize and load models from a training spec."""
 
 import importlib
 from collections import Counter
@@ -25,7 +25,7 @@ Module = TypeVar("Module", bound=nn.Module)
 
 
 def place(module: Module, device: torch.device) -> Module:
-    """Move a network to a device, with the kernels of its 3D convolutions channels last, as clips are."""
+    """Move a model to a device and convert its 3D kernels to ``channels_last_3d``, matching the input clips."""
     module.to(device)
     for parameter in module.parameters():
         if parameter.dim() == 5:
@@ -34,37 +34,33 @@ def place(module: Module, device: torch.device) -> Module:
 
 
 def autocast(device: torch.device, precision: str) -> torch.autocast:
-    """What a network computes in on a device: a recipe's ``precision``, where the device has it.
+    """Return an autocast context for ``precision``, falling back to float32 without native bfloat16 support.
 
-    The CPU computes in float32, and so do NVIDIA's GPUs before Ampere: cuDNN has no convolutions in bfloat16 for them,
-    and torch's own take many times as long.
+    The fallback applies to CPUs and pre-Ampere NVIDIA GPUs, where cuDNN has no bfloat16 convolutions and torch's native
+    ones are many times slower.
     """
-    has_it = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=has_it and precision == "bfloat16")
+    supports_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=supports_bf16 and precision == "bfloat16")
 
 
 def build_network(model: Model, num_classes: int, modality: str, dropout: float = 0.0) -> VideoNetwork:
-    """A network with random weights, drawn from torch's global generator.
+    """Build a model, randomly initialized from torch's global RNG.
 
     Args:
-        model: name in the catalog, and options of the family's builder.
-        num_classes: size of the logits.
-        modality: ``rgb`` (3 channels), ``flow`` (2 channels), or ``rgb+flow``: a network on each (``TwoStreams``).
-        dropout: probability before the classifier.
+        model: Registered model name and option overrides.
+        num_classes: Number of logits.
+        modality: ``rgb`` (3 channels), ``flow`` (2 channels) or ``rgb+flow`` (a ``TwoStreams`` model).
+        dropout: Dropout probability before the classifier, unless the model options set one.
 
     Raises:
-        UserError: the name or an option is unknown.
+        UserError: If the name or an option is unknown.
     """
-    networks = [_built(model, num_classes, CHANNELS[seen], dropout) for seen in streams(modality)]
+    networks = [_built(model, num_classes, CHANNELS[stream], dropout) for stream in streams(modality)]
     return networks[0] if len(networks) == 1 else TwoStreams(*networks)
 
 
 def build_pathway(model: Model, in_channels: int) -> VideoNetwork:
-    """A motion pathway with random weights, drawn from torch's global generator; the caller replaces its classifier.
-
-    Raises:
-        UserError: the name or an option is unknown.
-    """
+    """Build a randomly initialized motion pathway with a placeholder classifier, which the caller replaces."""
     return _built(model, 1, in_channels, 0.0)
 
 
@@ -78,65 +74,68 @@ def _built(model: Model, num_classes: int, in_channels: int, dropout: float) -> 
 
 
 def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
-    """Whether the logits of two networks mean the same: equal names in one order, however their words are parted."""
+    """Return True if two class lists match in names and order, ignoring how words are separated."""
     names = [[as_words(name).replace("_", " ") for name in classes] for classes in (first, second)]
     return names[0] == names[1]
 
 
 def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:
-    """Copy weights from another run or from an imported file, whose image network is inflated (``inflate``).
+    """Load initial weights from another run or a pretrained checkpoint, inflating 2D weights if needed.
 
-    A classifier that the source lacks, or has for other classes, stays random. Parts that only this network has stay
-    random too: ``added_parts``, such as a flow predictor before a stream, and what image networks lack, such as gates.
+    The classifier keeps its random init if the checkpoint has none or has different classes. So do ``added_parts``
+    (e.g. a flow predictor) and layers that image models lack (e.g. gates).
 
     Args:
-        network: changed in place.
-        path: the weights.
-        classes: of the network, in the order of its logits. As many others are no reason to keep a classifier.
+        network: Model to initialize in place.
+        path: Weights file.
+        classes: The model's class names in logit order. The classifier is dropped if the checkpoint names different
+            classes, even if their number matches.
 
     Returns:
-        Names of the tensors that stayed random.
+        Keys of the tensors that were not loaded.
 
     Raises:
-        UserError: the weights are of another network.
+        UserError: If the weights belong to a different architecture.
     """
     tensors, metadata = load_weights(path)
-    # What another training added to its network belongs to that training alone.
+    # The source run's task head does not transfer.
     tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("ending.")}
     is_image = bool(metadata.get("two_dimensional"))
     if is_image:
         assert isinstance(network, VideoNetwork)
         tensors = inflate(tensors, network)
-    own = network.state_dict()
-    known = metadata.get("classes")
-    if classes and known and not same_classes(known, classes):
+    model_state = network.state_dict()
+    source_classes = metadata.get("classes")
+    if classes and source_classes and not same_classes(source_classes, classes):
         tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("head.")}
-    differing = [name for name, tensor in tensors.items() if name in own and own[name].shape != tensor.shape]
-    absent = sorted(set(own) - set(tensors))
-    # A network that adds parts to another one starts from that one's weights.
-    own_parts = ("head.", *getattr(network, "added_parts", ()))
+    mismatched = [
+        name for name, tensor in tensors.items() if name in model_state and model_state[name].shape != tensor.shape
+    ]
+    missing = sorted(set(model_state) - set(tensors))
+    # A model that extends another one can be initialized from the smaller model's weights.
+    optional_prefixes = ("head.", *getattr(network, "added_parts", ()))
 
     def may_differ(name: str) -> bool:
-        return name in own and (name.startswith(own_parts) or (is_image and is_new(name)))
+        return name in model_state and (name.startswith(optional_prefixes) or (is_image and is_new(name)))
 
-    wrong = sorted(name for name in {*(set(own) ^ set(tensors)), *differing} if not may_differ(name))
-    if wrong:
-        shown = ", ".join(wrong[:4]) + (f" and {len(wrong) - 4} more" if len(wrong) > 4 else "")
-        remedy = "Model and options must be those of the source; only the number of classes may differ."
+    incompatible = sorted(name for name in {*(set(model_state) ^ set(tensors)), *mismatched} if not may_differ(name))
+    if incompatible:
+        preview = ", ".join(incompatible[:4]) + (f" and {len(incompatible) - 4} more" if len(incompatible) > 4 else "")
+        hint = "Model and options must be those of the source; only the number of classes may differ."
         if is_image:
-            remedy = "It must be an image network of this network's family, with its widths."
-            if all(name.endswith(".norm.weight") for name in wrong):
-                fits = "true" if wrong[0] in tensors else "false"
-                remedy = f"Only the scale of the normalizations differs: set the option norm_scale to {fits}."
-        raise UserError(f"start: {path} holds another network: {shown} differ. {remedy}")
-    network.load_state_dict({name: tensor for name, tensor in tensors.items() if name not in differing}, strict=False)
-    return sorted([*differing, *absent])
+            hint = "It must be an image network of this network's family, with its widths."
+            if all(name.endswith(".norm.weight") for name in incompatible):
+                norm_scale = "true" if incompatible[0] in tensors else "false"
+                hint = f"Only the scale of the normalizations differs: set the option norm_scale to {norm_scale}."
+        raise UserError(f"start: {path} holds another network: {preview} differ. {hint}")
+    network.load_state_dict({name: tensor for name, tensor in tensors.items() if name not in mismatched}, strict=False)
+    return sorted([*mismatched, *missing])
 
 
 def grouped(names: Sequence[str], most: int = 6) -> str:
-    """Names of tensors for a line of a log; if they are many, the parts of the network that hold them.
+    """Summarize state dict keys for logging.
 
-    The parts are as small as possible without being more than ``most``; each has the number of its tensors.
+    More than ``most`` keys are grouped by the longest module prefixes that give at most ``most`` groups, with counts.
     """
     if len(names) <= most:
         return ", ".join(names)
@@ -149,10 +148,10 @@ def grouped(names: Sequence[str], most: int = 6) -> str:
 
 
 def load_network(path: Path) -> tuple[nn.Module, dict[str, Any]]:
-    """A trained network in eval mode, and its file's metadata (specification, provenance, classes, input).
+    """Load a trained model in eval mode, along with its metadata (spec, provenance, classes, input).
 
     Raises:
-        UserError: the file is missing, damaged, or not from this pipeline's training.
+        UserError: If the file is missing, corrupt or was not produced by the train command.
     """
     tensors, metadata = load_weights(path)
     if "specification" not in metadata or "classes" not in metadata:
@@ -169,11 +168,7 @@ def load_network(path: Path) -> tuple[nn.Module, dict[str, Any]]:
 
 
 def load_state(network: nn.Module, tensors: Mapping[str, torch.Tensor], path: Path) -> None:
-    """Fill a network with a file's tensors.
-
-    Raises:
-        UserError: names or shapes differ.
-    """
+    """Load a state dict strictly, raising ``UserError`` if keys or shapes differ."""
     try:
         network.load_state_dict(dict(tensors), strict=True)
     except RuntimeError as error:

@@ -1,4 +1,4 @@
-"""What changes the weights: optimizers with the recipe's constants, and the average of the weights over the steps."""
+"""Optimizer construction and exponential moving average (EMA) of the weights."""
 
 import torch
 from torch import nn
@@ -9,30 +9,24 @@ from pipeline_lib.configuration.training import Optimizer
 
 
 def parameter_groups(network: nn.Module, settings: Optimizer) -> list[dict[str, object]]:
-    """Parameters in one group, or in two if normalizations and biases have another decay."""
-    trained = [parameter for parameter in network.parameters() if parameter.requires_grad]
+    """Group the trainable parameters, separating norm layers and biases if they have their own weight decay."""
+    params = [parameter for parameter in network.parameters() if parameter.requires_grad]
     if settings.weight_decay_norm is None or settings.weight_decay_norm == settings.weight_decay:
-        return [{"params": trained, "weight_decay": settings.weight_decay}]
-    apart: set[int] = set()
+        return [{"params": params, "weight_decay": settings.weight_decay}]
+    norm_and_bias: set[int] = set()
     for module in network.modules():
         if isinstance(module, _BatchNorm | nn.LayerNorm | nn.GroupNorm):
-            apart.update(id(parameter) for parameter in module.parameters(recurse=False))
+            norm_and_bias.update(id(parameter) for parameter in module.parameters(recurse=False))
         elif isinstance(bias := getattr(module, "bias", None), nn.Parameter):
-            apart.add(id(bias))
+            norm_and_bias.add(id(bias))
     return [
-        {"params": [p for p in trained if id(p) not in apart], "weight_decay": settings.weight_decay},
-        {"params": [p for p in trained if id(p) in apart], "weight_decay": settings.weight_decay_norm},
+        {"params": [p for p in params if id(p) not in norm_and_bias], "weight_decay": settings.weight_decay},
+        {"params": [p for p in params if id(p) in norm_and_bias], "weight_decay": settings.weight_decay_norm},
     ]
 
 
 def build_optimizer(network: nn.Module, settings: Optimizer, rate: float) -> torch.optim.Optimizer:
-    """The recipe's optimizer; one kernel updates all parameters.
-
-    Args:
-        network: the network to train.
-        settings: the recipe's ``optimizer`` section.
-        rate: learning rate of the first step.
-    """
+    """Build the recipe's fused SGD or AdamW optimizer with initial learning rate ``rate``."""
     groups = parameter_groups(network, settings)
     if settings.name == "adamw":
         return torch.optim.AdamW(groups, lr=rate, betas=(settings.momentum, settings.beta2), fused=True)
@@ -40,16 +34,12 @@ def build_optimizer(network: nn.Module, settings: Optimizer, rate: float) -> tor
 
 
 def averaged(module: nn.Module, decay: float) -> AveragedModel:
-    """A copy of a module whose parameters follow it as an exponential moving average.
+    """Create an EMA copy of a module, starting from its current weights, with ``decay`` in (0, 1).
 
-    Buffers are copied, because statistics of batch normalization are already means over many steps.
-
-    Args:
-        module: the trained module; the average starts from its present weights.
-        decay: share of the average that a step leaves, in (0, 1).
+    Buffers are copied instead of averaged, because BatchNorm statistics are already running averages.
     """
-    moving = get_ema_multi_avg_fn(decay)  # type: ignore[no-untyped-call]
-    average = AveragedModel(module, multi_avg_fn=moving).requires_grad_(False)
-    # torch's first update copies the weights, which would lose those that the training started from.
+    ema_fn = get_ema_multi_avg_fn(decay)  # type: ignore[no-untyped-call]
+    average = AveragedModel(module, multi_avg_fn=ema_fn).requires_grad_(False)
+    # Otherwise AveragedModel's first update would overwrite the initial weights instead of averaging.
     average.n_averaged.fill_(1)
     return average

@@ -1,4 +1,4 @@
-"""Importing a public checkpoint: from a publisher's file to weights to start from and to predict with."""
+"""Import third-party pretrained checkpoints for fine-tuning and inference."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -20,41 +20,41 @@ def import_checkpoint(
     options: Mapping[str, Any] | None = None,
     modality: str = "rgb",
 ) -> tuple[dict[str, Any], int]:
-    """Convert a public checkpoint and write it as weights.
+    """Convert a pretrained checkpoint and save it in this library's format.
 
     Args:
-        name: of the source.
-        file: the checkpoint as its publisher wrote it.
-        out: the ``.safetensors`` file to write.
-        model: video network to fill; None is the source's own.
-        options: of the network, beyond its name's.
-        modality: ``flow`` averages a video network's stem over its input channels.
+        name: Name of the pretrained source.
+        file: Original checkpoint.
+        out: Output ``.safetensors`` file.
+        model: Target video model. Defaults to the source's.
+        options: Overrides of the model's options.
+        modality: ``rgb``, or ``flow`` to average a video model's stem over its input channels.
 
     Returns:
-        What it is (``convert``), and how many numbers it holds.
+        The metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
 
     Raises:
-        UserError: there is no such source or file, the file is damaged or carries code, it does not fit the network, or
-            its numbers are not finite.
+        UserError: If the source is unknown, or the file is missing, corrupt, unsafe to load, incompatible with the
+            model or contains non-finite values.
     """
     source = find_source(name)
     check_digest(file)
-    state, about = convert(
+    state, model_info = convert(
         source, read_checkpoint(file), model=model, options=options, in_channels=3 if modality == "rgb" else 2
     )
-    wrong = [key for key, tensor in state.items() if not bool(tensor.isfinite().all())]
-    if wrong:
+    bad_keys = [key for key, tensor in state.items() if not bool(tensor.isfinite().all())]
+    if bad_keys:
         raise UserError(
-            f"{file}: {len(wrong)} of {len(state)} tensors have numbers that are not finite ({wrong[0]}), so the "
+            f"{file}: {len(bad_keys)} of {len(state)} tensors have numbers that are not finite ({bad_keys[0]}), so the "
             "network predicts nothing. Half precision has none beyond 65,504: if the file is in it, save it in float32."
         )
-    labels = classes(source)
-    metadata: dict[str, Any] = about | {
+    class_names = classes(source)
+    metadata: dict[str, Any] = model_info | {
         "source": name,
         "source_digest": file_digest(file),
         "about": source.about,
-        "classes": labels if labels is not None and len(labels) == about["num_classes"] else None,
+        "classes": class_names if class_names is not None and len(class_names) == model_info["num_classes"] else None,
         "input": {"range": [-1, 1], "modality": modality},
     }
     save_weights(out, state, metadata)
-    return about | {"tensors": len(state)}, sum(tensor.numel() for tensor in state.values())
+    return model_info | {"tensors": len(state)}, sum(tensor.numel() for tensor in state.values())

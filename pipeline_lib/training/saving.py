@@ -1,4 +1,4 @@
-"""When a training is saved, and which checkpoint is the best."""
+"""Checkpoint policy: when to save, and which checkpoint is the best."""
 
 import errno
 import math
@@ -17,30 +17,24 @@ from pipeline_lib.training.validation import Score
 
 
 class Saving:
-    """The saving policy of a training.
+    """Policy that schedules checkpoints and tracks the best one.
 
-    All processes follow it, so that each knows the best score; only the first one writes.
-
-    Args:
-        recipe: how often, how many, and what "best" means.
-        checkpoints: where they are written.
-        device: where the losses are summed.
-        writes: whether this process writes.
+    It runs on every rank so that all know the best score. Only rank 0, which has ``writes=True``, writes files.
     """
 
     def __init__(self, recipe: Recipe, checkpoints: Checkpoints, device: torch.device, writes: bool) -> None:
         self.recipe, self.checkpoints, self.device, self.writes = recipe, checkpoints, device, writes
         self._best: Score | None = None
         self._losses = Means()
-        """The total loss since the last checkpoint that was compared with the best."""
+        """Mean training loss since the last comparison with the best checkpoint."""
         self._last = time.monotonic()
 
     def add(self, total: torch.Tensor) -> None:
-        """Count the total loss of a step."""
+        """Accumulate one step's total loss."""
         self._losses.add({"total": total})
 
     def is_due(self, step: int) -> bool:
-        """Whether to save after ``step`` steps, apart from a stop and the end."""
+        """Return True if a checkpoint is due after ``step`` steps, by step count or elapsed time."""
         overdue = time.monotonic() - self._last >= 60.0 * self.recipe.checkpoint_minutes
         return overdue or self._is_fixed(step)
 
@@ -50,19 +44,19 @@ class Saving:
     def save(
         self, step: int, weights: Sequence[torch.Tensor], state: Callable[[], dict[str, Any]], score: Score | None
     ) -> None:
-        """Write a checkpoint. If the disk is full, only this checkpoint is lost, and the training continues.
+        """Save a checkpoint. If the disk is full, skip it with a warning and continue training.
 
         Args:
-            step: steps done.
-            weights: what is trained.
-            state: gives what the next step depends on; called by the process that writes.
-            score: the last one of the validation, or None without validation.
+            step: Number of completed steps.
+            weights: Trainable parameters, checked for non-finite values.
+            state: Returns the trainer state. Only called on the writing rank.
+            score: Latest validation score, or None without validation.
 
         Raises:
-            UserError: some weight is not finite.
+            UserError: If any weight is not finite.
         """
         self._check_finite(step, weights)
-        earlier, is_best = self._best, self._is_best(step, score)
+        previous_best, is_best = self._best, self._is_best(step, score)
         self._last = time.monotonic()
         if not self.writes:
             return
@@ -71,7 +65,7 @@ class Saving:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            self._best = earlier
+            self._best = previous_best
             last = self.checkpoints.last_path
             print(
                 f"no room on the disk for the checkpoint of step {step} ({error}); the last good one is "
@@ -80,9 +74,9 @@ class Saving:
             )
 
     def _check_finite(self, step: int, weights: Sequence[torch.Tensor]) -> None:
-        """Refuse to keep weights that are not finite, though the loss was: no run could continue from them."""
-        largest = torch.stack(list(torch._foreach_norm(list(weights), math.inf)))
-        if not bool(largest.isfinite().all()):
+        """Reject non-finite weights, which can occur despite a finite loss and cannot be resumed from."""
+        max_abs = torch.stack(list(torch._foreach_norm(list(weights), math.inf)))
+        if not bool(max_abs.isfinite().all()):
             raise UserError(
                 f"the weights are not finite after step {step}. Last good checkpoint: "
                 f"{self.checkpoints.last_path or 'none'}. "
@@ -90,9 +84,9 @@ class Saving:
             )
 
     def _is_best(self, step: int, score: Score | None) -> bool:
-        """Compare with the best: by the validation, or without one by the training loss.
+        """Update the best score from the validation loss or, without validation, the training loss.
 
-        The training loss is compared only at fixed steps, so that the answer does not depend on when a run was stopped.
+        The training loss is only compared at fixed steps, so that interruptions do not affect the result.
         """
         if not self.recipe.validation_steps:
             if not self._is_fixed(step) or not self._losses.count:
@@ -100,17 +94,17 @@ class Saving:
             score = Score(self._losses.take()["total"], step)
         if score is None or score.step != step:
             return False
-        # A loss that is not a number is worse than any other.
+        # A NaN loss ranks below any other.
         if self._best is not None and not math.isnan(self._best.loss) and not score.loss < self._best.loss:
             return False
         self._best = score
         return True
 
     def state(self) -> dict[str, Any]:
-        """For a checkpoint."""
+        """Return the state to checkpoint."""
         return {"best": None if self._best is None else list(self._best), "losses": self._losses.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """From a checkpoint."""
+        """Load the state from a checkpoint."""
         self._best = None if state["best"] is None else Score(*state["best"])
         self._losses.restore(state["losses"], self.device)

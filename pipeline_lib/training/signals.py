@@ -1,4 +1,4 @@
-"""Requests to stop: signals that a cluster sends before its time limit, and Ctrl-C."""
+"""Graceful shutdown on Ctrl-C and on the signals that a cluster scheduler sends before its time limit."""
 
 import signal
 import threading
@@ -7,32 +7,32 @@ from contextlib import contextmanager
 from types import FrameType
 
 EXIT_INTERRUPTED = 75
-"""Exit status after a requested stop: sysexits' EX_TEMPFAIL, "try again later"; a job manager runs the job again."""
+"""Exit code after a requested stop (EX_TEMPFAIL in sysexits.h), which tells a scheduler to retry the job."""
 
 STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 
 
 class StopRequest:
-    """Which signal asked for a stop; 0 for none."""
+    """Holder for the number of the received stop signal, or 0 if there was none."""
 
     def __init__(self) -> None:
         self.signal = 0
 
     def note(self, number: int, _frame: FrameType | None) -> None:
-        """Handle a signal: remember it, and let the running step finish."""
+        """Record the signal and let the current step finish."""
         self.signal = number
 
 
 @contextmanager
 def stop_requests() -> Iterator[StopRequest]:
-    """Catch SIGTERM, SIGINT and SIGUSR1 while the block runs; then restore the earlier handlers."""
+    """Catch SIGTERM, SIGINT and SIGUSR1 within the context, then restore the previous handlers."""
     request = StopRequest()
     if threading.current_thread() is not threading.main_thread():
         yield request
         return
-    earlier = {number: signal.signal(number, request.note) for number in STOPPING}
+    previous_handlers = {signum: signal.signal(signum, request.note) for signum in STOPPING}
     try:
         yield request
     finally:
-        for number, handler in earlier.items():
-            signal.signal(number, handler)
+        for signum, handler in previous_handlers.items():
+            signal.signal(signum, handler)

@@ -1,21 +1,18 @@
-"""Steps with a non-finite loss, which are skipped if the recipe allows it."""
+"""Skip training steps with a non-finite loss."""
 
 import torch
 from torch import nn
 
 
 class SkippedSteps:
-    """Skips a step without any effect, as often as the recipe allows.
+    """Rollback for steps with a non-finite loss.
 
-    When a loss turns out not to be finite, the optimizer has not run yet. The forward passes have changed only buffers
-    (statistics of batch normalization), so these are copied before each step.
-
-    Args:
-        module: the trained module.
-        allowed: steps that may be skipped; with 0 nothing is copied.
+    A non-finite loss is detected before the optimizer step, when only buffers (BatchNorm statistics) have changed.
+    Those are therefore backed up before every step.
 
     Attributes:
-        count: steps skipped so far.
+        allowed: Maximum number of skipped steps. 0 disables the backup.
+        count: Number of steps skipped so far.
     """
 
     def __init__(self, module: nn.Module, allowed: int) -> None:
@@ -24,12 +21,12 @@ class SkippedSteps:
         self._copies = [buffer.clone() for buffer in self._buffers]
 
     def remember(self) -> None:
-        """Copy the buffers, which the next forward passes change."""
+        """Back up the buffers before a step."""
         if self._buffers:
             torch._foreach_copy_(self._copies, self._buffers)
 
     def undo(self) -> bool:
-        """Restore the buffers of ``remember``; False if no more steps may be skipped."""
+        """Count a skipped step and restore the buffers. Return False if the limit is exceeded."""
         self.count += 1
         if self.count > self.allowed:
             return False

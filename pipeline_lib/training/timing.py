@@ -1,4 +1,4 @@
-"""How long each phase of a training takes, measured without stopping the device."""
+"""Time the phases of a training step without synchronizing the device."""
 
 import time
 from collections import deque
@@ -11,14 +11,10 @@ PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoi
 
 
 class PhaseTimes:
-    """Seconds per phase.
+    """Cumulative seconds per training phase.
 
-    On the CPU these are wall times. On a GPU work is asynchronous: pairs of CUDA events are recorded and read when a
-    later call finds them finished, so that timing never waits for the device. ``data``, ``communication``,
-    ``checkpoint`` and ``validation`` are always wall times, because the host waits for them.
-
-    Args:
-        device: where the network runs.
+    On a GPU, ``forward``, ``backward`` and ``optimizer`` are timed with CUDA events that are read once they complete,
+    so timing never blocks. The other phases, and all phases on CPU, use wall-clock time.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -28,14 +24,14 @@ class PhaseTimes:
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Count the block's time for a phase."""
+        """Add the time spent in the context to phase ``name``."""
         if self._events and name in ("forward", "backward", "optimizer"):
             begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
             begin.record()
             yield
             end.record()
             self._pending.append((name, begin, end))
-            # A training of weeks has millions of these.
+            # Drain completed events, since a long run would accumulate millions.
             while self._pending and self._pending[0][2].query():  # type: ignore[no-untyped-call]
                 self._read_first()
             return
@@ -44,7 +40,7 @@ class PhaseTimes:
         self.seconds[name] += time.perf_counter() - start
 
     def summary(self) -> dict[str, float]:
-        """Seconds per phase so far, rounded to milliseconds."""
+        """Return the seconds per phase so far, rounded to milliseconds."""
         if self._pending:
             self._pending[-1][2].synchronize()
         while self._pending:

@@ -1,4 +1,4 @@
-"""The training loop: one for every objective."""
+"""The training loop, shared by all objectives."""
 
 import math
 import sys
@@ -34,22 +34,22 @@ from pipeline_lib.training.validation import Validation
 
 
 class Losses(Protocol):
-    """An objective with its teacher."""
+    """Loss function of an objective, with its teacher already bound."""
 
     def __call__(self, student: Forward, batch: Outputs) -> Outputs:
-        """Named losses, scalars; ``total`` is minimized, the others are logged."""
+        """Return named scalar losses. ``total`` is minimized and the others are only logged."""
         ...
 
 
 @dataclass(frozen=True)
 class Runtime:
-    """What a training runs on.
+    """Execution environment of a training process.
 
     Attributes:
-        device: of this process.
-        ranks: this process among all.
-        compile: whether the module is compiled.
-        request: whether a signal asked for a stop.
+        device: This rank's device.
+        ranks: Distributed context.
+        compile: Whether to use ``torch.compile``.
+        request: Set when a stop signal is received.
     """
 
     device: torch.device
@@ -59,29 +59,19 @@ class Runtime:
 
 
 class Trainer:
-    """Trains one module.
+    """Training loop with gradient accumulation, DDP, EMA, validation and checkpointing.
 
-    Everything random is a function of (seed, step, micro-batch): the clips, their augmentation, and torch's generator,
-    which is seeded before each forward pass. So a checkpoint needs no generator state. A run that was killed, or that
-    continues with another number of processes, draws the same numbers as an uninterrupted one.
+    All randomness (clip sampling, augmentation and torch's RNG, which is reseeded before each forward pass) is a
+    function of (seed, step, micro-batch). Checkpoints therefore need no RNG state, and a resumed run sees the same
+    random numbers as an uninterrupted one, even with a different world size as long as the micro-batches stay the same.
 
-    Args:
-        module: the network with what the objective adds, on its device.
-        losses: the objective with its teacher.
-        batches: the clips.
-        index: the videos of the clips, to name them in messages.
-        recipe: how the module is trained.
-        seed: the run's.
-        runtime: what the training runs on.
-        metrics: logs the losses.
-        saving: saves the state.
-        validation: None if the recipe does not validate.
+    ``module`` must already be on its device. ``index`` is only used to name videos in error messages.
 
     Attributes:
-        step: steps done.
-        schedule: the recipe's, scaled to its global batch.
-        average: moving average of the module, if the recipe wants one.
-        times: seconds per phase in this process.
+        step: Number of completed steps.
+        schedule: Learning rate schedule, scaled to the global batch size.
+        average: EMA of the module, or None if disabled.
+        times: Seconds per phase on this rank.
     """
 
     def __init__(
@@ -110,10 +100,10 @@ class Trainer:
         self._earlier, self._began = 0.0, time.monotonic()
 
     def run(self) -> bool:
-        """Train to the recipe's last step; after a signal save the state and return False.
+        """Train until the last step and return True. On a stop signal, save a checkpoint and return False.
 
         Raises:
-            UserError: too many steps had a non-finite loss, or the weights are not finite.
+            UserError: If too many steps had a non-finite loss, or the weights are not finite.
         """
         num_steps = self.recipe.steps
         model = self._wrapped()
@@ -121,10 +111,10 @@ class Trainer:
         batches = self.batches.of_rank(self.runtime.ranks.rank, self.step, num_steps)
         with self.metrics.shown(self.step):
             while self.step < num_steps:
-                rate = learning_rate(self.schedule, self.step, num_steps)
-                stop = self._one_step(model, batches, rate)
+                lr = learning_rate(self.schedule, self.step, num_steps)
+                stop = self._one_step(model, batches, lr)
                 self.step += 1
-                self.metrics.step_done(self.step, rate)
+                self.metrics.step_done(self.step, lr)
                 validated = self._validate()
                 if stop or validated or self.saving.is_due(self.step):
                     self._save()
@@ -133,7 +123,7 @@ class Trainer:
         return True
 
     def _one_step(self, model: Any, batches: Iterator[Batch], rate: float) -> bool:
-        """One step of the optimizer on the global batch; True if a process got a signal to stop."""
+        """Run one optimizer step. Return True if any rank received a stop signal."""
         plan = self.batches.plan
         for group in self.optimizer.param_groups:
             group["lr"] = rate
@@ -144,15 +134,15 @@ class Trainer:
         parts = plan.parts[self.runtime.ranks.rank]
         for part in parts:
             with self.times.phase("data"):
-                raw = next(batches)
-                batch = to_network_input(raw, self.runtime.device)
-            videos.append(raw["videos"])
-            # The processes exchange gradients once a step, each in its last backward pass. DDP pairs what they exchange
-            # by order and not by pass, so the processes may have different numbers of passes; each needs one. DDP takes
-            # the mean over the processes, so their weights sum to their number.
-            waits = isinstance(model, DistributedDataParallel) and part is not parts[-1]
+                raw_batch = next(batches)
+                batch = to_network_input(raw_batch, self.runtime.device)
+            videos.append(raw_batch["videos"])
+            # Sync gradients only in each rank's last backward pass. DDP matches all-reduces by order, so ranks may have
+            # different numbers of micro-batches as long as each has one. DDP averages over ranks, so the loss weights
+            # are normalized to sum to the world size.
+            skip_sync = isinstance(model, DistributedDataParallel) and part is not parts[-1]
             weight = plan.weight(part)
-            with model.no_sync() if waits else nullcontext():
+            with model.no_sync() if skip_sync else nullcontext():
                 with self.times.phase("forward"):
                     losses = self._forward(model, batch, part.number)
                 with self.times.phase("backward"):
@@ -171,26 +161,23 @@ class Trainer:
         return stop
 
     def _forward(self, model: Any, batch: Outputs, group: int) -> Outputs:
-        """Losses of one micro-batch, that of the step's pass ``group``."""
-        random = generator(self.seed, DROPOUT, self.step, group)
-        torch.manual_seed(int(random.integers(2**62)))
+        """Seed the RNG for micro-batch number ``group`` and compute its losses."""
+        rng = generator(self.seed, DROPOUT, self.step, group)
+        torch.manual_seed(int(rng.integers(2**62)))
         with autocast(self.runtime.device, self.recipe.precision):
             return self.losses(model, batch)
 
     def _mean_over_ranks(self, sums: dict[str, torch.Tensor]) -> tuple[dict[str, torch.Tensor], bool, bool]:
-        """The mean of each loss over the global batch; whether all are finite; whether a process got a signal to stop.
-
-        One exchange carries all three, because the time goes into waiting for the other processes.
-        """
+        """Return (global mean losses, all finite, stop requested), using a single all-reduce to limit latency."""
         plan, runtime, names = self.batches.plan, self.runtime, sorted(sums)
-        asked = torch.tensor(float(runtime.request.signal > 0), dtype=torch.float64, device=runtime.device)
-        totals = runtime.ranks.sum(torch.stack([sums[name] for name in names] + [asked]))
+        stop_flag = torch.tensor(float(runtime.request.signal > 0), dtype=torch.float64, device=runtime.device)
+        totals = runtime.ranks.sum(torch.stack([sums[name] for name in names] + [stop_flag]))
         means = totals[:-1] / plan.total_weight
-        *losses, num_asked = totals.tolist()
-        return dict(zip(names, means, strict=True)), all(map(math.isfinite, losses)), num_asked > 0.0
+        *losses, num_stops = totals.tolist()
+        return dict(zip(names, means, strict=True)), all(map(math.isfinite, losses)), num_stops > 0.0
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
-        """Update the weights, then what the objective and the average do after a step; count the losses."""
+        """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
         if self.recipe.optimizer.clip_gradient_norm is not None:
             nn.utils.clip_grad_norm_(self.weights, self.recipe.optimizer.clip_gradient_norm)
         self.optimizer.step()
@@ -211,20 +198,20 @@ class Trainer:
         )
 
     def _validate(self) -> bool:
-        """Judge the network on the validation list if it is due; True if the figures may decide what is kept."""
+        """Validate if due. Return True if the result takes part in model selection."""
         if self.validation is None or not self.validation.is_due(self.step, self.recipe.steps):
             return False
         module = self.kept
-        # Set the mode of the whole module: it knows which of its parts stay in eval mode during training.
+        # Switch modes on the wrapper, which knows which submodules must stay in eval mode during training.
         was_training = module.training
         module.eval()
-        # Each process judges its share by the statistics of the first one, because these are what is kept.
+        # All ranks evaluate with rank 0's BatchNorm statistics, because those are the ones saved.
         self.runtime.ranks.share(module.buffers())
         with self.times.phase("validation"):
             values = self.validation.run(module, self.step, self.runtime.device)
         module.train(was_training)
         self.metrics.write(self.step, values)
-        # A curve alone decides nothing, so that it needs no checkpoint.
+        # A monitoring-only curve does not select a model, so it needs no checkpoint.
         return bool(self.recipe.validation_steps)
 
     def _save(self) -> None:
@@ -233,19 +220,19 @@ class Trainer:
             self.saving.save(self.step, self.weights, self.state, score)
 
     def _wrapped(self) -> Any:
-        """The module, compiled if configured; with several processes its gradients are averaged over them."""
+        """Wrap the module in ``torch.compile`` and DDP as configured."""
         runtime = self.runtime
         model: Any = torch.compile(self.module) if runtime.compile else self.module
         if runtime.ranks.num_ranks == 1:
             return model
-        ids = [runtime.ranks.local_rank] if runtime.device.type == "cuda" else None
-        distributed = DistributedDataParallel(model, device_ids=ids, gradient_as_bucket_view=True)
+        device_ids = [runtime.ranks.local_rank] if runtime.device.type == "cuda" else None
+        ddp_model = DistributedDataParallel(model, device_ids=device_ids, gradient_as_bucket_view=True)
         if runtime.device.type == "cpu":
-            distributed.register_comm_hook(None, mean_in_rank_order)
-        return distributed
+            ddp_model.register_comm_hook(None, mean_in_rank_order)
+        return ddp_model
 
     def state(self) -> dict[str, Any]:
-        """Everything that the next step depends on, except the scores, which ``saving`` keeps."""
+        """Return the state needed to resume, except for the scores tracked by ``saving``."""
         return {
             "module": self.module.state_dict(),
             "optimizer": self.optimizer.state_dict(),
@@ -256,23 +243,23 @@ class Trainer:
         }
 
     def resume(self) -> None:
-        """Continue at the last good checkpoint, if there is one.
+        """Resume from the latest valid checkpoint, if there is one.
 
         Raises:
-            UserError: the processes of this training read different ones.
+            UserError: If the ranks see different checkpoints.
         """
-        found = self.saving.checkpoints.latest()
-        step = 0 if found is None else found[0]
-        of_first = self.runtime.ranks.from_first(step)
-        if step != of_first:
+        checkpoint = self.saving.checkpoints.latest()
+        step = 0 if checkpoint is None else checkpoint[0]
+        main_step = self.runtime.ranks.from_first(step)
+        if step != main_step:
             folder = self.saving.checkpoints.folder
             raise UserError(
-                f"{folder}: the first process reads the checkpoint of step {of_first}, another one that of {step}. "
+                f"{folder}: the first process reads the checkpoint of step {main_step}, another one that of {step}. "
                 "All nodes must see the same files there: give the same command again."
             )
-        if found is None:
+        if checkpoint is None:
             return
-        self.step, state = found
+        self.step, state = checkpoint
         self._load_weights(state)
         self.optimizer.load_state_dict(state["optimizer"])
         self.metrics.restore(state["metrics"])
@@ -287,18 +274,18 @@ class Trainer:
 
     @property
     def elapsed(self) -> float:
-        """Seconds since the first step, those of interrupted runs up to their last checkpoints included."""
+        """Training time in seconds, including earlier attempts up to their last checkpoint."""
         return self._earlier + time.monotonic() - self._began
 
     @property
     def kept(self) -> EndpointForward:
-        """The module whose network is validated and kept: the average, if there is one."""
+        """The module to validate and export: the EMA if enabled, otherwise the trained module."""
         return self.module if self.average is None else cast(EndpointForward, self.average.module)
 
     def final_network(self) -> nn.Module:
-        """The network to keep after the last step, with the best or the last weights as the recipe says.
+        """Return the model to export, with the best or last weights and PreciseBN as the recipe specifies.
 
-        Only one process calls it, after the others have ended.
+        Call on a single rank, after the others have finished.
         """
         if self.recipe.final_weights == "best":
             self._return_to_best()
@@ -307,19 +294,19 @@ class Trainer:
         return self.kept.finished()
 
     def _return_to_best(self) -> None:
-        found = self.saving.checkpoints.best()
-        if found is None:
+        checkpoint = self.saving.checkpoints.best()
+        if checkpoint is None:
             print("no readable best checkpoint: the last weights are kept", file=sys.stderr)
             return
-        step, state = found
+        step, state = checkpoint
         self._load_weights(state)
         print(f"the best weights are those of step {step}", file=sys.stderr)
 
     def _reestimate_batch_norm(self) -> None:
         recipe, module = self.recipe, self.kept
-        # This process is alone now.
+        # The other ranks have exited, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
-        # Clips after the last step, so that none of them is in the running statistics already.
+        # Use batches past the last step, which have not contributed to the running statistics.
         batches = self.batches.of_all_ranks(recipe.steps, recipe.reestimate_batch_norm)
 
         def forward(batch: Batch) -> None:

@@ -1,7 +1,7 @@
-"""Judges a network on the validation list while it trains, on one central clip of each video.
+"""Validation during training, on one center clip per video.
 
-With ``recipe.validation_steps`` the figures may decide which weights are kept. Without it they only draw a curve, from
-a small part of the list, so that everybody sees an over-fit network without asking for it.
+If ``recipe.validation_steps`` is set, the results can be used for model selection. By default a small sample of the
+validation subset is evaluated for a monitoring-only curve, which makes overfitting visible.
 """
 
 import hashlib
@@ -24,30 +24,32 @@ from pipeline_lib.training.networks import autocast
 CENTRAL_CLIP = Protocol(num_clips=1)
 
 CURVE_CHECKS = 10
-"""How often a training is judged for its curve."""
+"""Number of evaluations per run for the monitoring curve."""
 CLIPS_PER_CURVE_VIDEO = 200
-"""A curve's part of the list has one video for so many clips of the training. All checks together then judge at most a
-twentieth of the clips that are trained on. Decoding and a forward pass are about 40 % of a training's time (measured on
-the demo's trainings), so the curve costs at most about a fiftieth of it."""
+"""Training clips per validation video in the monitoring curve.
+
+All evaluations together then cover at most 5% as many clips as training. Decoding and the forward pass take about 40%
+of training time (measured on the demo runs), so the overhead is at most about 2%.
+"""
 CURVE_VIDEOS = (8, 256)
-"""Fewer videos make no curve (a training this short has none); more are not judged."""
+"""Minimum and maximum number of videos for the curve. Runs too short to reach the minimum have no curve."""
 
 
 def curve_videos(recipe: Recipe) -> int:
-    """How many validation videos a training is judged on for its curve; 0 if it has none.
+    """Return the number of validation videos for the monitoring curve.
 
-    A training has none if the recipe says when to validate (``validation_steps``, 0 included), or if it is very short.
+    Returns 0 if the recipe sets ``validation_steps`` (even to 0) or the run is very short.
     """
-    fewest, most = CURVE_VIDEOS
-    count = min(most, recipe.steps * recipe.global_batch // CLIPS_PER_CURVE_VIDEO)
-    return count if recipe.validation_steps is None and count >= fewest else 0
+    min_videos, max_videos = CURVE_VIDEOS
+    count = min(max_videos, recipe.steps * recipe.global_batch // CLIPS_PER_CURVE_VIDEO)
+    return count if recipe.validation_steps is None and count >= min_videos else 0
 
 
 def judged_rows(index: ClipIndex, recipe: Recipe, seed: int) -> np.ndarray:
-    """Rows of the videos that are judged, sorted, the same at every check.
+    """Return the sorted indices of the validation videos, which are fixed for the whole run.
 
-    A curve's videos are those whose ids have the smallest SHA-256, so that every run, seed and machine judges the same
-    ones, and the curves of two experiments on one list can be compared.
+    The monitoring curve uses the videos whose IDs have the smallest SHA-256, so curves are comparable across
+    experiments, seeds and machines.
     """
     if recipe.validation_steps:
         return np.sort(generator(seed, VALIDATION, 0).permutation(len(index))[: recipe.validation_videos])
@@ -56,25 +58,25 @@ def judged_rows(index: ClipIndex, recipe: Recipe, seed: int) -> np.ndarray:
 
 
 class Score(NamedTuple):
-    """How good a checkpoint is: the smaller the loss, the better."""
+    """Validation or training loss of a checkpoint. Lower is better."""
 
     loss: float
     step: int
 
 
 class Validation:
-    """Judges the network now and then. It changes nothing of the training, not even its random numbers.
+    """Periodic evaluation during training. Does not affect the training state, including its RNG.
 
     Args:
-        index: the videos of the list.
-        recipe: how often, how many videos, and the clips' frames and pixels; clips are central and not mirrored.
-        task: what the network predicts, and how that is judged, as in the stage ``evaluate``.
-        modality: what the network sees.
-        seed: the run's; it chooses the videos if ``recipe.validation_videos`` is less than all (``judged_rows``).
-        batch: clips per forward pass.
-        ranks: each process judges its share.
-        num_workers: decoding processes.
-        decodes: as for ``ClipReader``.
+        index: Validation videos.
+        recipe: Provides the interval, number of videos and clip size. Clips are centered and not flipped.
+        task: Defines the predictions and metrics, as in the ``evaluate`` stage.
+        modality: Input modality of the model.
+        seed: Selects the videos if ``recipe.validation_videos`` limits their number (see ``judged_rows``).
+        batch: Batch size.
+        ranks: Distributed context. Videos are sharded across ranks.
+        num_workers: Number of loader workers.
+        decodes: Passed to ``ClipReader``.
     """
 
     def __init__(
@@ -96,32 +98,27 @@ class Validation:
         self.score: Score | None = None
         rows = judged_rows(index, recipe, seed)
         self.num_videos = len(rows)
-        own = rows[ranks.rank :: ranks.num_ranks].tolist()
+        local_rows = rows[ranks.rank :: ranks.num_ranks].tolist()
         modalities = judged_modalities(task.name, modality)
-        self.clips = task.clips(index, CENTRAL_CLIP, recipe.sampling, modalities, own, batch, decodes)
+        self.clips = task.clips(index, CENTRAL_CLIP, recipe.sampling, modalities, local_rows, batch, decodes)
 
     def is_due(self, step: int, num_steps: int) -> bool:
-        """Whether the network is judged after ``step`` steps: every ``steps`` and at the end."""
+        """Return True every ``self.steps`` steps and at the last step."""
         return step % self.steps == 0 or step == num_steps
 
     @torch.no_grad()
     def run(self, module: nn.Module, step: int, device: torch.device) -> dict[str, float]:
-        """Judge the network; keeps the score of this step.
-
-        Args:
-            module: in eval mode; the task judges its ``network``.
-            step: steps done.
-            device: where the module is.
+        """Evaluate ``module.network``, which must be in eval mode, and update ``score``.
 
         Returns:
-            ``validation_loss`` and the task's other figures, means over the judged videos of all processes.
+            ``validation_loss`` and the task's other metrics, averaged over the videos of all ranks.
         """
         with autocast(device, self.precision):
             forward = self.task.forward(module.network, self.modality)  # type: ignore[arg-type]
             sums = self.task.sums(self.index, video_outputs(self.clips, forward, device, self.num_workers))
         total = self.ranks.sum(torch.tensor(list(sums.values()), dtype=torch.float64, device=device))
-        values = dict(zip(sums, total.tolist(), strict=True))
-        num_judged = max(1.0, values.pop("videos", self.num_videos))
-        values = {name: value / num_judged for name, value in values.items()}
-        self.score = Score(values["loss"], step)
-        return {f"validation_{name}": value for name, value in values.items()}
+        metrics = dict(zip(sums, total.tolist(), strict=True))
+        num_evaluated = max(1.0, metrics.pop("videos", self.num_videos))
+        metrics = {name: value / num_evaluated for name, value in metrics.items()}
+        self.score = Score(metrics["loss"], step)
+        return {f"validation_{name}": value for name, value in metrics.items()}

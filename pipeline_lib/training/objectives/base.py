@@ -1,4 +1,4 @@
-"""What an objective is: it names the modalities that it needs, and computes named losses from a batch."""
+"""Interface of training objectives, which declare their input modalities and compute named losses."""
 
 from collections.abc import Callable
 from typing import Protocol, TypeAlias
@@ -12,79 +12,79 @@ from pipeline_lib.training.distribution import Ranks
 
 Outputs: TypeAlias = dict[str, torch.Tensor]
 Forward: TypeAlias = Callable[[torch.Tensor, tuple[str, ...]], Outputs]
-"""(clip (B, C, T, H, W), endpoint names) → tensors by endpoint; of ``logits`` (B, num_classes)."""
+"""Maps a clip (B, C, T, H, W) and endpoint names to features by name. ``logits`` has shape (B, num_classes)."""
 
 
 class EndpointForward(nn.Module):
-    """Makes ``forward_features`` the forward pass, because wrappers (DDP, compile) wrap only that."""
+    """Training wrapper that exposes ``forward_features`` as ``forward``, the only method DDP and compile wrap."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
         self.network = network
 
     def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
-        """Tensors by endpoint; nothing after the deepest of them is computed."""
+        """Return features by endpoint name, skipping all layers after the deepest one."""
         outputs: Outputs = self.network.forward_features(clip, names)  # type: ignore[operator]
         return outputs
 
     def begin_step(self) -> None:
-        """Called before the first forward pass of every optimizer step."""
+        """Run before the first forward pass of every optimizer step."""
 
     def finished(self) -> nn.Module:
-        """The network to keep."""
+        """Return the model to export."""
         return self.network
 
     def end_step(self, ranks: Ranks) -> None:
-        """Called after a step of the optimizer, but not after a skipped step."""
+        """Run after every optimizer step that was not skipped."""
 
 
 class TrainingObjective(Protocol):
-    """One objective of a training."""
+    """Interface of a training objective."""
 
     modalities: tuple[str, ...]
-    """What a batch must hold: ``rgb``, ``flow``."""
+    """Modalities that a batch must contain: ``rgb``, ``flow`` or both."""
     views: MotionViews | None
-    """How the motion clips of two views are taken (``PairedClips``); None if a video gives one clip."""
+    """Motion clip sampling for two-view objectives (``PairedClips``), or None for one clip per video."""
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """The module that is trained: the network as an ``EndpointForward``, with whatever this objective adds."""
+        """Wrap the model for training, adding any modules that the objective needs."""
         ...
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """Named losses, scalars; ``total`` is minimized, the others are logged.
+        """Return named scalar losses. ``total`` is minimized and the others are only logged.
 
         Args:
-            student: the trained module.
-            batch: clips by modality, float32 (B, C, T, H, W) in [-1, 1]; ``labels`` int64 (B,); of mixed clips
-                ``other_labels`` and ``share`` (``cross_entropy``).
-            teacher: the frozen network in eval mode, without gradients.
+            student: Module being trained.
+            batch: float32 clips (B, C, T, H, W) in [-1, 1] by modality, and int64 ``labels`` (B,). With mixup, also
+                ``other_labels`` and ``share`` (see ``cross_entropy``).
+            teacher: Frozen model in eval mode.
         """
         ...
 
 
 def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float = 0.0) -> torch.Tensor:
-    """Cross-entropy on a batch's labels, a scalar; of mixed clips λ · CE(own label) + (1 − λ) · CE(the other's).
+    """Compute the mean cross-entropy. With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels).
 
     Args:
-        logits: float32 (B, classes).
-        batch: ``labels``; of mixed clips also ``other_labels`` (B,) and ``share`` (), λ.
-        label_smoothing: in [0, 1).
+        logits: float32 (B, num_classes).
+        batch: Contains ``labels`` (B,) and, with mixup, ``other_labels`` (B,) and the scalar λ as ``share``.
+        label_smoothing: In [0, 1).
     """
-    own = F.cross_entropy(logits, batch["labels"], label_smoothing=label_smoothing)
+    loss = F.cross_entropy(logits, batch["labels"], label_smoothing=label_smoothing)
     if "share" not in batch:
-        return own
-    other = F.cross_entropy(logits, batch["other_labels"], label_smoothing=label_smoothing)
-    return batch["share"] * own + (1.0 - batch["share"]) * other
+        return loss
+    other_loss = F.cross_entropy(logits, batch["other_labels"], label_smoothing=label_smoothing)
+    return batch["share"] * loss + (1.0 - batch["share"]) * other_loss
 
 
 def batch_top1(logits: torch.Tensor, batch: Outputs) -> torch.Tensor:
-    """``top1`` of a batch; of mixed clips each label counts by its share."""
-    own = top1(logits, batch["labels"])
+    """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
+    accuracy = top1(logits, batch["labels"])
     if "share" not in batch:
-        return own
-    return batch["share"] * own + (1.0 - batch["share"]) * top1(logits, batch["other_labels"])
+        return accuracy
+    return batch["share"] * accuracy + (1.0 - batch["share"]) * top1(logits, batch["other_labels"])
 
 
 def top1(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
-    """Share of clips whose largest logit is the label's, a scalar."""
+    """Compute top-1 accuracy as a scalar in [0, 1]."""
     return (logits.detach().argmax(dim=1) == labels).float().mean()

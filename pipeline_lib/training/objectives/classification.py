@@ -1,4 +1,4 @@
-"""Cross-entropy on the labels."""
+"""Supervised classification with cross-entropy."""
 
 from typing import Self
 
@@ -16,7 +16,7 @@ from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outp
 
 
 class FrozenForward(EndpointForward):
-    """A frozen trunk in eval mode and a trained classifier: the linear protocol."""
+    """Linear probe: a trainable classifier on a frozen backbone in eval mode."""
 
     def __init__(self, network: nn.Module, standardized: bool) -> None:
         super().__init__(network)
@@ -29,19 +29,19 @@ class FrozenForward(EndpointForward):
                     "objective.standardized: this network's classifier is not one linear layer on pooled features"
                 )
             width = head.fc.in_features
-            # A 3D normalization on 1×1×1 maps, because that kind is synchronized over processes.
+            # Use BatchNorm3d on 1×1×1 maps because only that class is converted to SyncBatchNorm.
             norm = nn.BatchNorm3d(width, affine=False)
             head.fc = nn.Sequential(nn.Unflatten(1, (width, 1, 1, 1)), norm, nn.Flatten(), head.fc)  # type: ignore[assignment]
 
     def train(self, mode: bool = True) -> Self:
-        """As for any module, but the trunk stays in eval mode, because training mode would change its statistics."""
+        """Set the mode, keeping the backbone in eval mode so that its BatchNorm statistics stay fixed."""
         super().train(mode)
         self.network.eval()
         self.network.head.train(mode)  # type: ignore[operator, union-attr]
         return self
 
     def finished(self) -> nn.Module:
-        """The network, with the standardization inside the classifier's weights: W′ = W / σ, b′ = b − W′μ."""
+        """Return the model with feature normalization folded into the classifier: W′ = W / σ, b′ = b − W′μ."""
         fc = getattr(self.network.head, "fc", None)
         if isinstance(fc, nn.Sequential):
             _, norm, _, linear = fc
@@ -55,7 +55,7 @@ class FrozenForward(EndpointForward):
 
 
 class ClassificationObjective:
-    """Cross-entropy of the student's logits on the labels."""
+    """Cross-entropy between the model's logits and the labels."""
 
     views = None
 
@@ -64,13 +64,13 @@ class ClassificationObjective:
         self.modalities = streams(modality)
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """The network; if ``frozen``, all but its classifier is frozen."""
+        """Wrap the model, freezing its backbone if ``frozen`` is set."""
         if not self.settings.frozen:
             return EndpointForward(network)
         return FrozenForward(network, self.settings.standardized)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total`` (the cross-entropy) and ``top1`` of the batch."""
+        """Return the cross-entropy as ``total``, and the ``top1`` accuracy."""
         assert teacher is None
         logits = student(seen_clip(batch, self.modality), (LOGITS,))[LOGITS].float()
         loss = cross_entropy(logits, batch, self.settings.label_smoothing)
@@ -78,6 +78,6 @@ class ClassificationObjective:
 
 
 def build(specification: TrainingSpecification) -> ClassificationObjective:
-    """The objective of a specification."""
+    """Build the objective from a training spec."""
     assert isinstance(specification.objective, Classification)
     return ClassificationObjective(specification.objective, specification.modality)

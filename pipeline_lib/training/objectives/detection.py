@@ -1,4 +1,4 @@
-"""What the people in some boxes do, learned from annotated boxes."""
+"""Action detection on given person boxes."""
 
 from collections.abc import Callable
 from typing import cast
@@ -22,61 +22,60 @@ def with_head(
     specification: TrainingSpecification,
     complete: Callable[[VideoNetwork, TrainingSpecification], None],
 ) -> VideoNetwork:
-    """The network with a new head for boxes, which ``complete`` gives it, in the place of its classifier.
+    """Replace the model's classifier with the detection head that ``complete`` attaches.
 
     Raises:
-        UserError: the network has no endpoint of the objective's name.
+        UserError: If the model lacks the objective's endpoint.
     """
     assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
     check_endpoint(network, specification.objective.endpoint, "network")
     complete(network, specification)
-    # A classifier of whole clips would be saved untrained.
+    # Otherwise an untrained clip classifier would be saved.
     network.end_in_features()
     return network
 
 
 def train_until(network: VideoNetwork, endpoint: str) -> None:
-    """Train the ending and what lies before an endpoint, but not what lies behind it."""
-    trained = network.parameters_before(endpoint)
+    """Train the task head and the layers up to ``endpoint``, and freeze all later layers."""
+    trainable = network.parameters_before(endpoint)
     for name, parameter in network.named_parameters():
-        parameter.requires_grad_(name in trained or name.startswith("ending."))
+        parameter.requires_grad_(name in trainable or name.startswith("ending."))
 
 
 class BoxForward(EndpointForward):
-    """A network with a ``RoIHead``."""
+    """Training wrapper for a model with a ``RoIHead``."""
 
     def __init__(self, network: VideoNetwork) -> None:
         train_until(network, head_of(network).endpoint)
         super().__init__(network)
 
     def forward(self, clip: torch.Tensor, names: tuple[str, ...], boxes: torch.Tensor | None = None) -> Outputs:
-        """``logits`` (N, C) of the boxes (N, 5)."""
+        """Return the requested features and ``logits`` (N, C) for ``boxes`` (N, 5)."""
         head = head_of(self.network)
         outputs = super().forward(clip, (*names, head.endpoint))
         return outputs | {LOGITS: head(outputs[head.endpoint], boxes)}
 
 
 def box_losses(logits: torch.Tensor, targets: torch.Tensor, activation: str) -> torch.Tensor:
-    """The loss of each box, float32 (N,).
+    """Compute the per-box classification loss, float32 (N,).
 
     Args:
-        logits: (N, C); with ``softmax`` (N, C + 1), whose last class is that of somebody who does nothing.
-        targets: (N, C), 1 for what somebody does.
-        activation: ``sigmoid``: the mean of the binary cross-entropies, as PySlowFast's ``bce``; ``softmax``: the
-            cross-entropy, shared by the labels of somebody who has several.
+        logits: Shape (N, C), or (N, C + 1) for ``softmax``, with the background class last.
+        targets: Multi-hot labels (N, C).
+        activation: ``sigmoid`` averages binary cross-entropy over classes, like PySlowFast's ``bce``. ``softmax`` uses
+            cross-entropy with the target split evenly among a box's labels.
     """
     if activation == "sigmoid":
         return F.binary_cross_entropy_with_logits(logits, targets, reduction="none").mean(dim=1)
-    whole = torch.cat([targets, (targets.sum(dim=1, keepdim=True) == 0).to(targets)], dim=1)
-    return F.cross_entropy(logits, whole / whole.sum(dim=1, keepdim=True), reduction="none")
+    with_background = torch.cat([targets, (targets.sum(dim=1, keepdim=True) == 0).to(targets)], dim=1)
+    return F.cross_entropy(logits, with_background / with_background.sum(dim=1, keepdim=True), reduction="none")
 
 
 class DetectionObjective:
-    """The mean loss over the boxes of a step's global batch.
+    """Classification loss averaged over all boxes in the global batch.
 
-    A micro-batch gives the sum over its boxes divided by its clips times the step's mean number of boxes per clip. The
-    trainer takes the mean over clips, which makes it the mean over all boxes of the step: it does not matter how clips
-    fall to micro-batches and processes.
+    Each micro-batch divides its summed loss by its number of clips times the step's mean boxes per clip. The trainer's
+    average over clips then equals the mean over boxes, however the batch is split.
     """
 
     views = None
@@ -88,23 +87,23 @@ class DetectionObjective:
         self.modalities = streams(self.modality)
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """See ``with_head``."""
+        """Attach a ``RoIHead`` and wrap the model. See ``with_head``."""
         return BoxForward(with_head(network, self.specification, complete))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total``, and ``top1``: the share of boxes that are recognized."""
+        """Return the ``total`` loss and the per-box ``top1`` accuracy."""
         assert teacher is None
         targets = batch["targets"]
         clip = seen_clip(batch, self.modality)
         logits = cast(BoxForward, student)(clip, (), batch["boxes"])[LOGITS]
-        per_box = len(clip) * batch["boxes_per_clip"].to(logits)
+        normalizer = len(clip) * batch["boxes_per_clip"].to(logits)
         scores = box_scores(logits.detach(), self.settings, targets.shape[1])
         return {
-            "total": box_losses(logits, targets, self.settings.activation).sum() / per_box,
-            "top1": recognized(scores, targets).sum() / per_box,
+            "total": box_losses(logits, targets, self.settings.activation).sum() / normalizer,
+            "top1": recognized(scores, targets).sum() / normalizer,
         }
 
 
 def build(specification: TrainingSpecification) -> DetectionObjective:
-    """The objective of a specification."""
+    """Build the objective from a training spec."""
     return DetectionObjective(specification)

@@ -1,8 +1,8 @@
-"""D3D's distillation: cross-entropy + λ · distance between student and frozen teacher.
+"""D3D distillation: cross-entropy + λ · distance between the student and a frozen teacher.
 
 Stroud, Ross, Sun, Deng, Sukthankar, "D3D: Distilled 3D Networks for Video Action Recognition" (WACV 2020), section 4,
-equations 1 and 2. The temporal stream (teacher) sees optical flow, the spatial stream (student) RGB of the same
-frames; the teacher's weights are fixed.
+equations 1 and 2. The teacher (temporal stream) takes optical flow and the student (spatial stream) takes the
+corresponding RGB frames.
 """
 
 import torch
@@ -20,17 +20,17 @@ from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outp
 
 
 def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
-    """Distance of two endpoints' tensors, a scalar in float32.
+    """Compute the distillation loss as a float32 scalar.
 
     Args:
-        kind: ``mse``: mean of squared differences over all elements. ``mse_literal``: equation 2 to the letter, the
-            squared differences summed over each clip's elements and over the clips, divided by N − 1 (N clips; one
-            clip divides by 1). λ is there to make the two losses comparable (section 5.6); the paper's λ = 100 at a
-            convolutional endpoint does so only with ``mse``. ``kl``: Hinton et al. (2015), equation 1 and section 2:
-            T² · KL(teacher ‖ student) of the softmax at temperature T over dimension 1, mean over the rest.
-        student: (B, C, …), the gradient flows here.
-        teacher: the same shape.
-        temperature: T, for ``kl`` only.
+        kind: ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: the sum
+            of squared differences divided by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section
+            5.6), and the paper's λ = 100 for convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher
+            ‖ student) with a softmax at temperature T over dimension 1, averaged over the other dimensions (Hinton et
+            al. 2015, equation 1 and section 2).
+        student: Student outputs (B, C, …).
+        teacher: Teacher outputs of the same shape. Detached.
+        temperature: T. Only used by ``kl``.
     """
     student, teacher = student.float(), teacher.detach().float()
     if kind == "mse":
@@ -44,66 +44,66 @@ def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperatur
 
 
 def resampling(size: int, target: int) -> torch.Tensor:
-    """A matrix (target, size) that resamples one axis: by means if it gets shorter, linearly if it gets longer."""
+    """Return a (target, size) matrix that downsamples by average pooling or upsamples by linear interpolation."""
     identity = torch.eye(size)[None]
     if target < size:
         matrix = F.adaptive_avg_pool1d(identity, target)[0].T
     else:
         matrix = F.interpolate(identity, target, mode="linear", align_corners=False)[0].T
-    # nccl, which sends a network's buffers from one process to the others, refuses a transposed view.
+    # NCCL cannot broadcast non-contiguous buffers.
     return matrix.contiguous()
 
 
 class Adapter(nn.Module):
-    """A 1×1×1 convolution from the student's channels to the teacher's, then a resampling to the teacher's T×H×W.
+    """Adapter from student to teacher features: a 1×1×1 convolution, then resampling over T, H and W.
 
-    Matrices resample one axis after the other. Their gradients have the same bits in every run; on a GPU those of
-    torch's own trilinear interpolation do not.
+    Resampling uses one matmul per axis, because the backward pass of trilinear interpolation is nondeterministic on
+    GPU.
 
     Args:
-        shape: (C, T, H, W) of the student's endpoint.
-        target: (C, T, H, W) of the teacher's.
+        shape: Student feature shape (C, T, H, W).
+        target: Teacher feature shape (C', T', H', W').
     """
 
     def __init__(self, shape: tuple[int, ...], target: tuple[int, ...]) -> None:
         super().__init__()
         self.convolution = nn.Conv3d(shape[0], target[0], 1)
-        for axis, size, wanted in zip("thw", shape[1:], target[1:], strict=True):
-            matrix = None if size == wanted else resampling(size, wanted)
+        for axis, size, target_size in zip("thw", shape[1:], target[1:], strict=True):
+            matrix = None if size == target_size else resampling(size, target_size)
             self.register_buffer(axis, matrix, persistent=False)
 
     def forward(self, features_BCTHW: torch.Tensor) -> torch.Tensor:
-        """(B, C', T', H', W') of (B, C, T, H, W)."""
+        """Map (B, C, T, H, W) to (B, C', T', H', W')."""
         x: torch.Tensor = self.convolution(features_BCTHW)
-        for axis, sums in (("t", "bcthw,st->bcshw"), ("h", "bcthw,sh->bctsw"), ("w", "bcthw,sw->bcths")):
+        for axis, equation in (("t", "bcthw,st->bcshw"), ("h", "bcthw,sh->bctsw"), ("w", "bcthw,sw->bcths")):
             matrix = getattr(self, axis)
             if matrix is not None:
-                x = torch.einsum(sums, x, matrix)
+                x = torch.einsum(equation, x, matrix)
         return x
 
 
 class AdaptedForward(EndpointForward):
-    """The network and an adapter on one endpoint, which is trained too. The final weights leave the adapter out."""
+    """Training wrapper with a trainable adapter on one endpoint. The adapter is not exported."""
 
     def __init__(self, network: nn.Module, endpoint: str, adapter: Adapter) -> None:
         super().__init__(network)
         self.endpoint, self.adapter = endpoint, adapter
 
     def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
-        """Tensors by endpoint; the adapted one has the teacher's shape."""
+        """Return features by endpoint name, with the distilled endpoint adapted to the teacher's shape."""
         outputs = super().forward(clip, names)
         return {name: self.adapter(x) if name == self.endpoint else x for name, x in outputs.items()}
 
 
 class DistillationObjective:
-    """Equation 1: L = action_weight · cross-entropy + λ · L_distill at one endpoint of each network.
+    """D3D's equation 1: L = action_weight · cross-entropy + λ · L_distill, between one endpoint of each model.
 
     Args:
-        settings: endpoints, distance, weights.
+        settings: Endpoints, distance and loss weights.
         student_modality: ``rgb`` or ``flow``.
         teacher_modality: ``rgb``, ``flow`` or ``rgb+flow``.
-        clip: frames of a training clip and its side in pixels; an adapter is made for it.
-        target: (C, T, H, W) of the teacher's endpoint on such a clip; None makes no adapter.
+        clip: (num_frames, crop size) of the training clips, used to size the adapter.
+        target: Teacher feature shape (C, T, H, W) for such a clip. None disables the adapter.
     """
 
     views = None
@@ -122,10 +122,10 @@ class DistillationObjective:
         self.clip, self.target = clip, target
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """The network, with an adapter if its endpoint has another shape than the teacher's.
+        """Wrap the student, adding an adapter if its feature shape differs from the teacher's.
 
         Raises:
-            UserError: the network has no such endpoint, or the shapes differ and the settings want no adapter.
+            UserError: If the endpoint is unknown, or the shapes differ and the adapter is disabled.
         """
         settings = self.settings
         check_endpoint(network, settings.endpoint, "student")
@@ -133,7 +133,7 @@ class DistillationObjective:
             return EndpointForward(network)
         assert isinstance(network, VideoNetwork)
         shape = network.endpoint_shapes([settings.endpoint], *self.clip)[settings.endpoint]
-        # With ``pooled`` both are averaged over their grids, so the grids may differ.
+        # With ``pooled``, both features are globally averaged, so only the channels must match.
         target = (self.target[0], *shape[1:]) if settings.pooled else self.target
         if shape == target:
             return EndpointForward(network)
@@ -144,64 +144,66 @@ class DistillationObjective:
         return AdaptedForward(network, settings.endpoint, Adapter(shape, target))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total``, ``action`` (cross-entropy), ``distillation`` (distance, without λ) and ``top1``.
+        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
 
         Raises:
-            UserError: student and teacher have logits of different classes.
+            UserError: If the student and teacher outputs differ in shape, e.g. in the number of classes.
         """
         assert teacher is not None
         settings = self.settings
         outputs = student(batch[self.student_modality], tuple(dict.fromkeys((settings.endpoint, LOGITS))))
-        taught = settings.taught_endpoint
+        teacher_endpoint = settings.taught_endpoint
         with torch.no_grad():
-            target = teacher(seen_clip(batch, self.teacher_modality), (taught,))[taught]
-        own = outputs[settings.endpoint]
-        if settings.pooled and own.dim() == 5:
-            own, target = own.float().mean(dim=(2, 3, 4)), target.float().mean(dim=(2, 3, 4))
-        if own.shape != target.shape:
+            target = teacher(seen_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
+        features = outputs[settings.endpoint]
+        if settings.pooled and features.dim() == 5:
+            features, target = features.float().mean(dim=(2, 3, 4)), target.float().mean(dim=(2, 3, 4))
+        if features.shape != target.shape:
             raise UserError(
-                _unequal(settings, tuple(own.shape[1:]), tuple(target.shape[1:]))
+                _unequal(settings, tuple(features.shape[1:]), tuple(target.shape[1:]))
                 + "Choose another endpoint, or networks that were trained on the same classes."
             )
         logits = outputs[LOGITS].float()
-        action = cross_entropy(logits, batch)
-        distilled = distance(settings.distance, own, target, settings.temperature)
+        ce_loss = cross_entropy(logits, batch)
+        distill_loss = distance(settings.distance, features, target, settings.temperature)
         return {
-            "total": settings.action_weight * action + settings.weight * distilled,
-            "action": action.detach(),
-            "distillation": distilled.detach(),
+            "total": settings.action_weight * ce_loss + settings.weight * distill_loss,
+            "action": ce_loss.detach(),
+            "distillation": distill_loss.detach(),
             "top1": batch_top1(logits, batch),
         }
 
 
 def _unequal(settings: Distillation, shape: tuple[int, ...], target: tuple[int, ...]) -> str:
-    place = "" if settings.taught_endpoint == settings.endpoint else f" at {settings.taught_endpoint}"
+    suffix = "" if settings.taught_endpoint == settings.endpoint else f" at {settings.taught_endpoint}"
     return (
         f"objective.endpoint: {settings.endpoint} has the shape {shape} in the student and {target} in the teacher"
-        f"{place}; distillation needs equal ones. "
+        f"{suffix}; distillation needs equal ones. "
     )
 
 
 def check_endpoint(network: nn.Module, endpoint: str, who: str) -> None:
-    """Raise a UserError if a network has no such endpoint."""
-    known: tuple[str, ...] = ("logits", *network.endpoints)  # type: ignore[misc]
-    if endpoint not in known:
-        raise UserError(f"objective.endpoint: the {who} has no {endpoint!r}; it has {', '.join(dict.fromkeys(known))}")
+    """Raise ``UserError`` if the model lacks the endpoint."""
+    endpoints: tuple[str, ...] = ("logits", *network.endpoints)  # type: ignore[misc]
+    if endpoint not in endpoints:
+        raise UserError(
+            f"objective.endpoint: the {who} has no {endpoint!r}; it has {', '.join(dict.fromkeys(endpoints))}"
+        )
 
 
 def build(specification: TrainingSpecification) -> DistillationObjective:
-    """The objective of a specification.
+    """Build the objective from a training spec.
 
     Raises:
-        UserError: the teacher has no such endpoint, or cannot see the student's clips.
+        UserError: If the teacher lacks the endpoint or does not accept the student's clip shape.
     """
     settings, teacher, target = specification.objective, specification.teacher, None
     assert isinstance(settings, Distillation) and teacher is not None
     clip = (specification.recipe.sampling.num_frames, specification.recipe.sampling.crop)
     if settings.endpoint != LOGITS:
         with torch.device("meta"):
-            shadow = build_network(teacher.model, 1, teacher.modality)
-        assert isinstance(shadow, VideoNetwork)
-        check_endpoint(shadow, settings.taught_endpoint, "teacher")
-        target = shadow.endpoint_shapes([settings.taught_endpoint], *clip)[settings.taught_endpoint]
+            meta_teacher = build_network(teacher.model, 1, teacher.modality)
+        assert isinstance(meta_teacher, VideoNetwork)
+        check_endpoint(meta_teacher, settings.taught_endpoint, "teacher")
+        target = meta_teacher.endpoint_shapes([settings.taught_endpoint], *clip)[settings.taught_endpoint]
     return DistillationObjective(settings, specification.modality, teacher.modality, clip, target)

@@ -1,4 +1,4 @@
-"""Who is where and does what, learned from annotated boxes by a detector that proposes its own."""
+"""End-to-end action detection with a Faster R-CNN that proposes its own boxes."""
 
 from typing import cast
 
@@ -27,28 +27,26 @@ from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outp
 from pipeline_lib.training.objectives.detection import box_losses, train_until, with_head
 
 BOX_WEIGHT = 2.0
-"""Of the losses of boxes in both stages; those of objectness and actions have 1 (TF-OD's configuration for AVA)."""
+"""Box loss weight in both stages. The objectness and action losses have weight 1 (TF-OD's AVA config)."""
 PERSON_IOU = 0.5
-"""A proposal that overlaps somebody by as much shows what he does (TF-OD, ``create_target_assigner``)."""
+"""Minimum IoU with a ground-truth box for a proposal to be positive (TF-OD, ``create_target_assigner``)."""
 PROPOSALS, PROPOSALS_ON_PEOPLE = 64, 0.25
-"""Proposals of a keyframe that the losses read, and the largest share of them on people (protos/faster_rcnn.proto)."""
+"""Proposals sampled per keyframe for the loss, and the maximum positive fraction (protos/faster_rcnn.proto)."""
 
 
 def matched(proposed: Tensor, people: Tensor) -> Tensor:
-    """Whom each proposal (N, 4) shows: the position among ``people`` (P, 4), or −1 for background; int64 (N,)."""
+    """Match proposals (N, 4) to ground-truth boxes (P, 4). Return int64 indices (N,), with −1 for background."""
     if not len(people) or not len(proposed):
         return torch.full((len(proposed),), -1, dtype=torch.int64, device=proposed.device)
-    found: Tensor = Matcher(PERSON_IOU, PERSON_IOU, allow_low_quality_matches=False)(box_iou(people, proposed))
-    return found
+    matches: Tensor = Matcher(PERSON_IOU, PERSON_IOU, allow_low_quality_matches=False)(box_iou(people, proposed))
+    return matches
 
 
 class JointForward(EndpointForward):
-    """A network with a ``JointHead``; a batch goes in and its losses come out, because DDP wraps only one pass.
+    """Training wrapper for a model with a ``JointHead``.
 
-    Args:
-        network: with its head.
-        seed: the run's; anchors and proposals are drawn by it and by the number of the sample.
-        modality: what the network sees.
+    ``forward`` maps a batch to its losses, because DDP needs both stages in a single forward pass. Anchor and proposal
+    sampling is a function of ``seed`` and the global sample index.
     """
 
     def __init__(self, network: VideoNetwork, seed: int, modality: str) -> None:
@@ -59,70 +57,73 @@ class JointForward(EndpointForward):
         used = image_network.parameters_before(IMAGE_ENDPOINT)
         for name, parameter in image_network.named_parameters():
             parameter.requires_grad_(name in used)
-        # The video network's follow the recipe.
+        # Only the image backbone's statistics are always frozen. The video backbone follows the recipe.
         fix_statistics(image_network)
 
     @property
     def head(self) -> JointHead:
-        """The network's ending."""
+        """The detection head."""
         return cast(JointHead, self.network.ending)
 
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
-        """Losses of a batch as ``TrainingKeyframes`` gives it; see ``JointDetectionObjective.losses``."""
+        """Compute the losses of a ``TrainingKeyframes`` batch. See ``JointDetectionObjective.losses``."""
         assert isinstance(batch, dict) and not names
         clip, head = seen_clip(batch, self.modality), self.head
         counts = boxes_per_clip(batch["boxes"], len(clip))
-        people = torch.split(batch["boxes"][:, 1:], counts)
+        gt_boxes = torch.split(batch["boxes"][:, 1:], counts)
         seeds = [generator(self.seed, ANCHORS, sample).integers(2**62, size=2) for sample in batch["samples"].tolist()]
         features = super().forward(clip, (head.endpoint,))[head.endpoint]
-        targets = [{"boxes": own, "seed": torch.tensor(first)} for own, (first, _) in zip(people, seeds, strict=True)]
-        proposed, found = head.propose(clip, targets)
-        # TF-OD's losses are means over each keyframe's proposals, and then over keyframes.
+        targets = [
+            {"boxes": clip_boxes, "seed": torch.tensor(anchor_seed)}
+            for clip_boxes, (anchor_seed, _) in zip(gt_boxes, seeds, strict=True)
+        ]
+        proposals, rpn_losses = head.propose(clip, targets)
+        # As in TF-OD, losses are averaged over each keyframe's proposals, then over keyframes.
         sampler = BalancedPositiveNegativeSampler(PROPOSALS, PROPOSALS_ON_PEOPLE)
-        boxes, wanted, actions, shares = [], [], [], []
-        for own, there, doing, (_, second) in zip(
-            proposed, people, torch.split(batch["targets"], counts), seeds, strict=True
+        boxes, target_boxes, actions, weights = [], [], [], []
+        for clip_boxes, clip_gt, clip_labels, (_, proposal_seed) in zip(
+            proposals, gt_boxes, torch.split(batch["targets"], counts), seeds, strict=True
         ):
-            person = matched(own, there)
-            chosen = sampled((person >= 0).float(), sampler, int(second))
-            own, person = own[chosen], person[chosen]
-            # Of background nothing is read but that it does nothing: the row behind all people.
-            boxes.append(own)
-            wanted.append(torch.cat([there, there.new_zeros(1, 4)])[person])
-            actions.append(torch.cat([doing, doing.new_zeros(1, doing.shape[1])])[person])
-            shares.append(own.new_full((len(own),), 1.0 / (max(len(own), 1) * len(clip))))
-        return self._box_losses(features, boxes, torch.cat(wanted), torch.cat(actions), torch.cat(shares)) | {
-            "objectness": found["loss_objectness"],
-            "proposals": found["loss_rpn_box_reg"],
+            matches = matched(clip_boxes, clip_gt)
+            mask = sampled((matches >= 0).float(), sampler, int(proposal_seed))
+            clip_boxes, matches = clip_boxes[mask], matches[mask]
+            # Background proposals have index −1, which selects the all-zero row appended to the targets.
+            boxes.append(clip_boxes)
+            target_boxes.append(torch.cat([clip_gt, clip_gt.new_zeros(1, 4)])[matches])
+            actions.append(torch.cat([clip_labels, clip_labels.new_zeros(1, clip_labels.shape[1])])[matches])
+            weights.append(clip_boxes.new_full((len(clip_boxes),), 1.0 / (max(len(clip_boxes), 1) * len(clip))))
+        return self._box_losses(features, boxes, torch.cat(target_boxes), torch.cat(actions), torch.cat(weights)) | {
+            "objectness": rpn_losses["loss_objectness"],
+            "proposals": rpn_losses["loss_rpn_box_reg"],
         }
 
     def _box_losses(
         self, features: Tensor, boxes: list[Tensor], wanted: Tensor, actions: Tensor, shares: Tensor
     ) -> Outputs:
-        """``actions``, ``boxes`` and ``top1`` of the drawn proposals, each of which counts by its share."""
+        """Compute ``actions``, ``boxes`` and ``top1`` over the sampled proposals, weighted by ``shares``."""
         head, settings = self.head, self.head.settings
-        logits, codes = head.judge(features, with_clip(boxes))
-        surprise = box_losses(logits, actions, settings.activation)
+        logits, deltas = head.judge(features, with_clip(boxes))
+        class_loss = box_losses(logits, actions, settings.activation)
         if settings.activation == "sigmoid":
-            # TF-OD sums over the actions.
-            surprise = surprise * actions.shape[1]
-        on_people = wanted[:, 2] > wanted[:, 0]
+            # TF-OD sums over classes.
+            class_loss = class_loss * actions.shape[1]
+        is_positive = wanted[:, 2] > wanted[:, 0]
         if not settings.class_agnostic_boxes:
-            # The box of somebody's first action learns (TF-OD, ``_loss_box_classifier``).
-            on_people &= actions.any(dim=1)
-            codes = codes.take_along_dim(actions.argmax(dim=1)[:, None, None], dim=1)
-        own = torch.cat(boxes)[on_people]
-        (coded,) = head.box_coder.encode([wanted[on_people]], [own])
+            # Only regress the box of each person's first action (TF-OD, ``_loss_box_classifier``).
+            is_positive &= actions.any(dim=1)
+            deltas = deltas.take_along_dim(actions.argmax(dim=1)[:, None, None], dim=1)
+        positive_boxes = torch.cat(boxes)[is_positive]
+        (target_deltas,) = head.box_coder.encode([wanted[is_positive]], [positive_boxes])
         scores = box_scores(logits.detach(), settings, actions.shape[1])
         return {
-            "actions": (surprise * shares).sum(),
-            "boxes": (box_distance(codes[on_people, 0], coded) * shares[on_people]).sum(),
+            "actions": (class_loss * shares).sum(),
+            "boxes": (box_distance(deltas[is_positive, 0], target_deltas) * shares[is_positive]).sum(),
             "top1": (recognized(scores, actions) * shares).sum(),
         }
 
 
 class JointDetectionObjective:
-    """The four losses of a Faster R-CNN, each the mean over the keyframes of a step."""
+    """The four Faster R-CNN losses, each averaged over the keyframes of a step."""
 
     views = None
 
@@ -132,25 +133,25 @@ class JointDetectionObjective:
         self.modalities = streams(specification.modality)
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """See ``with_head``."""
+        """Attach a ``JointHead`` and wrap the model. See ``with_head``."""
         seed, modality = self.specification.seed, self.specification.modality
         return JointForward(with_head(network, self.specification, complete), seed, modality)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total`` and its terms.
+        """Return ``total``, its four terms and ``top1``.
 
-        They are ``objectness`` and ``proposals`` (boxes) of the anchors, ``actions`` and ``boxes`` of the proposals.
-        ``top1`` is the share of the drawn proposals that are recognized, background as nobody.
+        The RPN losses are ``objectness`` and ``proposals`` (box regression). The second-stage losses are ``actions``
+        and ``boxes``. ``top1`` is the accuracy on the sampled proposals, including background.
         """
         assert teacher is None
-        wanted = {name: batch[name] for name in (*self.modalities, "boxes", "targets", "samples")}
-        found = student(wanted, ())  # type: ignore[arg-type]
-        boxes = BOX_WEIGHT * (found["proposals"] + found["boxes"])
-        return {"total": found["objectness"] + found["actions"] + boxes} | {
-            name: value.detach() for name, value in found.items()
+        inputs = {name: batch[name] for name in (*self.modalities, "boxes", "targets", "samples")}
+        terms = student(inputs, ())  # type: ignore[arg-type]
+        box_loss = BOX_WEIGHT * (terms["proposals"] + terms["boxes"])
+        return {"total": terms["objectness"] + terms["actions"] + box_loss} | {
+            name: value.detach() for name, value in terms.items()
         }
 
 
 def build(specification: TrainingSpecification) -> JointDetectionObjective:
-    """The objective of a specification."""
+    """Build the objective from a training spec."""
     return JointDetectionObjective(specification)

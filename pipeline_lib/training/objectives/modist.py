@@ -1,7 +1,7 @@
-"""MoDist: a visual pathway learns by contrast with itself and with a motion pathway, without labels.
+"""MoDist: self-supervised contrastive learning within and across a visual and a motion pathway.
 
 Xiao, Tighe, Modolo, "MoDist: Motion Distillation for Self-supervised Video Representation Learning", section 3.1,
-equations 1 to 3. Only the visual pathway is kept.
+equations 1 to 3. Only the visual pathway is exported.
 """
 
 import copy
@@ -23,28 +23,28 @@ VISUAL, MOTION = "visual", "motion"
 
 
 class ContrastForward(EndpointForward):
-    """The pathways, their momentum networks and the banks. Input are two views of a batch, output are named losses.
+    """Training wrapper with the online encoders, momentum encoders and memory banks.
 
     Attributes:
-        network: the visual trunk, which ends in pooled features; what is exported.
-        projections: of the online pathways, by modality.
-        motion: the motion trunk, or None without a motion pathway.
-        momentum: the momentum networks, trunks and projections, by modality. No gradient reaches them.
-        banks: by modality. Their rows change only after a step, so that the numbers of processes and of accumulated
-            passes do not change what a query is compared with.
+        network: Visual backbone, which outputs pooled features. Only this is exported.
+        projections: Online projection heads by pathway.
+        motion: Motion backbone, or None without a motion pathway.
+        momentum: Momentum encoders (backbone and projection head) by pathway. They receive no gradients.
+        banks: Memory banks by pathway. They are only updated after an optimizer step, so the negatives do not depend on
+            the world size or on gradient accumulation.
     """
 
     def __init__(self, network: VideoNetwork, settings: MotionDistillation, motion: VideoNetwork | None) -> None:
         super().__init__(network)
         self.settings = settings
-        trunks: dict[str, VideoNetwork] = {VISUAL: network}
+        backbones: dict[str, VideoNetwork] = {VISUAL: network}
         if motion is not None:
-            trunks[MOTION] = motion
+            backbones[MOTION] = motion
         self.motion = motion
         self.projections = nn.ModuleDict()
-        for name, trunk in trunks.items():
-            trunk.end_in_features()
-            channels = trunk.endpoint_shapes([LOGITS])[LOGITS][0]
+        for name, backbone in backbones.items():
+            backbone.end_in_features()
+            channels = backbone.endpoint_shapes([LOGITS])[LOGITS][0]
             self.projections[name] = ProjectionHead(
                 channels,
                 settings.dimension,
@@ -55,58 +55,58 @@ class ContrastForward(EndpointForward):
         self.momentum = nn.ModuleDict(
             {
                 name: nn.ModuleDict(
-                    {"trunk": copy.deepcopy(trunk), "projection": copy.deepcopy(self.projections[name])}
+                    {"trunk": copy.deepcopy(backbone), "projection": copy.deepcopy(self.projections[name])}
                 ).requires_grad_(False)
-                for name, trunk in trunks.items()
+                for name, backbone in backbones.items()
             }
         )
-        self.banks = nn.ModuleDict({name: MemoryBank(settings.bank_size, settings.dimension) for name in trunks})
+        self.banks = nn.ModuleDict({name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones})
         self._pending: list[dict[str, Tensor]] = []
-        # Every process fills its banks with the same rows, so DDP need not send them before each pass.
+        # The banks are identical on all ranks, so DDP need not broadcast them before each forward pass.
         self._ddp_params_and_buffers_to_ignore = [name for name, _ in self.named_buffers() if name.startswith("banks.")]
 
     def _online(self, name: str, clips: Tensor) -> Tensor:
-        trunk = self.network if name == VISUAL else self.motion
-        assert trunk is not None
-        return embed(self.projections[name](trunk(clips)))
+        backbone = self.network if name == VISUAL else self.motion
+        assert backbone is not None
+        return embed(self.projections[name](backbone(clips)))
 
     @torch.no_grad()
     def _keys(self, name: str, clips: Tensor) -> Tensor:
-        copies = self.momentum[name]
-        return embed(copies["projection"](copies["trunk"](clips)))  # type: ignore[index]
+        encoder = self.momentum[name]
+        return embed(encoder["projection"](encoder["trunk"](clips)))  # type: ignore[index]
 
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
-        """Losses of a batch as ``PairedClips`` gives it: the B queries before the B keys in ``rgb`` and ``flow``.
+        """Compute the losses of a ``PairedClips`` batch, whose ``rgb`` and ``flow`` hold B queries, then B keys.
 
         Returns:
-            ``total`` and its terms (``visual``, ``motion``, ``cross``); ``positive``, the mean cosine of a visual
-            query and its visual key; ``knn_top1``, the share of visual queries whose class the bank's other videos
-            vote for. All are scalars. Labels are used only for the last one, which is no part of the loss.
+            Scalars: ``total`` and its terms (``visual``, ``motion``, ``cross``); ``positive``, the mean cosine
+                similarity of visual queries and their keys; and ``knn_top1``, the k-NN accuracy of visual queries
+                against the bank. Labels are only used for ``knn_top1``, which is not part of the loss.
         """
         assert isinstance(batch, dict) and not names
         videos, clips = batch["videos"], {VISUAL: batch["rgb"]}
         if self.motion is not None:
             clips[MOTION] = batch["flow"]
-        size = len(videos)
-        queries = {name: self._online(name, both[:size]) for name, both in clips.items()}
-        keys = {name: self._keys(name, both[size:]) for name, both in clips.items()}
+        batch_size = len(videos)
+        queries = {name: self._online(name, views[:batch_size]) for name, views in clips.items()}
+        keys = {name: self._keys(name, views[batch_size:]) for name, views in clips.items()}
         if torch.is_grad_enabled():
-            own = {name: batch[name] for name in ("samples", "videos", "labels")}
-            self._remember({**own, **keys})
+            sample_info = {name: batch[name] for name in ("samples", "videos", "labels")}
+            self._remember({**sample_info, **keys})
         with torch.autocast(videos.device.type, enabled=False):
             bank = self.banks[VISUAL]
             assert isinstance(bank, MemoryBank)
-            agrees = (vote(bank, queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
-            return {**self._losses(queries, keys, videos), "knn_top1": agrees.float().mean()}
+            correct = (vote(bank, queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
+            return {**self._losses(queries, keys, videos), "knn_top1": correct.float().mean()}
 
-    # A compiled pass would be compiled again for each length of the list, that is for each accumulated pass.
+    # torch.compile would recompile for every list length, i.e. for every gradient accumulation step.
     @torch.compiler.disable  # type: ignore[untyped-decorator]
     def _remember(self, passed: Outputs) -> None:
         self._pending.append(passed)
 
     def _losses(self, queries: Outputs, keys: Outputs, videos: Tensor) -> Outputs:
         def contrast(query: str, key: str) -> Tensor:
-            # Equation 2: the negatives come from the query's pathway, also if the key comes from the other.
+            # Equation 2: negatives come from the query's pathway, even if the key comes from the other one.
             bank = self.banks[query]
             assert isinstance(bank, MemoryBank)
             allowed = bank.allowed(videos)
@@ -124,22 +124,22 @@ class ContrastForward(EndpointForward):
         return {"total": total, **{name: term.detach() for name, term in terms.items()}, "positive": positive}
 
     def begin_step(self) -> None:
-        """Move the momentum networks towards the trained ones, once a step and before its keys are computed."""
+        """Update the momentum encoders, once per step and before its keys are computed."""
         self._pending.clear()
         update_momentum(self.network, self.momentum[VISUAL]["trunk"], self.settings.momentum)  # type: ignore[index]
         if self.motion is not None:
             update_momentum(self.motion, self.momentum[MOTION]["trunk"], self.settings.momentum)  # type: ignore[index]
         for name, projection in self.projections.items():
-            slow = self.momentum[name]["projection"]  # type: ignore[index]
-            update_momentum(projection, slow, self.settings.momentum)
+            ema_head = self.momentum[name]["projection"]  # type: ignore[index]
+            update_momentum(projection, ema_head, self.settings.momentum)
 
     @torch.no_grad()
     def end_step(self, ranks: Ranks) -> None:
-        """Put the step's keys of all processes into the banks, in the order of the global batch."""
+        """Gather the step's keys from all ranks and enqueue them in global batch order."""
         if not self._pending:
             return
         gathered = {
-            name: torch.cat(ranks.gather_rows(torch.cat([passed[name] for passed in self._pending])))
+            name: torch.cat(ranks.gather_rows(torch.cat([entry[name] for entry in self._pending])))
             for name in self._pending[0]
         }
         order = gathered.pop("samples").argsort()
@@ -151,7 +151,7 @@ class ContrastForward(EndpointForward):
 
 
 class MotionDistillationObjective:
-    """L = Lv + Lm + Lmv (equation 3), or some of its terms."""
+    """MoDist's loss L = Lv + Lm + Lmv (equation 3), or a subset of its terms."""
 
     def __init__(self, settings: MotionDistillation, motion_kind: Motion | None) -> None:
         self.settings, self.motion_kind = settings, motion_kind
@@ -165,10 +165,10 @@ class MotionDistillationObjective:
         )
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """Both pathways with projections, momentum networks and banks; the network's classifier is removed.
+        """Remove the classifier and add the motion pathway, projection heads, momentum encoders and memory banks.
 
         Raises:
-            UserError: the motion pathway cannot be built.
+            UserError: If the motion pathway's name or options are invalid.
         """
         assert isinstance(network, VideoNetwork)
         motion = None
@@ -178,13 +178,13 @@ class MotionDistillationObjective:
         return ContrastForward(network, self.settings, motion)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """``total``, its terms, ``positive`` and ``knn_top1``; see ``ContrastForward.forward``."""
+        """Return ``total``, its terms, ``positive`` and ``knn_top1``. See ``ContrastForward.forward``."""
         assert teacher is None
-        wanted = {name: batch[name] for name in (*self.modalities, "samples", "videos", "labels")}
-        return student(wanted, ())  # type: ignore[arg-type]
+        inputs = {name: batch[name] for name in (*self.modalities, "samples", "videos", "labels")}
+        return student(inputs, ())  # type: ignore[arg-type]
 
 
 def build(specification: TrainingSpecification) -> MotionDistillationObjective:
-    """The objective of a specification."""
+    """Build the objective from a training spec."""
     assert isinstance(specification.objective, MotionDistillation)
     return MotionDistillationObjective(specification.objective, specification.motion_kind)
