@@ -1,4 +1,4 @@
-"""The base of every configuration model: unknown keys are fatal, values are frozen."""
+"""Base class of all configuration models: immutable, with unknown keys rejected."""
 
 import ast
 import inspect
@@ -12,45 +12,47 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, GetJsonSchemaHandler
 from pydantic_core import CoreSchema
 
 PathText = Annotated[str, AfterValidator(os.path.expanduser)]
-"""A path as people write it: ``~`` is the home folder, as in a shell."""
+"""A path in which ``~`` expands to the home directory."""
 
 
 class Section(BaseModel):
-    """A section of the configuration. Unknown keys and implicit conversions are errors.
+    """Base class of configuration sections. Unknown keys and implicit conversions are errors.
 
-    The string below a field is its description in the JSON schemas.
+    Attribute docstrings become the field descriptions in the JSON schemas.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
 
     @classmethod
     def __get_pydantic_json_schema__(cls, core_schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
-        # pydantic's use_attribute_docstrings reads every model's source on import, a third of a second of each command.
+        # Parse docstrings lazily: pydantic's use_attribute_docstrings adds 0.3 s of import time to every command.
         schema = handler(core_schema)
         properties = handler.resolve_ref_schema(schema).get("properties", {})
-        described: dict[str, str] = {}
+        descriptions: dict[str, str] = {}
         for ancestor in reversed(cls.__mro__):
             if issubclass(ancestor, Section):
-                described |= _docstrings_below(ancestor)
+                descriptions |= _docstrings_below(ancestor)
         for name, field in cls.model_fields.items():
-            if name in described:
-                properties[field.alias or name]["description"] = described[name]
+            if name in descriptions:
+                properties[field.alias or name]["description"] = descriptions[name]
         return schema
 
 
 def _docstrings_below(model: type[Section]) -> dict[str, str]:
-    """The string below each attribute of a class's own body, by the attribute's name."""
+    """Return the attribute docstrings defined directly in ``model``, keyed by attribute name."""
     (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
     assert isinstance(definition, ast.ClassDef)
     return {
-        field.target.id: inspect.cleandoc(below.value.value)
-        for field, below in pairwise(definition.body)
+        field.target.id: inspect.cleandoc(statement.value.value)
+        for field, statement in pairwise(definition.body)
         if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name)
-        if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant) and isinstance(below.value.value, str)
+        if isinstance(statement, ast.Expr)
+        and isinstance(statement.value, ast.Constant)
+        and isinstance(statement.value.value, str)
     }
 
 
 def named_file(value: str) -> Path | None:
-    """The file that a value names, whether it exists or not; None if the value is a mere name, such as ``COCO_V1``."""
+    """Interpret ``value`` as a file path, which need not exist. Return None for a bare name such as ``COCO_V1``."""
     path = Path(value).expanduser()
     return path if path.is_file() or path.suffix or "/" in value else None

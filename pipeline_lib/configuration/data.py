@@ -1,4 +1,4 @@
-"""Datasets, frame formats and motion kinds: what the first stages read."""
+"""Configuration of datasets, frame formats and motion inputs."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -21,49 +21,49 @@ from pipeline_lib.configuration.messages import parsed
 from pipeline_lib.configuration.motions import METHODS, FlowEdgesParameters, MethodKind, MotionParameters
 
 MOST_SHARDS = 256
-"""Shards of a dataset whose number nobody has set, at most."""
+"""Upper bound on the number of shards when it is chosen automatically."""
 
 
 class Generated(Section):
-    """Parameters of the generated dataset (pipeline_lib/generation/videos.py)."""
+    """Parameters of the synthetic dataset (pipeline_lib/generation/videos.py)."""
 
     family: Literal["directions", "motions", "trajectories"] = "motions"
-    """Which classes and textures (docs/generated.md)."""
+    """Set of classes and textures (docs/generated.md)."""
     num_train: int = Field(default=320, ge=1)
     num_validation: int = Field(default=160, ge=1)
     num_frames: int = Field(default=20, ge=4)
     short_side: int = Field(default=64, ge=32)
     num_objects: int = Field(default=1, ge=1, le=4)
-    """Objects of a video. Above 1 there are two or more, up to so many; each moves in its own way, and the lists hold
-    their boxes: a dataset for action detection."""
+    """Maximum number of objects per video. Values above 1 make an action detection dataset: each video has at least two
+    independently moving objects, annotated with boxes."""
     misleading_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
-    """Share of training videos whose background hue follows the class; never in validation."""
+    """Fraction of training videos whose background hue is correlated with the class. Never applied to validation."""
     seed: int = 0
 
 
 class Filter(Section):
-    """Which of the listed videos belong to the dataset; the filters apply in the order of the keys."""
+    """Selects a part of the annotated videos. The filters are applied in the order listed here."""
 
     ids: PathText | None = None
-    """File with one video id (or YouTube id) a line; only these are kept."""
+    """Keep only the videos in this file, which has one video ID (or YouTube ID) per line."""
     classes: PathText | None = None
-    """File with one class name a line; only videos of these are kept."""
+    """Keep only the classes in this file, which has one class name per line."""
     largest_classes: int | None = Field(default=None, ge=1)
-    """Only videos of so many classes with the most training videos are kept; of equal classes those whose names come
-    first. Mini-Kinetics-200 has the 200 largest of Kinetics-400 (S3D-G, section 3.1)."""
+    """Keep only this many classes, those with the most training videos; ties are broken by name. Mini-Kinetics-200 uses
+    the 200 largest classes of Kinetics-400 (S3D-G, section 3.1)."""
     per_class: dict[Literal["train", "validation"], int] = {}
-    """At most so many videos of each class and list, drawn with ``seed``."""
+    """Maximum number of videos per class in each subset, sampled with ``seed``."""
     total: dict[Literal["train", "validation"], int] = {}
-    """At most so many videos of each list, drawn with ``seed``."""
+    """Maximum number of videos in each subset, sampled with ``seed``."""
     seed: int = 0
 
 
 OF_SUBSETS = ("subset_of", "own_shards", "filter", "class_groups")
-"""The keys that a part of another dataset has of its own."""
+"""Keys that a dataset with ``subset_of`` may set. All others are inherited from the parent dataset."""
 
 
 def _one_of(names: Iterable[str]) -> Callable[[str], str]:
-    """A check that a value is one of some names."""
+    """Return a validator that accepts only ``names``."""
 
     def check(name: str) -> str:
         if name not in names:
@@ -74,63 +74,66 @@ def _one_of(names: Iterable[str]) -> Callable[[str], str]:
 
 
 class Dataset(Section):
-    """One dataset: where its annotations and videos lie and how they are filtered."""
+    """Location, annotation format and filtering of a dataset."""
 
     subset_of: str | None = None
-    """Another dataset, of which these are the videos that ``filter`` leaves. Everything else is set there."""
+    """Parent dataset, from which ``filter`` selects the videos. All keys except ``filter``, ``own_shards`` and
+    ``class_groups`` are inherited from the parent."""
     own_shards: bool = False
-    """Of a part of another dataset: extract frames and motion of these videos alone, not of the whole."""
+    """With ``subset_of``: extract frames and motion for the selected videos only, instead of using the parent's
+    shards."""
     format: Annotated[str, WithJsonSchema({"type": "string", "enum": list(FORMATS)})] = Field(
         default="", validate_default=True
     )
-    """How it is annotated (pipeline_lib/configuration/formats.py lists what each format needs)."""
+    """Annotation format. pipeline_lib/configuration/formats.py lists the annotations that each one requires."""
     annotations: dict[str, PathText | None] = {}
-    """Annotation file (or folder of split files) per list name, e.g. ``train`` and ``validation``."""
+    """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""
     videos: list[PathText] = []
-    """Folders that are searched for the videos, in this order."""
+    """Directories to search for videos, in order."""
     replacements: list[PathText] = []
-    """Folders with replacements of damaged videos; one is preferred, matched by its name or by the first 11
-    characters of its name (the YouTube id) if those are unique."""
+    """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
+    by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""
     filter: Filter = Filter()
-    """A reduced dataset; part of the manifest's digest."""
+    """Selects a part of the dataset. Changing it changes the manifest's digest."""
     validation_fraction: float = Field(default=0.2, ge=0.0, lt=1.0)
-    """Share of each class that becomes the validation list if the annotations name none (``folder``, ``table``) and
-    there is one split."""
+    """Fraction of each class held out for validation. Used when ``num_splits`` is 1 and the annotations define no
+    validation subset (formats ``folder`` and ``table``)."""
     generated: Generated | None = None
     fps: float | None = Field(default=None, gt=0)
-    """The rate of a dataset whose videos are folders of images; null: unknown (Something-Something v1: 12)."""
+    """Frame rate of a dataset stored as image directories. If null, it is the format's default (12 for
+    Something-Something v1) or unknown."""
     num_splits: int = Field(default=1, ge=1)
-    """Official train/validation divisions (UCF101 and HMDB51 have 3), or folds of cross-validation where the
-    annotations name no lists: each fold is the validation list of one split."""
+    """Number of official train/validation splits (3 for UCF101 and HMDB51). If the annotations define no subsets, the
+    number of cross-validation folds: each fold is the validation subset of one split."""
     horizontal_flip: Literal["allowed", "forbidden", "by_label"] = "allowed"
-    """Whether a mirrored clip keeps its label; ``by_label``: if the label does not say left or right
-    (Something-Something)."""
+    """Whether a horizontal flip preserves the label. ``by_label``: only if the class name does not mention left or
+    right (Something-Something)."""
     num_shards: int | None = Field(default=None, ge=1)
-    """Jobs per stage. Null follows the number of listed videos (pipeline_lib/planning/sharding.py) and stays, once the
-    manifest is made."""
+    """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number of annotated videos
+    (pipeline_lib/planning/sharding.py) and fixed once the manifest exists."""
     group_pattern: str | None = None
-    """Regular expression that is searched in each video's id. Videos for which its groups match the same text are of
-    one source, and all of them go to the same list. Of ``folder``, and of ``table`` where the CSV names no group."""
+    """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
+    assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""
     probe: Literal["decode", "headers", "none"] = "decode"
-    """``decode`` decodes every frame of every video, ``headers`` opens it only, ``none`` trusts the list."""
+    """How videos are validated: ``decode`` decodes all frames, ``headers`` only opens the file, ``none`` skips it."""
     on_decode_error: Literal["reject", "keep"] = "reject"
-    """What becomes of a video whose decoding reports an error."""
+    """Whether to reject or keep a video for which the decoder reports an error."""
     probe_seconds: float = Field(default=120.0, gt=0)
-    """Time limit for probing one file, after which it is rejected. A longer film may take ten times as long as it
-    lasts, up to an hour."""
+    """Timeout in seconds for probing one file, after which it is rejected. For long videos it is extended to ten times
+    the duration, up to one hour."""
     max_seconds: float | None = Field(default=None, gt=0)
-    """Of a longer video only so many seconds in its middle are used: its other frames are neither stored nor seen."""
+    """Trim longer videos to this many seconds around their center. The other frames are neither stored nor used."""
     min_frames: int = Field(default=8, ge=1)
     min_short_side: int = Field(default=32, ge=1)
     max_reject_fraction: float = Field(default=0.5, ge=0.0, le=1.0)
-    """If a larger share of the listed videos is unusable, the manifest stage fails with the counts."""
+    """The manifest stage fails if more than this fraction of the annotated videos is unusable."""
     max_failed_fraction: float = Field(default=0.05, ge=0.0, le=1.0, exclude=True)
-    """If the frames or the motion stage cannot use a larger share of a shard's videos, which the manifest accepted, it
-    fails with the counts (one video alone never fails a shard). It shapes no artifact, so a change reruns nothing."""
+    """Frame or motion extraction fails if more than this fraction of a shard's videos cannot be processed. A single
+    video never fails a shard. Changing this value invalidates no artifacts."""
 
     class_groups: dict[str, list[str]] = Field(default={}, exclude=True)
-    """Groups of classes that have one color in pictures of features: name → names of classes, in which ``*`` stands
-    for any text. It shapes no artifact but the report."""
+    """Classes that get the same color in feature plots, as a mapping from group name to class names (``*`` is a
+    wildcard). Affects only the report."""
 
     @field_validator("format")
     @classmethod
@@ -165,37 +168,37 @@ class Dataset(Section):
         return self
 
     def shards_below(self, name: str) -> str:
-        """The dataset below whose name the shards with its videos lie: its own, ``name``, or that of the whole."""
+        """Return the name of the dataset that holds this one's shards: ``name`` (its own) or the parent's."""
         return name if self.subset_of is None or self.own_shards else self.subset_of
 
     @property
     def shards(self) -> int:
-        """Jobs per stage; the most that are chosen, where neither the configuration nor the plan has set a number."""
+        """Number of shards, or the upper bound if neither the configuration nor the planner has set it."""
         return self.num_shards or MOST_SHARDS
 
     @property
     def has_boxes(self) -> bool:
-        """Whether it has keyframes with boxes."""
+        """Whether the dataset has keyframes annotated with boxes."""
         return FORMATS[self.format].has_boxes or (self.generated is not None and self.generated.num_objects > 1)
 
     def of_whole(self, whole: "Dataset") -> "Dataset":
-        """A part of ``whole``, complete with what is set there."""
-        own = {key: getattr(self, key) for key in OF_SUBSETS if key in self.model_fields_set}
-        return whole.model_copy(update={"filter": Filter()} | own)
+        """Return this dataset with the settings it inherits from its parent ``whole`` filled in."""
+        overrides = {key: getattr(self, key) for key in OF_SUBSETS if key in self.model_fields_set}
+        return whole.model_copy(update={"filter": Filter()} | overrides)
 
     @property
     def is_generated(self) -> bool:
-        """Whether its videos are made here, not read from files of the user's."""
+        """Whether the dataset is synthetic."""
         return FORMATS[self.format].importer is None
 
 
 class FrameFormat(Section):
-    """How RGB frames are stored."""
+    """Storage format of extracted RGB frames."""
 
     short_side: int = Field(default=256, ge=16)
-    """Pixels; smaller sources stay as they are."""
+    """Short side in pixels. Smaller videos are not upscaled."""
     fps: float | None = Field(default=None, gt=0)
-    """Resampled to this rate; null keeps the native rate."""
+    """Frame rate to resample to. If null, the native frame rate is kept."""
     jpeg_quality: int = Field(default=75, ge=1, le=100)
 
 
@@ -206,19 +209,19 @@ def _not_zero(gap: int) -> int:
 
 
 class Motion(Section):
-    """A motion kind: method, gap and quantization of what is stored beside the frames."""
+    """A motion input stored with the frames: its method, frame offset and quantization."""
 
     method: Annotated[str, AfterValidator(_one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
     gap: Annotated[int, AfterValidator(_not_zero)] = 1
-    """Flow runs from frame t to t + gap; MoDist uses −5."""
+    """Frame offset: motion is computed from frame t to frame t + gap. MoDist uses −5."""
     bound: float = Field(default=20.0, gt=0)
-    """Values are clipped to ± bound (px) before the 8-bit quantization."""
+    """Values are clipped to ±bound (pixels) before 8-bit quantization."""
     jpeg_quality: int = Field(default=95, ge=1, le=100)
     parameters: dict[str, Any] = Field(default={}, validate_default=True)
-    """Parameters of the method (pipeline_lib/configuration/motions.py explains each)."""
+    """Parameters of the method, documented in pipeline_lib/configuration/motions.py."""
     training_videos_only: bool = False
-    """Make it only of videos that are on a training list: enough for pre-training, and too little for a network that is
-    judged by what it sees of it."""
+    """Compute motion for training videos only. This suffices for pretraining, but not for a model that needs the motion
+    at evaluation."""
 
     @field_validator("parameters")
     @classmethod
@@ -226,26 +229,19 @@ class Motion(Section):
         try:
             return METHODS[info.data["method"]].parameters.complete(value)
         except (KeyError, ValidationError):
-            # Said elsewhere: of the method by its own key, of the parameters by theirs (check_references, create).
+            # Reported elsewhere under the right key: by the `method` validator, or by check_references and create.
             return value
 
     @property
     def parsed_parameters(self) -> MotionParameters:
-        """The parameters of its method.
-
-        Raises:
-            UserError: they are wrong.
-        """
+        """The validated parameters of the method. Raises ``UserError`` if they are invalid."""
         return parsed(METHODS[self.method].parameters, self.parameters, f"motion method {self.method}: parameters")
 
     @property
     def flow(self) -> "Motion | None":
-        """The flow that is computed for it, whatever it stores of that; None if none is computed.
+        """The underlying optical flow computation, or None if no flow is computed.
 
-        Kinds with an equal one can be made in one pass.
-
-        Raises:
-            UserError: its parameters are wrong.
+        Motion inputs with equal ``flow`` can be extracted in one pass.
         """
         parameters = self.parsed_parameters
         if isinstance(parameters, FlowEdgesParameters):
@@ -256,30 +252,22 @@ class Motion(Section):
 
     @property
     def methods(self) -> list[MethodKind]:
-        """Its method, and those of the flow that it is computed from.
-
-        Raises:
-            UserError: its parameters are wrong.
-        """
+        """The method, followed by the flow methods that it depends on."""
         return [METHODS[name] for name in (self.method, *self.parsed_parameters.sources)]
 
     @property
     def uses_gpu(self) -> bool:
-        """Whether it is faster on a GPU.
-
-        Raises:
-            UserError: its parameters are wrong.
-        """
+        """Whether extraction benefits from a GPU."""
         return self.parsed_parameters.uses_gpu
 
     @property
     def reads_lists(self) -> bool:
-        """Whether its job needs the list of a shard's videos: where their flow lies, or which of them get any."""
+        """Whether extraction needs the shard's video list, to locate precomputed flow or select training videos."""
         return METHODS[self.method].reads_files or self.training_videos_only
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """Names of what is stored of each frame."""
+        """Names of the stored channels."""
         return METHODS[self.method].channels
 
 

@@ -1,4 +1,4 @@
-"""Objectives of action detection: what a head on boxes reads, and where its boxes come from."""
+"""Configuration of the action detection objectives."""
 
 from collections.abc import Iterator
 from typing import ClassVar, Literal
@@ -11,7 +11,7 @@ from pipeline_lib.configuration.training import Recipe
 
 
 class Detection(ObjectiveSettings):
-    """What the people in annotated boxes do: a head on the features in each box (MoDist, section 4.4)."""
+    """Action classification of person boxes with an RoI head (MoDist, section 4.4)."""
 
     name: Literal["detection"] = "detection"
     module: ClassVar[str] = "pipeline_lib.training.objectives.detection"
@@ -22,102 +22,102 @@ class Detection(ObjectiveSettings):
         "mixing": "has boxes, and those of two clips do not fit one picture",
     }
     endpoint: str = "res5"
-    """Whose features the head reads. Their stride should be 16 pixels: ``res5`` of a Slow network with
-    ``dilated_res5``, ``Mixed_4f`` of an S3D."""
+    """Backbone layer that feeds the RoI head. It should have a spatial stride of 16: ``res5`` of a Slow network with
+    ``dilated_res5``, or ``Mixed_4f`` of S3D."""
     temporal_pool: Literal["mean", "max"] = "mean"
-    """How the features of a clip's time steps become one map."""
+    """Temporal pooling applied to the feature map before RoIAlign."""
     pool_size: int = Field(default=7, ge=1)
-    """Cells of RoIAlign along each side of a box; the largest value of each channel is kept."""
+    """Output size of RoIAlign per side. The result is max-pooled over space."""
     aligned: bool = True
-    """Whether RoIAlign takes pixel centers at half positions, as Detectron2 does since 2019 and PySlowFast does."""
+    """RoIAlign's ``aligned``: place pixel centers at half-integer coordinates, as in Detectron2 and PySlowFast."""
     activation: Literal["sigmoid", "softmax"] = "sigmoid"
-    """``sigmoid``: somebody may do several things (AVA); ``softmax``: one, or nothing (JHMDB, UCF101-24)."""
+    """``sigmoid`` for multi-label actions (AVA); ``softmax`` for one action or background (JHMDB, UCF101-24)."""
     training_boxes: TrainingBoxes = TrainingBoxes()
 
     @property
     def task(self) -> str | None:
-        """Boxes at keyframes."""
+        """The detection task."""
         return "detection"
 
     @property
     def ending(self) -> str | None:
-        """The head on boxes."""
+        """Module of the RoI head."""
         return "pipeline_lib.models.roi_head"
 
     @property
     def needs_keyframes(self) -> bool:
-        """A sample is a keyframe."""
+        """True: each sample is a keyframe."""
         return True
 
     @property
     def learned_boxes(self) -> TrainingBoxes:
-        """As configured."""
+        """The configured ``training_boxes``."""
         return self.training_boxes
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also clips that do not lie around a keyframe."""
+        """Also reject segment sampling, which does not center the clip on a keyframe."""
         yield from super().recipe_problems(recipe)
         if recipe.sampling.spacing == "segments":
             yield "sampling", f"spacing: `segments` spans the whole video; the objective `{self.name}` needs `stride`"
 
 
 class JointDetection(Detection):
-    """A Faster R-CNN over clips: a network of its own proposes boxes on the keyframe and learns along.
+    """Faster R-CNN on clips, with a jointly trained region proposal network (S3D-G, section 5.3; D3D, section 5.5).
 
-    S3D-G, section 5.3, and D3D, section 5.5. Proposals come from a ResNet that sees the keyframe alone, the features
-    in each from the video network. What neither paper prints is that of TensorFlow's Object Detection API, on which
-    S3D-G is built (``pipeline_lib/models/region_proposals.py``).
+    A 2D ResNet proposes boxes on the keyframe, and their features are pooled from the video backbone. Details that
+    neither paper specifies follow the TensorFlow Object Detection API, on which S3D-G is built
+    (``pipeline_lib/models/region_proposals.py``).
     """
 
     name: Literal["joint_detection"] = "joint_detection"  # type: ignore[assignment]
     module: ClassVar[str] = "pipeline_lib.training.objectives.joint_detection"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "rgb+flow")
     endpoint: str = "Mixed_4e"
-    """Whose features are pooled in each box; its stride should be 16 pixels (S3D-G, section 5.3)."""
+    """Backbone layer from which box features are pooled. It should have a spatial stride of 16 (S3D-G, section 5.3)."""
     image_depth: Literal[18, 34, 50] = 50
-    """Layers of the ResNet that sees the keyframe."""
+    """Depth of the keyframe ResNet."""
     image_width: int = Field(default=64, ge=1)
-    """Channels of its first layer; less than 64 is for demonstrations."""
+    """Stem width of the keyframe ResNet. Values below 64 are meant for demos."""
     image_start: Literal["imagenet", "random"] = "imagenet"
-    """Its first weights; ``start: random`` of the configuration makes them random too."""
+    """Initial weights of the keyframe ResNet. The top-level ``start: random`` also makes them random."""
     anchor_sizes: list[int] = Field(default=[64, 128, 256, 512], min_length=1)
-    """Sides of the square anchors, pixels; each size also comes half and twice as high as wide, with the same area."""
+    """Anchor sizes in pixels, as the side of a square. Each is used with aspect ratios 0.5, 1 and 2 at equal area."""
     class_agnostic_boxes: bool = True
-    """Whether a proposal has one corrected box for all actions, D3D's change to the detector of AVA's authors (its
-    section 5.5), or one for each, as S3D-G's, which has the defaults of TensorFlow's Object Detection API."""
+    """If true, regress one box for all classes, D3D's change to the AVA detector (section 5.5). If false, regress one
+    box per class, as in S3D-G, which uses the defaults of the TensorFlow Object Detection API."""
     whole_frames: bool = False
-    """Whether a training clip is the whole frame, as ``sampling.resize`` makes it, and not a square crop."""
+    """Train on whole frames of size ``sampling.resize`` instead of square crops."""
 
     @property
     def ending(self) -> str | None:
-        """The ResNet, the network that proposes boxes, and the head on them."""
+        """Module of the keyframe ResNet, the region proposal network and the RoI head."""
         return "pipeline_lib.models.region_proposals"
 
     @property
     def finds_boxes(self) -> bool:
-        """It does."""
+        """True: the model proposes its own boxes."""
         return True
 
     @property
     def sees_whole_frames(self) -> bool:
-        """As the settings say."""
+        """The configured ``whole_frames``."""
         return self.whole_frames
 
     @property
     def frame_network(self) -> Model:
-        """The ResNet that sees the keyframe."""
+        """The keyframe ResNet."""
         options = {"depth": self.image_depth, "width": self.image_width, "temporal_kernels": [1, 1, 1, 1]}
         return Model(name="slow_r50", options=options)
 
     @property
     def first_weights(self) -> dict[str, str]:
-        """Those of an image ResNet."""
+        """ImageNet weights for the keyframe ResNet, unless it is randomly initialized."""
         source = f"imported/torchvision/resnet{self.image_depth}"
         return {"image_network": source} if self.image_start == "imagenet" else {}
 
     @property
     def random_start(self) -> dict[str, str]:
-        """See ``ObjectiveSettings``."""
+        """Overrides that initialize the keyframe ResNet randomly."""
         return {"image_start": "random"}
 
     @model_validator(mode="after")
@@ -133,7 +133,7 @@ class JointDetection(Detection):
         return self
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also whole frames of unequal sizes."""
+        """Also reject ``whole_frames`` with a variable frame size or with random erasing."""
         yield from super().recipe_problems(recipe)
         if self.whole_frames and (recipe.sampling.resize is None or recipe.sampling.area is not None):
             yield (

@@ -1,4 +1,4 @@
-"""Where a dataset's videos can be fetched from: the optional stage ``download``."""
+"""Configuration of the optional ``download`` stage."""
 
 from typing import Literal, Self
 
@@ -8,40 +8,40 @@ from pipeline_lib.configuration.base import PathText, Section
 
 
 class Download(Section):
-    """One source of videos, and limits for its use."""
+    """A source of videos and its download limits."""
 
     kind: Literal["files", "archives", "youtube"]
-    """``files``: a URL per video; ``archives``: tar parts (CVDF's copies of Kinetics); ``youtube``: yt-dlp by id."""
+    """``files``: one URL per video. ``archives``: tar parts (CVDF's Kinetics mirror). ``youtube``: yt-dlp by ID."""
     urls: PathText | None = None
-    """A list of URLs, a line each, or a CSV with a column ``url`` and, if known, ``path``, ``sha256``, ``md5``,
-    ``size`` (bytes). The list may itself be a URL."""
+    """Path or URL of a file with one URL per line, or of a CSV with the column ``url`` and optionally ``path``,
+    ``sha256``, ``md5`` and ``size`` (bytes)."""
     template: str | None = None
-    """A URL with ``{id}``, ``{start}``, ``{end}``, ``{label}``, ``{split}``, filled from ``annotations``."""
+    """URL template with ``{id}``, ``{start}``, ``{end}``, ``{label}`` and ``{split}``, filled from ``annotations``."""
     annotations: list[PathText] = []
-    """CSV files with the official columns ``label``, ``youtube_id``, ``time_start``, ``time_end``, ``split`` (an
-    ``id`` is enough if the template has no other field)."""
+    """CSV files with the official Kinetics columns ``label``, ``youtube_id``, ``time_start``, ``time_end`` and
+    ``split``. An ``id`` column suffices if the template uses no other field."""
     path: str | None = None
-    """Template of a video's path below ``destination``, with the same fields."""
+    """Template for a video's path relative to ``destination``, with the same fields as ``template``."""
     destination: PathText
-    """The folder that gets the videos; name it under the dataset's ``videos`` too."""
+    """Directory to download into. Also add it to the dataset's ``videos``."""
     workers: int = Field(default=4, ge=1, le=64)
-    """Downloads at a time."""
+    """Number of concurrent downloads."""
     requests_per_second: float | None = Field(default=None, gt=0)
-    """Over all workers; null does not limit."""
+    """Request rate limit across all workers. Null is unlimited."""
     megabytes_per_second: float | None = Field(default=None, gt=0)
-    """Over all workers; null does not limit."""
+    """Bandwidth limit across all workers. Null is unlimited."""
     retries: int = Field(default=5, ge=0)
-    """After so many attempts in a row without new bytes an item has failed."""
+    """Number of consecutive retries without progress after which a download fails."""
     backoff_seconds: float = Field(default=1.0, ge=0)
-    """First wait before a retry; doubled each time up to two minutes."""
+    """Delay before the first retry. It doubles with each retry, up to two minutes."""
     timeout_seconds: float = Field(default=30.0, gt=0)
-    """Longest wait for a server's next bytes."""
+    """Read timeout: the longest wait for more data from the server."""
     min_free_gigabytes: float = Field(default=1.0, ge=0)
-    """The stage stops before less than this is left on the destination's disk."""
+    """Stop before the free disk space at ``destination`` drops below this value."""
     keep_archives: bool = False
     """Keep the tar parts after extraction."""
     max_height: int = Field(default=480, ge=64)
-    """``youtube``: the best format up to this height, pixels."""
+    """With ``youtube``: download the best format up to this height in pixels."""
 
     @model_validator(mode="after")
     def _sources_fit(self) -> Self:

@@ -1,4 +1,4 @@
-"""What one ensemble says of the rest of the configuration: whether its members exist and can be averaged."""
+"""Validation of ensembles: their members must exist and have predictions that can be averaged."""
 
 from collections.abc import Iterator
 
@@ -9,8 +9,8 @@ from pipeline_lib.configuration.tasks import TASKS
 
 
 def ensemble_problems(ensemble: Ensemble, configuration: Configuration) -> Iterator[Problem]:
-    """What is wrong with an ensemble itself; the keys lie below it."""
-    trained = [name for name, one in configuration.experiments.items() if isinstance(one, Experiment)]
+    """Yield errors in the ensemble's own settings, with keys relative to the ensemble."""
+    trained = [name for name, entry in configuration.experiments.items() if isinstance(entry, Experiment)]
     protocols, members = ensemble.protocols, [member_name(member) for member in ensemble.members]
     if not protocols or len(set(protocols)) != len(protocols):
         yield ("protocols",), f"{protocols!r}: give at least one, and each only once."
@@ -27,7 +27,7 @@ def ensemble_problems(ensemble: Ensemble, configuration: Configuration) -> Itera
 
 
 def ensemble_misfits(ensemble: Ensemble, configuration: Configuration) -> Iterator[Problem]:
-    """What does not fit between an ensemble and its members; the keys lie below it."""
+    """Yield incompatibilities between an ensemble and its members, with keys relative to the ensemble."""
     datasets: set[str] = set()
     tasks: set[str | None] = set()
     for member in ensemble.members:

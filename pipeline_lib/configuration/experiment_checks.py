@@ -1,4 +1,4 @@
-"""What one experiment says of the rest of the configuration: which names, and whether they fit together."""
+"""Validation of an experiment against the rest of the configuration."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,19 +19,19 @@ from pipeline_lib.configuration.tasks import judged_modalities, streams
 from pipeline_lib.configuration.training import Recipe, merged, motion_problems
 
 Problem = tuple[Key, str]
-"""A key, and what is wrong with its value."""
+"""A configuration key and its error message."""
 Networks = Mapping[str, NetworkKind]
 
 
 def unknown_name(key: Key, kind: str, name: str, valid: Iterable[str]) -> Iterator[Problem]:
-    """A problem if there is no ``kind`` (a dataset, a protocol …) of this name; it names the nearest one."""
+    """Yield an error with the closest match if ``name`` is not a valid ``kind`` (e.g. "dataset" or "protocol")."""
     names = list(valid)
     if name not in names:
         yield key, f"there is no {kind} `{name}`. {nearest(name, names)}"
 
 
 def validated(model: type[Checked], values: Any) -> tuple[Checked | None, list[Problem]]:
-    """Plain data as a model, strict as the configuration itself, or what is wrong with them."""
+    """Validate plain data strictly against ``model``. Return ``(instance, [])`` or ``(None, errors)``."""
     try:
         return model.model_validate_json(json.dumps(values), strict=True), []
     except ValidationError as error:
@@ -39,12 +39,14 @@ def validated(model: type[Checked], values: Any) -> tuple[Checked | None, list[P
 
 
 class _ExperimentChecks:
-    """Checks of one experiment; each method yields problems, whose keys lie below the experiment."""
+    """Checks of one experiment. Each yields errors with keys relative to the experiment."""
 
     def __init__(self, experiment: Experiment, configuration: Configuration, networks: Networks | None) -> None:
         self.experiment, self.objective = experiment, experiment.objective
         self.configuration, self.networks = configuration, networks
-        self.trained = {name: one for name, one in configuration.experiments.items() if isinstance(one, Experiment)}
+        self.trained = {
+            name: entry for name, entry in configuration.experiments.items() if isinstance(entry, Experiment)
+        }
         self.recipe, self.recipe_problems = self._recipe()
 
     def _recipe(self) -> tuple[Recipe | None, list[Problem]]:
@@ -54,24 +56,24 @@ class _ExperimentChecks:
         return validated(Recipe, merged(base.model_dump(mode="json"), self.experiment.recipe_changes))
 
     def _options(self, model: Model) -> tuple[NetworkOptions | None, list[Problem]]:
-        kind = None if self.networks is None else self.networks.get(model.name)
-        return (None, []) if kind is None else validated(kind.options_model, kind.options | model.options)
+        entry = None if self.networks is None else self.networks.get(model.name)
+        return (None, []) if entry is None else validated(entry.options_model, entry.options | model.options)
 
     def names_exist(self) -> Iterator[Problem]:
-        one, configuration = self.experiment, self.configuration
-        yield from unknown_name(("dataset",), "dataset", one.dataset, configuration.datasets)
-        yield from unknown_name(("frame_format",), "frame format", one.frame_format, configuration.frame_formats)
-        yield from unknown_name(("recipe",), "recipe", one.recipe, configuration.recipes)
-        for protocol in one.protocols:
+        experiment, configuration = self.experiment, self.configuration
+        yield from unknown_name(("dataset",), "dataset", experiment.dataset, configuration.datasets)
+        yield from unknown_name(("frame_format",), "frame format", experiment.frame_format, configuration.frame_formats)
+        yield from unknown_name(("recipe",), "recipe", experiment.recipe, configuration.recipes)
+        for protocol in experiment.protocols:
             yield from unknown_name(("protocols",), "protocol", protocol, configuration.protocols)
-        if one.retrieval is not None:
-            yield from unknown_name(("retrieval",), "protocol", one.retrieval, configuration.protocols)
-        if one.motion is not None:
-            yield from unknown_name(("motion",), "motion", one.motion, configuration.motions)
-        for field, source in (("teacher", one.teacher), ("flow_start", one.flow_start)):
+        if experiment.retrieval is not None:
+            yield from unknown_name(("retrieval",), "protocol", experiment.retrieval, configuration.protocols)
+        if experiment.motion is not None:
+            yield from unknown_name(("motion",), "motion", experiment.motion, configuration.motions)
+        for field, source in (("teacher", experiment.teacher), ("flow_start", experiment.flow_start)):
             if source is not None:
                 yield from unknown_name((field,), "experiment", source, self.trained)
-        for key, model in one.networks.items():
+        for key, model in experiment.networks.items():
             if self.networks is not None:
                 yield from unknown_name((*key, "name"), "network", model.name, self.networks)
 
@@ -86,19 +88,22 @@ class _ExperimentChecks:
             )
 
     def the_runs_are_possible(self) -> Iterator[Problem]:
-        one = self.experiment
+        experiment = self.experiment
         for field in ("splits", "seeds", "protocols"):
-            values = getattr(one, field)
+            values = getattr(experiment, field)
             may_be_empty = field == "protocols" and self.objective.task is None
             if len(set(values)) != len(values) or not (values or may_be_empty):
                 yield (field,), f"{values!r}: give at least one, and each only once."
-        if any(seed < 0 for seed in one.seeds):
+        if any(seed < 0 for seed in experiment.seeds):
             yield ("seeds",), "a seed is not negative."
-        if one.dataset in self.configuration.datasets:
-            num_splits = self.configuration.datasets[one.dataset].num_splits
-            for split in one.splits:
+        if experiment.dataset in self.configuration.datasets:
+            num_splits = self.configuration.datasets[experiment.dataset].num_splits
+            for split in experiment.splits:
                 if not 1 <= split <= num_splits:
-                    yield ("splits",), f"there is no split {split}: {one.dataset} has {num_splits}, counted from 1."
+                    yield (
+                        ("splits",),
+                        f"there is no split {split}: {experiment.dataset} has {num_splits}, counted from 1.",
+                    )
 
     def the_recipe_is_valid(self) -> Iterator[Problem]:
         for key, text in self.recipe_problems:
@@ -112,43 +117,43 @@ class _ExperimentChecks:
     def the_augmentation_suits_motion(self) -> Iterator[Problem]:
         teacher = self.trained.get(self.experiment.teacher or "")
         if self.recipe is not None:
-            beside = self.objective.reads_motion or (teacher is not None and "flow" in streams(teacher.modality))
-            for name, text in motion_problems(self.recipe, self.experiment.modality, beside):
+            uses_motion = self.objective.reads_motion or (teacher is not None and "flow" in streams(teacher.modality))
+            for name, text in motion_problems(self.recipe, self.experiment.modality, uses_motion):
                 yield ("recipe_changes", name), f"{text}."
 
     def the_rate_changes_in_time(self) -> Iterator[Problem]:
         if self.recipe is None:
             return
-        # Not a part of the recipe's own model: a job reads a trial of a few steps, which have no room for them.
+        # Not a validator of Recipe: jobs also load shrunken recipes, whose milestones may reach the last step.
         for name in ("milestones", "restarts"):
-            late = [step for step in getattr(self.recipe.schedule, name) if step >= self.recipe.steps]
-            if late:
+            unreached = [step for step in getattr(self.recipe.schedule, name) if step >= self.recipe.steps]
+            if unreached:
                 yield (
                     ("recipe_changes",),
-                    f"schedule.{name}: {late} never come, because the training ends after {self.recipe.steps} steps; "
-                    "set them too (`trial` shrinks a recipe as a whole).",
+                    f"schedule.{name}: {unreached} never come, because the training ends after {self.recipe.steps} "
+                    "steps; set them too (`trial` shrinks a recipe as a whole).",
                 )
 
     def the_networks_take_their_options(self) -> Iterator[Problem]:
         for key, model in self.experiment.networks.items():
-            for below, text in self._options(model)[1]:
-                yield (*key, "options", *below), f"{model.name}: {text}"
+            for subkey, text in self._options(model)[1]:
+                yield (*key, "options", *subkey), f"{model.name}: {text}"
 
     def the_endpoints_exist(self) -> Iterator[Problem]:
-        one, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
-        asked: list[tuple[Key, str, Model]] = [(("features",), name, one.model) for name in one.features]
+        experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
+        layers: list[tuple[Key, str, Model]] = [(("features",), name, experiment.model) for name in experiment.features]
         if (endpoint := getattr(self.objective, "endpoint", None)) is not None:
-            asked.append((("objective", "endpoint"), endpoint, one.model))
-        if teacher is not None and (taught := getattr(self.objective, "taught_endpoint", None)) is not None:
-            field = "endpoint" if taught == endpoint else "teacher_endpoint"
-            asked.append((("objective", field), taught, teacher.model))
-        found: dict[Problem, None] = {}
-        for key, name, model in asked:
+            layers.append((("objective", "endpoint"), endpoint, experiment.model))
+        if teacher is not None and (teacher_layer := getattr(self.objective, "taught_endpoint", None)) is not None:
+            field = "endpoint" if teacher_layer == endpoint else "teacher_endpoint"
+            layers.append((("objective", field), teacher_layer, teacher.model))
+        problems: dict[Problem, None] = {}
+        for key, name, model in layers:
             options, _ = self._options(model)
             if options is not None:
-                own = unknown_name(key, f"endpoint of {model.name}", name, (*options.endpoints, "logits"))
-                found |= dict.fromkeys(own)
-        yield from found
+                errors = unknown_name(key, f"endpoint of {model.name}", name, (*options.endpoints, "logits"))
+                problems |= dict.fromkeys(errors)
+        yield from problems
 
     def the_classifier_can_be_standardized(self) -> Iterator[Problem]:
         options, _ = self._options(self.experiment.model)
@@ -202,30 +207,33 @@ class _ExperimentChecks:
                     )
 
     def the_objective_has_what_it_needs(self) -> Iterator[Problem]:
-        one, objective = self.experiment, self.objective
-        if one.flow_start is not None and len(streams(one.modality)) == 1:
+        experiment, objective = self.experiment, self.objective
+        if experiment.flow_start is not None and len(streams(experiment.modality)) == 1:
             yield ("flow_start",), "only with `modality: rgb+flow` there is a second network, on flow; remove it."
-        if objective.is_frozen and len(streams(one.modality)) > 1:
+        if objective.is_frozen and len(streams(experiment.modality)) > 1:
             yield ("modality",), "a frozen trunk has one classifier, and the networks of `rgb+flow` have two."
-        if one.modality not in objective.modalities:
-            sees = " or ".join(objective.modalities)
-            yield ("modality",), f"the network of the objective `{objective.name}` sees {sees}."
-        if objective.task is None and one.protocols:
+        if experiment.modality not in objective.modalities:
+            supported = " or ".join(objective.modalities)
+            yield ("modality",), f"the network of the objective `{objective.name}` sees {supported}."
+        if objective.task is None and experiment.protocols:
             yield ("protocols",), f"the objective `{objective.name}` trains no classifier to evaluate; write []."
-        if objective.needs_teacher and one.teacher is None:
+        if objective.needs_teacher and experiment.teacher is None:
             yield ("teacher",), f"the objective `{objective.name}` needs a teacher: the name of an experiment."
-        teacher = self.trained.get(one.teacher or "")
+        teacher = self.trained.get(experiment.teacher or "")
         if teacher is not None and objective.learns_logits and teacher.objective.task != "classification":
             yield (
                 ("teacher",),
-                f"`{one.teacher}` has not learned the classes of videos, so its logits teach nothing. Set "
+                f"`{experiment.teacher}` has not learned the classes of videos, so its logits teach nothing. Set "
                 "`objective.endpoint` to features, or name another teacher.",
             )
-        if one.teacher is not None and not objective.needs_teacher:
+        if experiment.teacher is not None and not objective.needs_teacher:
             yield ("teacher",), f"the objective `{objective.name}` uses no teacher; remove it."
-        if one.motion is None and "flow" in streams(one.modality):
-            yield ("motion",), f"an experiment with `modality: {one.modality}` names the motion kind that it sees."
-        elif one.motion is None and objective.reads_motion:
+        if experiment.motion is None and "flow" in streams(experiment.modality):
+            yield (
+                ("motion",),
+                f"an experiment with `modality: {experiment.modality}` names the motion kind that it sees.",
+            )
+        elif experiment.motion is None and objective.reads_motion:
             yield ("motion",), f"the objective `{objective.name}` names the motion kind that it learns."
 
     def a_detector_has_keyframes_and_sees_whole_frames(self) -> Iterator[Problem]:
@@ -269,17 +277,17 @@ class _ExperimentChecks:
             yield from unknown_name(key, "proposals", proposals, self.configuration.proposals)
 
     def frozen_statistics_come_from_a_training(self) -> Iterator[Problem]:
-        one = self.experiment
+        experiment = self.experiment
         if self.recipe is None or not self.recipe.frozen_batch_norm:
             return
-        starts = {"start": self.configuration.start if one.start == IMAGENET else one.start}
-        if len(streams(one.modality)) > 1:
-            starts["flow_start"] = one.flow_start or RANDOM
+        starts = {"start": self.configuration.start if experiment.start == IMAGENET else experiment.start}
+        if len(streams(experiment.modality)) > 1:
+            starts["flow_start"] = experiment.flow_start or RANDOM
         for key, start in starts.items():
             if start == RANDOM:
                 yield (
                     (key,),
-                    f"the recipe {one.recipe} keeps the first weights' statistics of batch normalization "
+                    f"the recipe {experiment.recipe} keeps the first weights' statistics of batch normalization "
                     "(`frozen_batch_norm`), and random weights have none. Name an experiment"
                     f"{' that sees flow' if key == 'flow_start' else ' or public weights'}.",
                 )
@@ -289,15 +297,15 @@ class _ExperimentChecks:
             return
         if self.objective.name != "classification":
             yield ("recipe_changes", "steps"), f"with 0 nothing learns the objective `{self.objective.name}`."
-        one = self.experiment
-        starts = {"start": one.start, "flow_start": one.flow_start or RANDOM}
-        for key, start in list(starts.items())[: len(streams(one.modality))]:
+        experiment = self.experiment
+        starts = {"start": experiment.start, "flow_start": experiment.flow_start or RANDOM}
+        for key, start in list(starts.items())[: len(streams(experiment.modality))]:
             if start in (RANDOM, IMAGENET):
-                other = " or a public network (`python -m pipeline_lib weights list`)"
+                hint = " or a public network (`python -m pipeline_lib weights list`)"
                 yield (
                     (key,),
                     f"the recipe trains nothing (`steps: 0`), and `{start}` has no classifier of videos. Name an "
-                    f"experiment{' that sees flow' if key == 'flow_start' else other}.",
+                    f"experiment{' that sees flow' if key == 'flow_start' else hint}.",
                 )
 
     def the_teacher_takes_the_clips_of_the_student(self) -> Iterator[Problem]:
@@ -314,84 +322,98 @@ class _ExperimentChecks:
             )
 
     def the_teacher_saw_flow_of_the_same_rate(self) -> Iterator[Problem]:
-        one, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
+        experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
         if teacher is None or "flow" not in streams(teacher.modality):
             return
         formats = self.configuration.frame_formats
-        rates = [formats[name].fps for name in (one.frame_format, teacher.frame_format) if name in formats]
-        if len(set(rates)) > 1:
-            own, its = (f"{rate:g} frames a second" if rate else "the videos' own rate" for rate in rates)
+        frame_rates = [formats[name].fps for name in (experiment.frame_format, teacher.frame_format) if name in formats]
+        if len(set(frame_rates)) > 1:
+            student_fps, teacher_fps = (
+                f"{fps:g} frames a second" if fps else "the videos' own rate" for fps in frame_rates
+            )
             yield (
                 ("frame_format",),
-                f"`{one.frame_format}` has {own}, and {one.teacher} learned flow at {its} (`{teacher.frame_format}`): "
-                "the same movement is of another length there.",
+                f"`{experiment.frame_format}` has {student_fps}, and {experiment.teacher} learned flow at "
+                f"{teacher_fps} (`{teacher.frame_format}`): the same movement is of another length there.",
             )
 
     def flow_is_a_displacement(self) -> Iterator[Problem]:
-        one, kind = self.experiment, self.configuration.motions.get(self.experiment.motion or "")
-        if kind is not None and not METHODS[kind.method].is_flow:
-            if "flow" in streams(one.modality) and one.modality in self.objective.modalities:
-                yield ("motion",), f"`{one.motion}` ({kind.method}) is not flow, which `modality: {one.modality}` sees."
+        experiment, motion = self.experiment, self.configuration.motions.get(self.experiment.motion or "")
+        if motion is not None and not METHODS[motion.method].is_flow:
+            if "flow" in streams(experiment.modality) and experiment.modality in self.objective.modalities:
+                yield (
+                    ("motion",),
+                    f"`{experiment.motion}` ({motion.method}) is not flow, which `modality: {experiment.modality}` "
+                    "sees.",
+                )
             elif self.objective.needs_flow:
-                yield ("motion",), f"`{one.motion}` ({kind.method}) is not flow, which `{self.objective.name}` learns."
+                yield (
+                    ("motion",),
+                    f"`{experiment.motion}` ({motion.method}) is not flow, which `{self.objective.name}` learns.",
+                )
 
     def judged_videos_have_their_motion(self) -> Iterator[Problem]:
-        one, kind = self.experiment, self.configuration.motions.get(self.experiment.motion or "")
-        if kind is None or not kind.training_videos_only or not METHODS[kind.method].is_flow:
+        experiment, motion = self.experiment, self.configuration.motions.get(self.experiment.motion or "")
+        if motion is None or not motion.training_videos_only or not METHODS[motion.method].is_flow:
             return
-        is_judged = bool(one.protocols or one.retrieval or (self.recipe is not None and self.recipe.validation_steps))
-        if is_judged and "flow" in judged_modalities(self.objective.task or "classification", one.modality):
+        is_evaluated = bool(
+            experiment.protocols or experiment.retrieval or (self.recipe is not None and self.recipe.validation_steps)
+        )
+        if is_evaluated and "flow" in judged_modalities(self.objective.task or "classification", experiment.modality):
             yield (
                 ("motion",),
-                f"`{one.motion}` is made of training videos only, and this experiment is judged by what it sees of it. "
-                f"Remove motions.{one.motion}.training_videos_only.",
+                f"`{experiment.motion}` is made of training videos only, and this experiment is judged by what it sees "
+                f"of it. Remove motions.{experiment.motion}.training_videos_only.",
             )
 
     def the_data_set_has_its_rate_and_its_flow(self) -> Iterator[Problem]:
-        one, configuration = self.experiment, self.configuration
-        dataset = configuration.datasets.get(one.dataset)
-        rate = getattr(configuration.frame_formats.get(one.frame_format), "fps", None)
+        experiment, configuration = self.experiment, self.configuration
+        dataset = configuration.datasets.get(experiment.dataset)
+        stored_fps = getattr(configuration.frame_formats.get(experiment.frame_format), "fps", None)
         if dataset is None:
             return
         format = FORMATS[dataset.format]
-        own = dataset.fps or format.fps
-        if format.folders_of_frames and rate is not None and own is None:
+        native_fps = dataset.fps or format.fps
+        if format.folders_of_frames and stored_fps is not None and native_fps is None:
             yield (
                 ("frame_format",),
-                f"`{one.frame_format}` has {rate:g} frames a second; set datasets.{one.dataset}.fps, the "
-                "rate of its images, or choose a frame format without a rate.",
+                f"`{experiment.frame_format}` has {stored_fps:g} frames a second; set "
+                f"datasets.{experiment.dataset}.fps, the rate of its images, or choose a frame format without a rate.",
             )
         sampling = None if self.recipe is None else self.recipe.sampling
-        if format.folders_of_frames and own is None and sampling is not None and sampling.spacing == "stride":
-            wanted = sampling.fps
-            if rate is None and wanted is not None:
+        if format.folders_of_frames and native_fps is None and sampling is not None and sampling.spacing == "stride":
+            sampling_fps = sampling.fps
+            if stored_fps is None and sampling_fps is not None:
                 yield (
                     ("dataset",),
-                    f"the recipe counts the strides of its clips at {wanted:g} frames a second; set "
-                    f"datasets.{one.dataset}.fps, the rate of its images.",
+                    f"the recipe counts the strides of its clips at {sampling_fps:g} frames a second; set "
+                    f"datasets.{experiment.dataset}.fps, the rate of its images.",
                 )
-        teacher = self.trained.get(one.teacher or "")
-        kind = configuration.motions.get(one.motion or (teacher.motion if teacher else None) or "")
-        if kind is None or not METHODS[kind.method].reads_files:
+        teacher = self.trained.get(experiment.teacher or "")
+        motion = configuration.motions.get(experiment.motion or (teacher.motion if teacher else None) or "")
+        if motion is None or not METHODS[motion.method].reads_files:
             return
         if not format.folders_of_frames:
             yield (
                 ("motion",),
-                f"`{kind.method}` flow lies beside the frames of a dataset of folders (format `rawframes`); "
-                f"{one.dataset} has the format `{dataset.format}`.",
+                f"`{motion.method}` flow lies beside the frames of a dataset of folders (format `rawframes`); "
+                f"{experiment.dataset} has the format `{dataset.format}`.",
             )
-        elif rate not in (None, own):
+        elif stored_fps not in (None, native_fps):
             yield (
                 ("frame_format",),
-                f"`{one.frame_format}` takes {rate:g} frames a second of {own or 0:g}; `{kind.method}` flow belongs to "
-                "the images as they are. Choose a frame format without a rate.",
+                f"`{experiment.frame_format}` takes {stored_fps:g} frames a second of {native_fps or 0:g}; "
+                f"`{motion.method}` flow belongs to the images as they are. Choose a frame format without a rate.",
             )
 
     def the_teacher_sees_the_same_motion(self) -> Iterator[Problem]:
-        one, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
-        sees_flow = teacher is not None and "flow" in streams(teacher.modality)
-        if teacher is not None and sees_flow and one.motion not in (None, teacher.motion):
-            yield ("motion",), f"`{one.motion}` is not what the teacher {one.teacher} sees: `{teacher.motion}`."
+        experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
+        uses_flow = teacher is not None and "flow" in streams(teacher.modality)
+        if teacher is not None and uses_flow and experiment.motion not in (None, teacher.motion):
+            yield (
+                ("motion",),
+                f"`{experiment.motion}` is not what the teacher {experiment.teacher} sees: `{teacher.motion}`.",
+            )
 
     def the_start_exists(self) -> Iterator[Problem]:
         start, options = self.experiment.start, self._options(self.experiment.model)[0]
@@ -406,19 +428,28 @@ class _ExperimentChecks:
             )
 
     def the_weights_of_the_start_fit(self) -> Iterator[Problem]:
-        one = self.experiment
-        for key, name, seen in zip(
-            ("start", "flow_start"), (one.start, one.flow_start), streams(one.modality), strict=False
+        experiment = self.experiment
+        for key, name, modality in zip(
+            ("start", "flow_start"),
+            (experiment.start, experiment.flow_start),
+            streams(experiment.modality),
+            strict=False,
         ):
             source = self.trained.get(name or "")
-            own, start = (None if each is None else self._options(each.model)[0] for each in (one, source))
-            if source is None or own is None or start is None:
+            options, source_options = (
+                None if entry is None else self._options(entry.model)[0] for entry in (experiment, source)
+            )
+            if source is None or options is None or source_options is None:
                 continue
-            found = network_misfits(Start(one.model.name, own, seen), Start(source.model.name, start, source.modality))
-            if found:
+            mismatches = network_misfits(
+                Start(experiment.model.name, options, modality),
+                Start(source.model.name, source_options, source.modality),
+            )
+            if mismatches:
                 yield (
                     (key,),
-                    f"the weights of `{name}` do not fit: {'; '.join(found)}. Only the number of classes may differ.",
+                    f"the weights of `{name}` do not fit: {'; '.join(mismatches)}. Only the number of classes may "
+                    "differ.",
                 )
 
     OWN = (
@@ -433,7 +464,7 @@ class _ExperimentChecks:
         the_teacher_sees_the_same_motion,
         the_start_exists,
     )
-    """What is wrong with an experiment alone."""
+    """Checks of the experiment's own settings."""
     FITS = (
         the_rate_changes_in_time,
         the_recipe_suits_the_objective,
@@ -450,13 +481,13 @@ class _ExperimentChecks:
         the_data_set_has_its_rate_and_its_flow,
         the_weights_of_the_start_fit,
     )
-    """What does not fit between an experiment and a recipe, a protocol or another experiment."""
+    """Checks of compatibility with its recipe, its protocols and other experiments."""
 
 
 def experiment_problems(
     experiment: Experiment, configuration: Configuration, networks: Networks | None
 ) -> Iterator[Problem]:
-    """What is wrong with an experiment itself; the keys lie below it."""
+    """Yield errors in the experiment's own settings, with keys relative to the experiment."""
     checks = _ExperimentChecks(experiment, configuration, networks)
     return (problem for check in checks.OWN for problem in check(checks))
 
@@ -464,6 +495,6 @@ def experiment_problems(
 def experiment_misfits(
     experiment: Experiment, configuration: Configuration, networks: Networks | None
 ) -> Iterator[Problem]:
-    """What does not fit between an experiment and what it uses; the keys lie below it."""
+    """Yield incompatibilities between an experiment and its dependencies, with keys relative to the experiment."""
     checks = _ExperimentChecks(experiment, configuration, networks)
     return (problem for check in checks.FITS for problem in check(checks))

@@ -1,4 +1,4 @@
-"""Experiments and protocols: what is trained from what, and how it is judged."""
+"""Configuration of experiments, ensembles, targets and evaluation protocols."""
 
 from typing import Any, Literal
 
@@ -11,24 +11,20 @@ from pipeline_lib.configuration.training import PastEnd
 from pipeline_lib.errors import UserError
 
 PUBLISHERS = ("torchvision/", "timm/", "slim/", "pyslowfast/", "maclr/", "kylemin/")
-"""How the names of public weights start (pipeline_lib/models/importing/sources.py lists them)."""
+"""Name prefixes of public pretrained weights (see pipeline_lib/models/importing/sources.py)."""
 
 
 RANDOM, IMAGENET, IMPORTED = "random", "imagenet", "imported/"
-"""Starts that are no experiments; the last one is how the names of imported weights start."""
+"""Values of ``start`` that are not experiments. ``IMPORTED`` is the name prefix of imported weights."""
 
 
 def by_place(start: str) -> str:
-    """A start, public weights by the name of their place below the output root."""
+    """Prefix the name of public pretrained weights with ``imported/``. Return other names unchanged."""
     return f"{IMPORTED}{start}" if start.startswith(PUBLISHERS) else start
 
 
 def refuse_imported(name: str) -> None:
-    """Refuse imported weights where a trained experiment is asked for.
-
-    Raises:
-        UserError: the name is one of them; the message says what takes them.
-    """
+    """Raise ``UserError`` if ``name`` refers to imported weights instead of a trained experiment."""
     if by_place(name).startswith(IMPORTED):
         raise UserError(
             f"{name} are imported weights, and this takes a trained experiment. `predict VIDEO --weights {name}` "
@@ -37,50 +33,50 @@ def refuse_imported(name: str) -> None:
 
 
 class Experiment(Section):
-    """One training run per split and seed."""
+    """A training setup, run once per split and seed."""
 
     description: str
     stage: Literal["train_teacher", "train_baseline", "pretrain", "distill", "finetune"]
-    """The rule that runs it."""
+    """Snakemake rule that runs the training."""
     dataset: str
     frame_format: str
     modality: Literal["rgb", "flow", "rgb+flow"] = "rgb"
-    """What the network sees. Classifiers and detectors also take ``rgb+flow``: one network on each, whose features and
-    logits are averaged."""
+    """Input modality. Classifiers and detectors also accept ``rgb+flow``: a two-stream model whose features and logits
+    are averaged."""
     motion: str | None = None
-    """The motion kind that the network or its teacher sees."""
+    """Motion input (a key of ``motions``) for the model, its teacher or its loss."""
     model: Model
     recipe: str
     recipe_changes: dict[str, Any] = {}
-    """Values that replace the recipe's, e.g. ``{sampling: {num_frames: 16}}``."""
+    """Overrides of the recipe, e.g. ``{sampling: {num_frames: 16}}``."""
     objective: Objective = Classification()
     teacher: str | None = None
-    """Experiment whose frozen network teaches."""
+    """Experiment whose trained model is the frozen teacher."""
     start: str = RANDOM
-    """The first weights: ``random``, ``imagenet`` (public weights of its 2D network, inflated over time; the
-    configuration's ``start`` may name others), an experiment, or ``imported/NAME``. A public source by its own name
-    (``torchvision/s3d``) means ``imported/torchvision/s3d``."""
+    """Initial weights: ``random``; ``imagenet`` (the pretrained 2D counterpart, inflated to 3D, unless the top-level
+    ``start`` overrides it); the name of an experiment; or ``imported/NAME``. The name of public pretrained weights,
+    such as ``torchvision/s3d``, is short for ``imported/torchvision/s3d``."""
     flow_start: str | None = None
-    """With ``rgb+flow``: the experiment whose weights the network on flow starts from; null: random ones."""
+    """With ``rgb+flow``: experiment whose weights initialize the flow stream. If null, it is initialized randomly."""
     splits: list[int] = [1]
     seeds: list[int] = [0]
     train_fraction: float = Field(default=1.0, gt=0, le=1)
-    """Share of each class's training videos that is used, the same in every run (low-shot learning)."""
+    """Fraction of each class's training videos to use (low-shot learning). All runs use the same videos."""
     protocols: list[str] = ["ten_clips"]
-    """How it is evaluated; a pre-training without a classifier has none."""
+    """Evaluation protocols. Empty for pretraining without a classifier."""
     retrieval: str | None = None
-    """Protocol whose clips represent a video in nearest-neighbor retrieval (R@1, 5, 10) and k-NN; null: neither."""
+    """Protocol used to embed videos for nearest-neighbor retrieval (R@1, 5, 10) and k-NN. Null disables both."""
     features: list[str] = []
-    """Endpoints whose pooled features of every evaluated video are stored, and mapped by t-SNE in the report."""
+    """Layers whose pooled features are saved for every evaluated video and plotted with t-SNE in the report."""
 
     @property
     def networks(self) -> dict[tuple[str, ...], Model]:
-        """Every network that it builds, by the key that names it."""
-        return {("model",): self.model} | {("objective", key): one for key, one in self.objective.networks.items()}
+        """All models that the experiment builds, by configuration key."""
+        return {("model",): self.model} | {("objective", key): model for key, model in self.objective.networks.items()}
 
     @property
     def shown_protocol(self) -> str | None:
-        """The protocol whose clips stand for a video in pictures; None: nothing of it is evaluated."""
+        """The protocol used for visualizations, or None if the experiment is not evaluated."""
         return next(iter(self.protocols), self.retrieval)
 
     @field_validator("start")
@@ -90,68 +86,67 @@ class Experiment(Section):
 
 
 Averaged = Literal["scores", "logits"]
-"""What an ensemble is the mean of: its members' softmax scores (D3D, section 5.3), or their logits, which I3D's authors
-add (evaluate_sample.py of github.com/deepmind/kinetics-i3d)."""
+"""What an ensemble averages: softmax scores (D3D, section 5.3) or logits (I3D, evaluate_sample.py in
+github.com/deepmind/kinetics-i3d)."""
 
 
 class Ensemble(Section):
-    """Mean of the members' predictions, from their score files alone."""
+    """An average of the members' predictions, computed from their saved score files."""
 
     description: str
     stage: Literal["ensemble"] = "ensemble"
     members: list[str] = Field(min_length=2)
-    """Experiments; ``NAME@SEED`` takes one seed of it (two seeds of one network are an ensemble too)."""
+    """Member experiments. ``NAME@SEED`` selects one seed, so two seeds of one experiment can form an ensemble."""
     average: Averaged = "scores"
-    """What is averaged: the softmax ``scores``, as D3D does, or the ``logits``, as I3D does: one member that excludes a
-    class then does so for all."""
+    """Average softmax ``scores`` (D3D) or ``logits`` (I3D). With logits, a single confident member can veto a class."""
     protocols: list[str] = ["ten_clips"]
 
 
 class Target(Section):
-    """A named set of experiments that is trained, evaluated and reported together."""
+    """A named set of experiments that are trained, evaluated and reported together."""
 
     description: str
     experiments: list[str] = []
     tables: list[str] = []
-    """Tables of papers whose experiments belong to it too; its report shows them as printed."""
+    """Paper tables to include. Their experiments are run, and the report shows them in the paper's layout."""
     compare: list[tuple[str, str]] = []
-    """Pairs of experiments whose difference the report shows; empty takes each student against its baselines."""
+    """Pairs of experiments to compare in the report. If empty, each student is compared with its baselines."""
     notes: list[str] = []
-    """Sentences under the report's title."""
+    """Notes shown below the report's title."""
 
 
 class Protocol(Section):
-    """How a trained network is evaluated."""
+    """An evaluation protocol."""
 
     num_clips: int | Literal["all_frames"] = 10
-    """Uniformly spaced clips per video, or one clip of all frames (every ``stride``-th one), as S3D-G and D3D are
-    evaluated. It is at least as long as a training clip, or as ``at_least`` says. Of a detector: so many keyframes of
-    each video, or all of them; each has a clip around it."""
+    """Number of uniformly spaced clips per video. ``all_frames`` uses a single clip of every ``stride``-th frame, as
+    S3D-G and D3D do, padded to the training clip length or to ``at_least``. For detection: the number of keyframes per
+    video (or all of them), each with a clip around it."""
     at_least: int | None = Field(default=None, ge=1)
-    """Of ``all_frames``: a shorter clip is filled up to so many frames, as ``past_end`` says. S3D-G (section 3.3) pads
-    to 250 frames on Mini-Kinetics and to 64 on Something-something, and does not say with what."""
+    """With ``all_frames``: pad shorter clips to this many frames according to ``past_end``. S3D-G (section 3.3) pads to
+    250 frames on Mini-Kinetics and 64 on Something-Something, without specifying the padding."""
     at_most: int | None = Field(default=None, ge=1)
-    """Of ``all_frames``: a longer clip is cut after so many frames."""
+    """With ``all_frames``: truncate longer clips to this many frames."""
     num_crops: Literal[1, 3] = 1
     num_frames: int | None = None
-    """Frames per clip; null takes the recipe's."""
+    """Frames per clip. If null, the recipe's value is used."""
     crop: int | None = None
-    """Side of the crop, pixels; null takes the recipe's."""
+    """Crop size in pixels. If null, the recipe's value is used."""
     past_end: PastEnd | None = None
-    """What a clip holds beyond the end of its video (``loop``, ``clamp``, ``pad``); null takes the recipe's."""
+    """Padding mode past the end of the video (``loop``, ``clamp`` or ``pad``). If null, the recipe's value is used."""
     reverse: bool = False
-    """Play the clips backwards (arrow of time)."""
+    """Reverse the frame order (arrow of time)."""
     proposals: str | None = None
-    """Of a detector: the proposals whose boxes are judged; null takes the annotated boxes, so that only the actions are
-    judged, not where somebody is. A detector that finds its own boxes is judged with null."""
+    """For detection: the proposals (a key of ``proposals``) to evaluate on. Null uses the ground-truth boxes, which
+    measures action classification without localization. Must be null for a detector that proposes its own boxes."""
     min_score: float = Field(default=0.0, ge=0, le=1)
-    """Of a detector: proposals with a lower score are not judged."""
+    """For detection: drop proposals that score below this threshold."""
     evaluator: Literal["pascal", "ava", "pyslowfast", "act"] = "pascal"
-    """Of a detector: whose rules give the frame-mAP (docs/detection.md)."""
+    """For detection: which implementation's conventions to follow for frame-mAP (docs/detection.md)."""
     judged_classes: list[str] | None = None
-    """Of a detector: the classes that count; null is all. AVA judges 60 of its 80."""
+    """For detection: classes to evaluate, or null for all. AVA evaluates 60 of its 80 classes."""
     subset: Literal["validation", "train", "unlabeled"] = "validation"
-    """Which list is evaluated; ``train`` shows what a network has memorized, ``unlabeled`` is only predicted."""
+    """Subset to evaluate. ``train`` helps diagnose overfitting; ``unlabeled`` gives predictions but no metrics."""
 
     @model_validator(mode="after")
     def _lengths_are_possible(self) -> "Protocol":
@@ -166,6 +161,6 @@ class Protocol(Section):
 
 
 def member_name(member: str) -> tuple[str, int | None]:
-    """Split an ensemble's member ``NAME@SEED`` (the seed is optional)."""
+    """Parse ``NAME`` or ``NAME@SEED`` into the experiment name and the seed (None if absent)."""
     name, at, seed = member.partition("@")
     return name, int(seed) if at and seed.isdecimal() else None

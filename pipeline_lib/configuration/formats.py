@@ -1,4 +1,4 @@
-"""The formats of datasets, each declared once: its importer and the annotation lists that it needs."""
+"""Registry of dataset annotation formats."""
 
 from typing import NamedTuple
 
@@ -7,25 +7,25 @@ class Format(NamedTuple):
     """An annotation format."""
 
     importer: str | None
-    """Module and function, ``Dataset → Listing``; None for datasets that are generated, not read."""
+    """``module:function`` of the importer (``Dataset → Listing``). None for synthetic datasets."""
     lists: dict[str, str] = {}
-    """The annotation lists without which it cannot be read, and what each of them is."""
+    """Required annotation keys, with a description of each."""
     any_list: dict[str, str] = {}
-    """One that is asked for where no list at all is given."""
+    """Annotation key to ask for when none is configured, with its description."""
     kept_cut: bool = False
-    """Whether people often keep the videos cut to the annotated part already."""
+    """Whether videos are commonly stored already trimmed to the annotated segment."""
     has_boxes: bool = False
-    """Whether it has keyframes with boxes, for action detection."""
+    """Whether the format has keyframes with boxes (action detection)."""
     folders_of_frames: bool = False
-    """Whether a video is a folder of images rather than a file."""
+    """Whether each video is a directory of images instead of a file."""
     seconds_per_video: float = 10.0
-    """Length of an average video, to estimate a plan."""
+    """Average video duration, used for cost estimates."""
     fps: float | None = None
-    """The rate of such images, if the dataset's readme says it; ``fps`` of a dataset overrides it."""
+    """Documented frame rate of the image directories, if any. A dataset's ``fps`` overrides it."""
 
     @property
     def module(self) -> str:
-        """The importer's module."""
+        """Module of the importer."""
         assert self.importer is not None, "generated datasets are read as the table that `generate` wrote"
         return self.importer.partition(":")[0]
 

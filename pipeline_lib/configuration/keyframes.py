@@ -1,11 +1,11 @@
-"""What a keyframe of an action detection dataset can be."""
+"""Keyframe statuses in action detection datasets."""
 
 LABELED = "labeled"
-"""With boxes."""
+"""Annotated with boxes."""
 EMPTY = "empty"
-"""Looked at, and without a box: whatever is detected there is wrong."""
+"""Annotated as having no boxes, so every detection is a false positive."""
 EXCLUDED = "excluded"
-"""Not judged."""
+"""Excluded from evaluation."""
 UNNAMED = "unnamed"
-"""A second of AVA's annotated minutes that its list does not name; published evaluations judge it, or do not."""
+"""Within AVA's annotated range but absent from its CSV. Published evaluators differ on whether it counts."""
 KEYFRAME_STATUSES = (LABELED, EMPTY, EXCLUDED, UNNAMED)

@@ -1,4 +1,4 @@
-"""The files of a configuration, merged, and which file each value came from."""
+"""Merging of configuration files, tracking which file set each value."""
 
 import functools
 import re
@@ -19,7 +19,7 @@ COMMAND_LINE = "--config"
 
 
 class _UniqueKeyLoader(yaml.CSafeLoader):
-    """YAML without silent repetition: a key that occurs twice in one mapping is an error."""
+    """Safe YAML loader that rejects duplicate keys."""
 
 
 def _construct_unique_mapping(loader: _UniqueKeyLoader, node: yaml.MappingNode) -> dict[Any, Any]:
@@ -38,7 +38,7 @@ def _construct_unique_mapping(loader: _UniqueKeyLoader, node: yaml.MappingNode) 
     }
 
 
-# YAML 1.1 takes 1e-3 for a text, because it has no point; people write learning rates so.
+# YAML 1.1 parses 1e-3 as a string because it has no decimal point, but learning rates are written that way.
 _UniqueKeyLoader.add_implicit_resolver(
     "tag:yaml.org,2002:float", re.compile(r"[-+]?[0-9]+(\.[0-9]*)?[eE][-+]?[0-9]+$"), list("-+0123456789")
 )
@@ -46,10 +46,10 @@ _UniqueKeyLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG,
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """Read one YAML file that holds a mapping; an empty file is an empty mapping.
+    """Read a YAML file that contains a mapping. An empty file gives an empty mapping.
 
     Raises:
-        UserError: the file is missing, is not YAML, holds no mapping, or a key occurs twice.
+        UserError: If the file is missing, is invalid YAML, is not a mapping or has duplicate keys.
     """
     try:
         content = _parsed(path.read_text(encoding="utf-8"))
@@ -61,8 +61,8 @@ def read_yaml(path: Path) -> dict[str, Any]:
         raise UserError(f"{path}: this is not a configuration: {error}.") from error
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
-        where = f"{path}:{mark.line + 1}" if mark is not None else f"{path}"
-        raise UserError(f"{where}: this is not valid YAML: {getattr(error, 'problem', None) or error}.") from error
+        location = f"{path}:{mark.line + 1}" if mark is not None else f"{path}"
+        raise UserError(f"{location}: this is not valid YAML: {getattr(error, 'problem', None) or error}.") from error
     if content is None:
         return {}
     if not isinstance(content, dict):
@@ -72,13 +72,13 @@ def read_yaml(path: Path) -> dict[str, Any]:
 
 @functools.lru_cache(maxsize=256)
 def _parsed(text: str) -> Any:
-    """What a text holds, to be copied: a configuration is read again with and without the user's files."""
-    # The loader is a safe one: it builds plain data only.
+    """Parse YAML, cached because the configuration is read more than once. Callers must copy the result."""
+    # The loader derives from CSafeLoader, so it constructs plain data only.
     return parse_yaml(text, _UniqueKeyLoader)
 
 
 def _with_text_keys(value: Any) -> Any:
-    """A copy with keys that are text throughout: YAML reads ``400:`` as a number."""
+    """Return a deep copy with all keys as strings (YAML parses ``400:`` as an int)."""
     if isinstance(value, dict):
         return {str(key): _with_text_keys(item) for key, item in value.items()}
     if isinstance(value, list):
@@ -88,15 +88,15 @@ def _with_text_keys(value: Any) -> Any:
 
 @dataclass
 class Sources:
-    """The merged values, and for each key the file that gave it last."""
+    """Merged configuration values, with the file that last set each key."""
 
     values: dict[str, Any] = field(default_factory=dict)
     origins: dict[Key, str] = field(default_factory=dict)
     workflow: set[str] = field(default_factory=set)
-    """The files that the pipeline brings."""
+    """The built-in files."""
 
     def merge(self, values: Mapping[str, Any], origin: str) -> None:
-        """Add ``values``: mappings are merged key by key, everything else is replaced."""
+        """Merge in ``values`` from ``origin``. Mappings are merged recursively; other values are replaced."""
         self._merge(self.values, values, origin, ())
 
     def _merge(self, target: dict[str, Any], values: Mapping[str, Any], origin: str, at: Key) -> None:
@@ -104,20 +104,20 @@ class Sources:
             key = (*at, str(name))
             self.origins[key] = origin
             if isinstance(value, Mapping):
-                below = target.get(name)
-                if not isinstance(below, dict):
-                    below = target[name] = {}
-                self._merge(below, value, origin, key)
+                child = target.get(name)
+                if not isinstance(child, dict):
+                    child = target[name] = {}
+                self._merge(child, value, origin, key)
             else:
                 target[name] = value
 
     def users_experiments(self) -> set[str]:
-        """The experiments to which a user's file gave a value."""
-        given = (key for key, origin in self.origins.items() if origin not in self.workflow)
-        return {key[1] for key in given if key[0] == "experiments" and len(key) > 1}
+        """Return the experiments that are defined or modified outside the built-in files."""
+        user_keys = (key for key, origin in self.origins.items() if origin not in self.workflow)
+        return {key[1] for key in user_keys if key[0] == "experiments" and len(key) > 1}
 
     def origin(self, key: Key) -> str:
-        """The file that gave the value at ``key``, or the nearest key above it."""
+        """Return the file that set ``key`` or, failing that, its closest parent key."""
         for length in range(len(key), 0, -1):
             if key[:length] in self.origins:
                 return self.origins[key[:length]]
@@ -139,17 +139,17 @@ def _add_entry(sources: Sources, section: str, name: str, value: Any, path: Path
 
 
 def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str, Any] | None = None) -> Sources:
-    """Read and merge everything that configures the pipeline, later over earlier.
+    """Read and merge all configuration sources. Later ones take precedence.
 
-    1. ``workflow/recipes/*.yaml`` beside ``base``: one recipe each, named as its file;
-       ``workflow/experiments/*.yaml``: experiments by name (a name that begins with ``_`` only holds YAML anchors);
-       ``workflow/targets.yaml``: targets by name; ``workflow/tables/*.yaml``: the papers' tables by name;
-    2. ``base`` (config.yaml);
-    3. the overlays (``--configfile``), in their order;
+    1. The built-in files next to ``base``: ``workflow/recipes/*.yaml`` (one recipe per file, named after it),
+       ``workflow/experiments/*.yaml``, ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names
+       begin with ``_`` only hold YAML anchors.
+    2. ``base`` (config.yaml).
+    3. ``overlays`` (``--configfile``), in order.
     4. ``changes`` (``--config``).
 
     Raises:
-        UserError: a file is missing or malformed, or two files of ``workflow`` define one name.
+        UserError: If a file is missing or malformed, or two built-in files define the same name.
     """
     if not base.exists():
         raise UserError(

@@ -1,4 +1,4 @@
-"""Messages about what pydantic found wrong: the file, the key, the value, and the nearest valid name."""
+"""Formatting of pydantic errors as messages with the file, key, value and closest valid name."""
 
 import difflib
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,15 +15,15 @@ Checked = TypeVar("Checked", bound=BaseModel)
 
 
 def nearest(name: str, valid: Iterable[str]) -> str:
-    """A sentence that names the nearest valid name, or all of them when none is near."""
+    """Return a hint with the closest valid name, or the valid names if none is close."""
     names = sorted(valid)
     if not names:
         return "There is none to choose from."
-    near = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
-    if near:
-        return f"Did you mean `{near[0]}`?"
-    shown = ", ".join(names[:20]) + (", …" if len(names) > 20 else "")
-    return f"Valid: {shown}."
+    matches = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
+    if matches:
+        return f"Did you mean `{matches[0]}`?"
+    listing = ", ".join(names[:20]) + (", …" if len(names) > 20 else "")
+    return f"Valid: {listing}."
 
 
 @cache
@@ -32,7 +32,7 @@ def _schema(model: type[BaseModel]) -> dict[str, Any]:
 
 
 def _branches(node: Mapping[str, Any], root: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """The alternatives of a schema node, references followed."""
+    """Flatten a schema node into its alternatives, resolving references."""
     if "$ref" in node:
         return _branches(root["$defs"][node["$ref"].rsplit("/", 1)[1]], root)
     alternatives = [*node.get("anyOf", ()), *node.get("oneOf", ()), *node.get("allOf", ())]
@@ -40,12 +40,9 @@ def _branches(node: Mapping[str, Any], root: Mapping[str, Any]) -> list[Mapping[
 
 
 def nodes_at(model: type[BaseModel], key: Sequence[str], data: Any) -> list[Mapping[str, Any]]:
-    """What the schema allows at ``key``; of several alternatives, those that the data name; empty: no such key.
+    """Return the JSON schema nodes of ``model`` at the path ``key``, or an empty list if there is no such key.
 
-    Args:
-        model: of the whole document.
-        key: names from the outside to the inside.
-        data: the whole document; of alternatives (``objective``), its constant field (``name: distillation``) chooses.
+    ``data`` is the whole document. Its discriminator fields (e.g. ``name: distillation``) select among union members.
     """
     root = _schema(model)
     nodes: list[Mapping[str, Any]] = [root]
@@ -53,27 +50,24 @@ def nodes_at(model: type[BaseModel], key: Sequence[str], data: Any) -> list[Mapp
     for name in key:
         nodes = _chosen(nodes, value)
         value = value.get(name) if isinstance(value, Mapping) else None
-        following: list[Mapping[str, Any]] = []
+        children: list[Mapping[str, Any]] = []
         for node in nodes:
             if name in node.get("properties", {}):
-                following += _branches(node["properties"][name], root)
+                children += _branches(node["properties"][name], root)
             elif isinstance(node.get("additionalProperties"), Mapping):
-                following += _branches(node["additionalProperties"], root)
+                children += _branches(node["additionalProperties"], root)
             else:
                 for pattern in node.get("patternProperties", {}).values():
-                    following += _branches(pattern, root)
-        nodes = following
+                    children += _branches(pattern, root)
+        nodes = children
     return _chosen(nodes, value)
 
 
 def _chosen(nodes: list[Mapping[str, Any]], value: Any) -> list[Mapping[str, Any]]:
-    """Drop alternatives whose constant field (`name: distillation`) a section's values contradict.
-
-    Of those that are left (experiment and ensemble) the one is meant of whose required keys the fewest are missing.
-    """
+    """Keep the union members that match ``value``'s discriminator and have the fewest missing required keys."""
     if len(nodes) < 2 or not isinstance(value, Mapping):
         return nodes
-    chosen = [
+    candidates = [
         node
         for node in nodes
         if all(
@@ -82,20 +76,20 @@ def _chosen(nodes: list[Mapping[str, Any]], value: Any) -> list[Mapping[str, Any
             if "const" in property
         )
     ]
-    chosen = chosen or nodes
-    if not all("properties" in node for node in chosen):
-        return chosen
-    missing = [len(set(node.get("required", ())) - set(value)) for node in chosen]
-    return [node for node, count in zip(chosen, missing, strict=True) if count == min(missing)]
+    candidates = candidates or nodes
+    if not all("properties" in node for node in candidates):
+        return candidates
+    missing = [len(set(node.get("required", ())) - set(value)) for node in candidates]
+    return [node for node, count in zip(candidates, missing, strict=True) if count == min(missing)]
 
 
 def valid_keys(model: type[BaseModel], key: Sequence[str], data: Any) -> list[str]:
-    """The valid keys inside the section at ``key``; of several alternatives, those of the one that the data name."""
+    """Return the valid keys of the section at ``key``, using ``data`` to select among union members."""
     return sorted({name for node in nodes_at(model, key, data) for name in node.get("properties", {})})
 
 
 def _key(location: Sequence[int | str], data: Any, is_of_section: bool) -> Key:
-    """The location as the user wrote it: the tags of unions, which pydantic adds, are left out."""
+    """Convert a pydantic error location to the user's key by dropping union tags."""
     key: list[str] = []
     value = data
     for position, part in enumerate(location):
@@ -105,7 +99,7 @@ def _key(location: Sequence[int | str], data: Any, is_of_section: bool) -> Key:
         elif isinstance(value, list) and isinstance(part, int) and part < len(value):
             value = value[part]
         elif position and not isinstance(value, Mapping | list):
-            # Nothing lies below a plain value, so this is the tag of a union (`int`).
+            # A scalar has no children, so this part is a union tag such as `int`.
             continue
         elif name in ("[key]", "experiment", "ensemble") or is_of_section or position < len(location) - 1:
             continue
@@ -114,12 +108,12 @@ def _key(location: Sequence[int | str], data: Any, is_of_section: bool) -> Key:
 
 
 def problems_of(error: ValidationError, model: type[BaseModel], values: Any) -> list[tuple[Key, str]]:
-    """Each key of ``values`` that a validation refused, and what is wrong with it."""
+    """Convert a validation error into one ``(key, message)`` pair per invalid key of ``values``."""
     problems: dict[Key, str] = {}
     for item in error.errors(include_url=False):
         key, problem = _problem_of(item, model, values)  # type: ignore[arg-type]
         if key in problems:
-            # A union refuses a value once for each of its types: "should be a valid integer", "should be 'auto'".
+            # A union reports one error per member: "should be a valid integer", "should be 'auto'".
             problems[key] = f"{problems[key].rstrip('.')} or {item['msg'].removeprefix('Input should be ')}."
         else:
             problems[key] = problem
@@ -129,7 +123,7 @@ def problems_of(error: ValidationError, model: type[BaseModel], values: Any) -> 
 def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -> tuple[Key, str]:
     location = error["loc"]
     kind, value = error["type"], error["input"]
-    # The message of a section's own validator already names its keys.
+    # Messages from model validators already name their keys.
     is_of_section = kind == "value_error" and isinstance(value, Mapping)
     key = _key(location, values, is_of_section)
     context = error.get("ctx", {})
@@ -151,16 +145,16 @@ def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -
     elif is_of_section:
         problem = f"{error['msg'].removeprefix('Value error, ')}."
     else:
-        shown = repr(value)
-        problem = f"the value {shown:.80} is not valid: {error['msg'].removeprefix('Value error, ')}."
+        value_repr = repr(value)
+        problem = f"the value {value_repr:.80} is not valid: {error['msg'].removeprefix('Value error, ')}."
     return key, problem
 
 
 def parsed(model: type[Checked], values: Mapping[str, Any], where: str) -> Checked:
-    """Plain values as a model; a value that only the type could refuse (a list for a tuple) is converted.
+    """Validate ``values`` against ``model`` in lax mode (e.g. a list is accepted for a tuple).
 
     Raises:
-        UserError: an unknown key (the nearest valid one is named), a wrong type or a value out of its range.
+        UserError: If a key is unknown or a value is invalid. The key is prefixed with ``where``.
     """
     try:
         return model.model_validate(dict(values))
@@ -170,17 +164,17 @@ def parsed(model: type[Checked], values: Mapping[str, Any], where: str) -> Check
 
 
 def one_message(problems: Sequence[str]) -> UserError:
-    """All problems as one error, each once; a single one stays one line."""
+    """Combine messages into one error, dropping duplicates."""
     problems = list(dict.fromkeys(problems))
     if len(problems) == 1:
         return UserError(problems[0])
-    shown = "\n".join(f"  {problem}" for problem in problems[:MAX_SHOWN])
+    lines = "\n".join(f"  {problem}" for problem in problems[:MAX_SHOWN])
     more = f"\n  … and {len(problems) - MAX_SHOWN} more" if len(problems) > MAX_SHOWN else ""
-    return UserError(f"The configuration has {len(problems)} problems:\n{shown}{more}")
+    return UserError(f"The configuration has {len(problems)} problems:\n{lines}{more}")
 
 
 def validation_message(error: ValidationError, model: type[BaseModel], sources: Sources) -> UserError:
-    """Everything that a validation found, as one error for the user."""
+    """Convert a validation error into a ``UserError`` that gives the file and key of each problem."""
     return one_message(
         [
             f"{sources.origin(key)}: {'.'.join(key)}: {problem}"

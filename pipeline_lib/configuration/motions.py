@@ -1,6 +1,6 @@
-"""The motion methods, each declared once: where it is computed, what it stores, and its parameters.
+"""Registry of motion methods and their parameters.
 
-A specification holds every parameter with its value, so that a changed default computes anew what it concerns.
+Job specs store every parameter explicitly, so changing a default invalidates the affected artifacts.
 """
 
 import json
@@ -16,83 +16,80 @@ from pipeline_lib.configuration.messages import problems_of
 
 
 class MotionParameters(Section):
-    """Parameters of a motion method; each method adds its own."""
+    """Base class for the parameters of a motion method."""
 
     @classmethod
     def complete(cls, values: dict[str, Any]) -> dict[str, Any]:
-        """The values with the defaults of those that are left out.
-
-        Raises:
-            ValidationError: an unknown key, or a value of another type or out of its range.
-        """
+        """Validate ``values`` strictly and fill in the defaults. Raise ``ValidationError`` if they are invalid."""
         return cls.model_validate_json(json.dumps(values), strict=True).model_dump(by_alias=True)
 
     @property
     def sources(self) -> Sequence[str]:
-        """The methods whose flow this one is computed from."""
+        """The flow methods that this method depends on."""
         return ()
 
     @property
     def uses_gpu(self) -> bool:
-        """Whether it is faster on a GPU."""
+        """Whether the method benefits from a GPU."""
         return False
 
     @property
     def weights_file(self) -> Path | None:
-        """The file with the weights of its network, whether it exists or not; None if there is none."""
+        """Path of the model's weights file, which need not exist, or None."""
         return None
 
     @property
     def named_weights(self) -> tuple[str, str] | None:
-        """Torchvision's names of its network and of the weights; None if there are none, or they are a file."""
+        """The torchvision model and weights names, or None if there are no weights or they come from a file."""
         return None
 
 
 class TVL1Parameters(MotionParameters):
-    """Defaults are those of ``cv2.optflow.DualTVL1OpticalFlow`` (opencv_contrib, modules/optflow/src/tvl1flow.cpp).
+    """TV-L1 parameters. Defaults follow ``cv2.optflow.DualTVL1OpticalFlow``.
 
-    Zach, Pock and Bischof, "A duality based approach for realtime TV-L1 optical flow", DAGM 2007; the algorithm as
-    stated step by step: Sánchez Pérez, Meinhardt-Llopis and Facciolo, "TV-L1 Optical Flow Estimation", IPOL 2013.
+    See opencv_contrib, modules/optflow/src/tvl1flow.cpp; Zach, Pock and Bischof, "A duality based approach for realtime
+    TV-L1 optical flow", DAGM 2007; and, for the algorithm in detail, Sánchez Pérez, Meinhardt-Llopis and Facciolo,
+    "TV-L1 Optical Flow Estimation", IPOL 2013.
     """
 
     model_config = ConfigDict(populate_by_name=True)
 
     mode: Literal["fixed", "opencv", "library"] = "fixed"
-    """``fixed``: ``iterations`` a warp, no test after each. ``opencv``: OpenCV's stop rule, pair by pair. ``library``:
-    OpenCV's own code, the slow reference."""
+    """``fixed``: run ``iterations`` iterations per warp, without a convergence test. ``opencv``: apply OpenCV's
+    stopping criterion to each frame pair. ``library``: call OpenCV itself (the slow reference)."""
     tau: float = Field(default=0.25, gt=0)
     """Time step of the dual update."""
     lambda_: float = Field(default=0.15, gt=0, alias="lambda")
-    """Weight of the data term: smaller is smoother."""
+    """Weight of the data term. Smaller values give smoother flow."""
     theta: float = Field(default=0.3, gt=0)
-    """Tightness of the coupling of u and v."""
+    """Coupling parameter between u and v."""
     num_scales: int = Field(default=5, ge=1)
     scale_step: float = Field(default=0.8, gt=0.1, lt=1)
     num_warps: int = Field(default=5, ge=1)
     epsilon: float = Field(default=0.01, ge=0)
-    """``opencv`` stops when the squared update, summed over the level, is at most ε² per pixel."""
+    """Stopping threshold of the ``opencv`` mode: stop when the mean squared update per pixel is at most ε²."""
     outer_iterations: int = Field(default=10, ge=1)
     inner_iterations: int = Field(default=30, ge=1)
     iterations: Annotated[int, Field(ge=1)] | Literal["auto"] = "auto"
-    """Iterations a warp in ``fixed`` mode. ``auto``: 30 for a pair that moves slowly and 60 for another. With 30, slow
-    motion agrees with OpenCV as well as with 60, but on large motion the error against ground truth is 7 % above
-    OpenCV's (docs/flow.md); with 60 it is not."""
+    """Iterations per warp in ``fixed`` mode. ``auto`` uses 30 for frame pairs with small motion and 60 otherwise: 30
+    match OpenCV as well as 60 on small motion, but give a 7% higher error than OpenCV on large motion
+    (docs/flow.md)."""
     median_size: Literal[1, 5] = 5
-    """Side of the median filter on u: at the start of each outer pass (``opencv``) or of each warp (``fixed``)."""
+    """Kernel size of the median filter on u, applied before each outer iteration (``opencv``) or warp (``fixed``)."""
 
     @property
     def uses_gpu(self) -> bool:
-        """OpenCV's own code does not."""
+        """True except in ``library`` mode."""
         return self.mode != "library"
 
 
 class FarnebackParameters(MotionParameters):
-    """Parameters of ``cv2.calcOpticalFlowFarneback``; defaults as in R(2+1)D's code."""
+    """Parameters of ``cv2.calcOpticalFlowFarneback``. Defaults follow the R(2+1)D code."""
 
     pyramid_scale: float = Field(default=math.sqrt(2) / 2, gt=0, lt=1)
     num_levels: int = Field(default=5, ge=1)
     window: int = Field(default=10, ge=1)
-    """Side of the averaging window, pixels."""
+    """Size of the averaging window in pixels."""
     num_iterations: int = Field(default=2, ge=1)
     polynomial_size: int = Field(default=7, ge=3)
     polynomial_sigma: float = Field(default=1.5, gt=0)
@@ -100,48 +97,49 @@ class FarnebackParameters(MotionParameters):
 
 
 class RAFTParameters(MotionParameters):
-    """Parameters of the method ``raft``."""
+    """RAFT parameters."""
 
     model: Literal["large", "small"] = "large"
     weights: str = "C_T_V2"
-    """A name of torchvision's (``C_T_V1``, ``C_T_V2`` … in torch's hub cache), or a file: a torchvision state
-    dictionary or princeton-vl's raft-things.pth and raft-small.pth. C_T: FlyingChairs and FlyingThings3D alone."""
+    """A torchvision weights name (``C_T_V1``, ``C_T_V2``, …, from the torch hub cache) or a file: a torchvision state
+    dict, or princeton-vl's raft-things.pth or raft-small.pth. C_T is trained on FlyingChairs and FlyingThings3D
+    only."""
     sha256: str | None = None
-    """Digest that the file must have; null accepts torchvision's format and princeton-vl's published files."""
+    """Expected SHA-256 of the weights file. Null accepts torchvision's format and princeton-vl's published files."""
     iterations: int = Field(default=12, ge=1)
-    """Updates of the flow; 12 is torchvision's default and the number that RAFT is trained with."""
+    """Number of flow updates. 12 is torchvision's default and the number used to train RAFT."""
     autocast: Literal["float16", "bfloat16", "float32"] = "float16"
-    """Type of the encoders and the update block on a GPU."""
+    """Autocast dtype of the encoders and the update block on GPU."""
     autocast_cpu: Literal["bfloat16", "float32"] = "float32"
-    """The same on a CPU. bfloat16 is faster only on a processor that computes in it (AVX512-BF16, AMX), and gives other
-    bytes on other processors; the end-point error to float32 was 0.02 px on FlyingChairs."""
+    """Autocast dtype on CPU. bfloat16 is faster only with hardware support (AVX512-BF16, AMX), and its output differs
+    between CPUs. Its end-point error relative to float32 was 0.02 px on FlyingChairs."""
     compile: bool = False
-    """Compile the encoders and the update block (torch.compile). This takes minutes once and is meant for a GPU; a CPU
-    needs a C++ compiler."""
+    """Apply ``torch.compile`` to the encoders and the update block. Compilation takes minutes and is intended for GPUs;
+    on CPU it requires a C++ compiler."""
 
     @property
     def uses_gpu(self) -> bool:
-        """Always."""
+        """Always true."""
         return True
 
     @property
     def weights_file(self) -> Path | None:
-        """What ``weights`` names; None if that is a name of torchvision's."""
+        """Path given by ``weights``, or None for a torchvision weights name."""
         return named_file(self.weights)
 
     @property
     def named_weights(self) -> tuple[str, str] | None:
-        """RAFT's, by size."""
+        """The torchvision model and weights names, or None if ``weights`` is a file."""
         return None if self.weights_file else (f"raft_{self.model}", self.weights)
 
 
 class FlowEdgesParameters(MotionParameters):
-    """Parameters of the method ``flow_edges``."""
+    """Parameters of the ``flow_edges`` method."""
 
     source: Literal["raft", "tvl1", "farneback"] = "raft"
-    """The flow method."""
+    """Optical flow method from which the edges are computed."""
     source_parameters: dict[str, Any] = Field(default={}, validate_default=True)
-    """Its parameters."""
+    """Parameters of the ``source`` method."""
 
     @field_validator("source_parameters")
     @classmethod
@@ -157,22 +155,22 @@ class FlowEdgesParameters(MotionParameters):
 
     @property
     def sources(self) -> Sequence[str]:
-        """The flow method."""
+        """The source flow method."""
         return (self.source,)
 
     @property
     def uses_gpu(self) -> bool:
-        """As the flow method."""
+        """Whether the source method benefits from a GPU."""
         return self._of_source.uses_gpu
 
     @property
     def weights_file(self) -> Path | None:
-        """That of the flow method."""
+        """The source method's weights file."""
         return self._of_source.weights_file
 
     @property
     def named_weights(self) -> tuple[str, str] | None:
-        """Those of the flow method."""
+        """The source method's torchvision model and weights names."""
         return self._of_source.named_weights
 
     @property
@@ -181,35 +179,34 @@ class FlowEdgesParameters(MotionParameters):
 
 
 class FrameDifferenceParameters(MotionParameters):
-    """The method has no parameters."""
+    """The ``frame_difference`` method has no parameters."""
 
 
 class PrecomputedParameters(MotionParameters):
-    """Flow that lies beside the frames of a dataset of folders, as 8-bit images (denseflow, MMAction2, TSN)."""
+    """Precomputed flow, stored as 8-bit images next to the frames (denseflow, MMAction2, TSN)."""
 
     written_bound: float = Field(gt=0)
-    """The bound (pixels) that the images were written with: bytes 0 … 255 stand for −bound … bound. denseflow: 20."""
+    """Bound in pixels used to write the images: bytes 0 to 255 map to −bound to +bound. 20 for denseflow."""
     count: Literal["pairs", "frames"] = "pairs"
-    """How many flow images a video has: one for each pair of frames (N − gap of N frames, as denseflow writes them),
-    or one for each frame (N)."""
+    """Number of flow images for a video of N frames: N − gap (``pairs``, as denseflow writes) or N (``frames``)."""
 
 
 class MethodKind(NamedTuple):
-    """A motion method."""
+    """Registry entry of a motion method."""
 
     module: str
-    """It has ``create(kind, device, num_threads) -> MotionMethod``; only the motion stage imports it."""
+    """Module that defines ``create(kind, device, num_threads) -> MotionMethod``. Only the motion stage imports it."""
     parameters: type[MotionParameters]
     channels: tuple[str, ...] = ("u", "v")
-    """Names of what is stored of each frame; flow has u and v."""
+    """Names of the stored channels."""
     pairs_per_core: float = 1.0
-    """Pairs of 340×256 per second and core, measured on a server processor (``raft``: the large network)."""
+    """Throughput in 340×256 frame pairs per second per core, measured on a server CPU (``raft``: the large model)."""
     reads_files: bool = False
-    """Whether it is read from files beside the frames; nothing computes it from a video."""
+    """Whether the motion is read from files next to the frames instead of being computed."""
 
     @property
     def is_flow(self) -> bool:
-        """Whether it is a displacement."""
+        """Whether the output is a displacement field."""
         return self.channels == ("u", "v")
 
 
@@ -217,7 +214,7 @@ METHODS: dict[str, MethodKind] = {
     "tvl1": MethodKind("pipeline_lib.flow.tvl1.method", TVL1Parameters, pairs_per_core=6.4),
     "farneback": MethodKind("pipeline_lib.flow.farneback", FarnebackParameters, pairs_per_core=60.0),
     "raft": MethodKind("pipeline_lib.flow.raft.method", RAFTParameters, pairs_per_core=1.5),
-    # As slow as the flow that the edges are computed from.
+    # The cost is that of the source flow method.
     "flow_edges": MethodKind("pipeline_lib.flow.flow_edges", FlowEdgesParameters, ("edges",), pairs_per_core=math.inf),
     "frame_difference": MethodKind(
         "pipeline_lib.flow.frame_difference", FrameDifferenceParameters, ("difference",), pairs_per_core=900.0

@@ -1,4 +1,4 @@
-"""What the configuration needs to know of any network's options (pipeline_lib/models/options.py has the families)."""
+"""Base class of model options, and weight compatibility checks. Model families are in models/options.py."""
 
 from abc import abstractmethod
 from typing import Any, NamedTuple
@@ -9,11 +9,11 @@ from pipeline_lib.configuration.base import Section
 
 
 class ImageNet(NamedTuple):
-    """Public weights of an image network that a video network can start from.
+    """ImageNet-pretrained 2D weights that can initialize a video model.
 
     Attributes:
-        source: name of the weights.
-        options: options that a network needs to hold them.
+        source: Name of the weights.
+        options: Model options required to load them.
     """
 
     source: str
@@ -21,65 +21,65 @@ class ImageNet(NamedTuple):
 
 
 class NetworkOptions(Section):
-    """Options of one family of networks; each family adds its own."""
+    """Base class for the options of a model family."""
 
     dropout: float | None = Field(default=None, ge=0, lt=1)
-    """Probability of dropping a feature before the classifier; null takes the recipe's."""
+    """Dropout probability before the classifier. If null, the recipe's value is used."""
 
     @property
     def clip_frames(self) -> int | None:
-        """The only clip length that the network takes, or None if it takes any."""
+        """The required clip length, or None if any length is accepted."""
         return None
 
     @property
     def clip_side(self) -> int | None:
-        """The only height and width, in pixels, that the network takes, or None if it takes any."""
+        """The required height and width in pixels, or None if any size is accepted."""
         return None
 
     @property
     def has_linear_head(self) -> bool:
-        """Whether its classifier is one linear layer on pooled features, which can be standardized."""
+        """Whether the classifier is a single linear layer on pooled features, as ``standardized`` requires."""
         return True
 
     @property
     @abstractmethod
     def endpoints(self) -> tuple[str, ...]:
-        """Names of its activations that can be read, in order, without the logits."""
+        """Names of the layers whose activations can be extracted, in order, excluding the logits."""
 
     @property
     def imagenet(self) -> "ImageNet | None":
-        """The public weights of its 2D relative, trained on ImageNet, or None if there are none."""
+        """ImageNet weights of the 2D counterpart, or None if there are none."""
         return None
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """The options that decide names and shapes of the tensors, apart from the classifier and the input's channels.
+        """The options that determine state dict keys and shapes, except for the classifier and input channels.
 
-        Options without such an effect are left out, or are None if other options disable them.
+        An option is None if other options disable it.
         """
         return {}
 
     @property
     def image_shapes(self) -> dict[str, Any] | None:
-        """What a file of an image network must agree with for the network to be inflated from it, as ``shapes``.
+        """Like ``shapes``, but what a 2D checkpoint must match to be inflated. None if there is no 2D counterpart.
 
-        ``image network`` names the family. None: no image network is its relative.
+        The key ``image network`` holds the 2D family.
         """
         return None
 
     @property
     def trunk(self) -> "tuple[NetworkOptions, str] | None":
-        """A network that is part of this one, and what it sees: its weights can be a start too."""
+        """Options and modality of an inner backbone that can be initialized from another model, or None."""
         return None
 
 
 class Start(NamedTuple):
-    """A network whose weights another one starts from.
+    """A model, as the source or destination of initial weights.
 
     Attributes:
-        name: in the catalog.
-        options: of its family.
-        modality: what it sees, ``rgb`` or ``flow``.
+        name: Name in the model registry.
+        options: Options of its family.
+        modality: Input modality, ``rgb`` or ``flow``.
     """
 
     name: str
@@ -91,8 +91,8 @@ def _differences(
     there: NetworkOptions, here: NetworkOptions, shapes_there: dict[str, Any], shapes_here: dict[str, Any]
 ) -> list[str]:
     def value(options: NetworkOptions, name: str, shape: Any) -> Any:
-        given = getattr(options, name, None)
-        return shape if given is None else given
+        configured = getattr(options, name, None)
+        return shape if configured is None else configured
 
     return [
         f"{name} is {value(there, name, shapes_there.get(name))} there and {value(here, name, shape)} here"
@@ -102,27 +102,29 @@ def _differences(
 
 
 def misfits(own: Start, source: Start) -> list[str]:
-    """Why a network cannot start from another one's weights; empty if it can."""
-    places = [(own.options, own.modality), *([] if own.options.trunk is None else [own.options.trunk])]
-    found = [f"{source.name} is of another family than {own.name}"]
-    for options, modality in places:
+    """Return the reasons why ``own`` cannot load the weights of ``source``; empty if they are compatible."""
+    candidates = [(own.options, own.modality), *([] if own.options.trunk is None else [own.options.trunk])]
+    reasons = [f"{source.name} is of another family than {own.name}"]
+    for options, modality in candidates:
         if type(options) is type(source.options):
-            found = _differences(source.options, options, source.options.shapes, options.shapes)
+            reasons = _differences(source.options, options, source.options.shapes, options.shapes)
             if source.modality != modality:
-                found.append(f"it sees {source.modality}, not {modality}")
-    return found
+                reasons.append(f"it sees {source.modality}, not {modality}")
+    return reasons
 
 
 def image_misfits(own: Start, source: Start) -> list[str]:
-    """Why a network cannot be inflated from an image network; empty if it can."""
-    here, there = own.options.image_shapes, source.options.image_shapes
-    if here is None or there is None or here["image network"] != there["image network"]:
-        return [f"{own.name} is no relative of an image network of the kind {(there or {}).get('image network')}"]
-    return _differences(source.options, own.options, there, here)
+    """Return the reasons why ``own`` cannot be inflated from the 2D model ``source``; empty if it can."""
+    shapes, source_shapes = own.options.image_shapes, source.options.image_shapes
+    if shapes is None or source_shapes is None or shapes["image network"] != source_shapes["image network"]:
+        return [
+            f"{own.name} is no relative of an image network of the kind {(source_shapes or {}).get('image network')}"
+        ]
+    return _differences(source.options, own.options, source_shapes, shapes)
 
 
 class NetworkKind(NamedTuple):
-    """A network of the catalog: the module that builds it, the model of its options, and those of its name."""
+    """Registry entry of a model: its builder module, its options class and its preset options."""
 
     module: str
     options_model: type[NetworkOptions]

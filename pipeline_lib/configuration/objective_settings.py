@@ -1,6 +1,6 @@
-"""What every objective's settings have: a further network by name, and what an objective needs from the pipeline.
+"""Base class of objective settings.
 
-No other code asks for an objective's name: it reads the properties that are declared here.
+Other code never branches on an objective's name; it reads the properties declared here.
 """
 
 from collections.abc import Iterator
@@ -14,126 +14,126 @@ from pipeline_lib.configuration.training import Recipe
 
 
 class Model(Section):
-    """A network by name, with the options of its family."""
+    """A registered model and its options."""
 
     name: str
     options: dict[str, Any] = {}
-    """Keyword arguments of the family's builder (``depth_multiplier``, ``gates`` …), checked by it."""
+    """Keyword arguments for the model's builder, e.g. ``depth_multiplier`` or ``gates``."""
 
 
 class ObjectiveSettings(Section):
-    """What an objective needs and gives; a new one overrides what differs.
+    """Base class that declares what an objective requires and produces. Subclasses override what differs.
 
-    A setting or property ``endpoint`` is looked up in the trained network before anything runs, and ``taught_endpoint``
-    in the teacher. An endpoint by another name is first missed by the training.
+    Attributes named ``endpoint`` and ``taught_endpoint`` are validated up front against the layers of the model and the
+    teacher, respectively. A layer name in any other attribute fails only at training time.
     """
 
     name: str
     module: ClassVar[str]
-    """The implementation, with ``build(specification) -> TrainingObjective``; only the trainer imports it."""
+    """Module that defines ``build(specification) -> TrainingObjective``. Only the trainer imports it."""
     has_classifier: ClassVar[bool] = True
-    """Whether the network ends in a classifier; otherwise it ends in pooled features."""
+    """Whether the model has a classifier. Otherwise it outputs pooled features."""
     needs_teacher: ClassVar[bool] = False
-    """Whether a frozen network of another experiment teaches."""
+    """Whether the objective needs a frozen teacher from another experiment."""
     needs_flow: ClassVar[bool] = False
-    """Whether the motion that its loss reads must be a displacement."""
+    """Whether the motion used by the loss must be optical flow."""
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
-    """What the trained network may see."""
+    """Supported input modalities."""
     unsuited: ClassVar[dict[str, str]] = {}
-    """Augmentations that its loss cannot learn under (``rand_augment``, ``erasing``, ``mixing``), and why."""
+    """Unsupported augmentations (``rand_augment``, ``erasing``, ``mixing``), each with the reason."""
 
     @property
     def task(self) -> str | None:
-        """The task by which its networks are judged; None: they are judged only after fine-tuning."""
+        """The evaluation task, or None if the model is evaluated only after fine-tuning."""
         return "classification"
 
     @property
     def ending(self) -> str | None:
-        """The module whose ``complete`` gives a network what its training adds and keeps; None: nothing is added.
+        """Module of the auxiliary head that is trained and saved with the model, or None.
 
-        ``complete(network, specification)`` sets ``network.ending``. The task's module imports it too: only so an edit
-        to it judges the networks again.
+        Its ``complete(network, specification)`` sets ``network.ending``. The task's module must import it too, so that
+        editing it invalidates the evaluations.
         """
         return None
 
     @model_serializer(mode="wrap")
     def _always_with_its_name(self, written: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """The name tells a reader which objective it is, also where defaults are left out."""
-        rest: dict[str, Any] = written(self)
-        return {"name": self.name} | rest
+        """Serialize the discriminator ``name`` even when defaults are excluded."""
+        fields: dict[str, Any] = written(self)
+        return {"name": self.name} | fields
 
     @property
     def reads_motion(self) -> bool:
-        """Whether its loss needs motion, apart from what network and teacher see."""
+        """Whether the loss needs motion, independently of the model's and the teacher's inputs."""
         return False
 
     @property
     def learns_logits(self) -> bool:
-        """Whether it learns the teacher's logits, so that both networks must know the same classes."""
+        """Whether the teacher's logits are distilled, which requires both models to have the same classes."""
         return False
 
     @property
     def needs_strength(self) -> bool:
-        """Whether it reads the tables with the strength of each frame's motion."""
+        """Whether the objective reads the per-frame motion strength tables."""
         return False
 
     @property
     def needs_keyframes(self) -> bool:
-        """Whether its samples are keyframes with boxes and not videos."""
+        """Whether samples are keyframes with boxes instead of videos."""
         return False
 
     @property
     def learned_boxes(self) -> TrainingBoxes:
-        """Which boxes at its keyframes it learns."""
+        """The boxes used for training at each keyframe."""
         return TrainingBoxes()
 
     @property
     def finds_boxes(self) -> bool:
-        """Whether its networks find the boxes that they judge, and are given none."""
+        """Whether the model proposes its own boxes instead of receiving them as input."""
         return False
 
     @property
     def sees_whole_frames(self) -> bool:
-        """Whether its clips are whole frames, not square crops of them."""
+        """Whether training clips are whole frames instead of square crops."""
         return False
 
     @property
     def is_frozen(self) -> bool:
-        """Whether only the classifier or decoder is trained."""
+        """Whether the backbone is frozen, so that only the classifier or decoder is trained."""
         return False
 
     @property
     def networks(self) -> dict[str, Model]:
-        """Further networks that are trained too, by the key that names them."""
+        """Additional jointly trained models, by configuration key."""
         return {}
 
     @property
     def frame_network(self) -> Model | None:
-        """A further network that sees a single frame of each clip."""
+        """An additional model that processes a single frame per clip, or None."""
         return None
 
     @property
     def clip_lengths(self) -> dict[str, int]:
-        """Frames of the clips that each of these sees."""
+        """Clip length in frames for each of ``networks``."""
         return {}
 
     @property
     def first_weights(self) -> dict[str, str]:
-        """Imported weights (``imported/NAME``) that networks in its ending start from, by their attribute there."""
+        """Initial weights (``imported/NAME``) for submodules of the auxiliary head, by attribute name."""
         return {}
 
     @property
     def random_start(self) -> dict[str, str]:
-        """The settings with which these networks start from random weights, as ``start: random`` asks for."""
+        """Overrides that initialize those submodules randomly, applied under ``start: random``."""
         return {}
 
     @property
     def passes(self) -> int:
-        """Cost of a training step in forward passes of the network; a backward pass counts as two."""
+        """Cost of a training step in forward passes. A backward pass counts as two."""
         return 1 if self.is_frozen else 3
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Keys of a recipe with which this objective cannot work, and why."""
+        """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""
         if recipe.validation_steps and self.task is None:
             yield (
                 "validation_steps",
@@ -141,8 +141,8 @@ class ObjectiveSettings(Section):
             )
         if recipe.reestimate_batch_norm and self.is_frozen:
             yield "reestimate_batch_norm", "a frozen network keeps its batch-norm statistics; set 0"
-        for name, why in self.unsuited.items():
+        for name, reason in self.unsuited.items():
             if name == "mixing" and recipe.mixing is not None:
-                yield "mixing", f"the objective `{self.name}` {why}; leave it out"
+                yield "mixing", f"the objective `{self.name}` {reason}; leave it out"
             elif getattr(recipe.sampling, name, None) is not None:
-                yield "sampling", f"{name}: the objective `{self.name}` {why}; leave it out"
+                yield "sampling", f"{name}: the objective `{self.name}` {reason}; leave it out"

@@ -1,4 +1,4 @@
-"""Objectives: what a training minimizes."""
+"""Configuration of training objectives."""
 
 from collections.abc import Iterator
 from typing import Annotated, ClassVar, Literal
@@ -11,17 +11,17 @@ from pipeline_lib.configuration.training import Recipe
 
 
 class Classification(ObjectiveSettings):
-    """Cross-entropy on the labels."""
+    """Supervised classification with cross-entropy."""
 
     name: Literal["classification"] = "classification"
     module: ClassVar[str] = "pipeline_lib.training.objectives.classification"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     frozen: bool = False
-    """Train the classifier alone, on features in eval mode: the linear protocol of self-supervised learning."""
+    """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     standardized: bool = False
-    """With ``frozen``: subtract the batch's mean from each feature and divide by its deviation before the classifier
-    (MAE's linear protocol, He et al. 2022, appendix A.1). The final weights hold one linear layer that does this."""
+    """With ``frozen``: normalize each feature by its batch mean and standard deviation before the classifier (MAE's
+    linear probe, He et al. 2022, appendix A.1). The normalization is folded into the final linear layer."""
 
     @model_validator(mode="after")
     def _only_a_frozen_trunk_is_standardized(self) -> "Classification":
@@ -31,44 +31,45 @@ class Classification(ObjectiveSettings):
 
     @property
     def is_frozen(self) -> bool:
-        """The trunk, in the linear protocol."""
+        """True for linear probing."""
         return self.frozen
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also a clip that would be standardized alone."""
+        """Also reject feature normalization over a micro-batch of one clip."""
         yield from super().recipe_problems(recipe)
-        group = recipe.batch_norm_batch or recipe.global_batch
-        if self.standardized and 1 in (group, recipe.global_batch % group):
+        micro_batch_size = recipe.batch_norm_batch or recipe.global_batch
+        if self.standardized and 1 in (micro_batch_size, recipe.global_batch % micro_batch_size):
             yield (
                 "global_batch",
-                f"{recipe.global_batch} in groups of {group} leaves a clip alone, whose features have no deviation "
-                "to divide by (`standardized`); set a multiple of a `batch_norm_batch` above 1",
+                f"{recipe.global_batch} in groups of {micro_batch_size} leaves a clip alone, whose features have no "
+                "deviation to divide by (`standardized`); set a multiple of a `batch_norm_batch` above 1",
             )
 
 
 class Distillation(ObjectiveSettings):
-    """D3D, equations 1 and 2: cross-entropy + weight · distance(student, teacher)."""
+    """Knowledge distillation: cross-entropy + weight · distance(student, teacher) (D3D, equations 1 and 2)."""
 
     name: Literal["distillation"] = "distillation"
     module: ClassVar[str] = "pipeline_lib.training.objectives.distillation"
     needs_teacher: ClassVar[bool] = True
     endpoint: str = "logits"
-    """Of the student."""
+    """Student layer to distill into."""
     teacher_endpoint: str | None = None
-    """Of the teacher; null is the name of the student's."""
+    """Teacher layer to distill from. If null, the same as ``endpoint``."""
     adapter: Literal["auto", "none"] = "auto"
-    """Where the features at the two endpoints have unequal shapes: ``auto`` trains a 1×1×1 convolution along, from the
-    student's channels to the teacher's, and resamples its output to the teacher's T×H×W; the final weights leave it
-    out. ``none`` refuses. Equal shapes, and logits, never have one."""
+    """How to handle student and teacher features of different shapes. ``auto`` trains a 1×1×1 convolution from the
+    student's to the teacher's channels and resamples its output to the teacher's T×H×W; it is not saved in the final
+    weights. ``none`` raises an error. Logits and features of equal shape never use an adapter."""
     weight: float = Field(default=1.0, ge=0)
-    """λ of equation 1."""
+    """Weight of the distillation loss (λ in equation 1)."""
     distance: Literal["mse", "mse_literal", "kl"] = "mse"
-    """``mse`` is the mean over all elements; ``mse_literal`` reads equation 2 to the letter (sum / (N − 1))."""
+    """Distillation loss. ``mse`` averages over all elements; ``mse_literal`` follows equation 2 literally (sum / (N −
+    1)); ``kl`` is the KL divergence at ``temperature``."""
     temperature: float = Field(default=1.0, gt=0)
     action_weight: float = Field(default=1.0, ge=0)
-    """Weight of the cross-entropy; 0 is the paper's variant without action loss."""
+    """Weight of the cross-entropy. 0 gives the paper's variant without action loss."""
     pooled: bool = False
-    """Average an endpoint over time and space before the distance, as MARS does (Crasto et al. 2019)."""
+    """Average-pool features over time and space before the loss, as in MARS (Crasto et al. 2019)."""
 
     @model_validator(mode="after")
     def _logits_teach_logits(self) -> "Distillation":
@@ -84,22 +85,22 @@ class Distillation(ObjectiveSettings):
 
     @property
     def taught_endpoint(self) -> str:
-        """The teacher's endpoint."""
+        """The teacher layer to distill from."""
         return self.teacher_endpoint or self.endpoint
 
     @property
     def learns_logits(self) -> bool:
-        """As its endpoint says."""
+        """Whether logits are distilled."""
         return self.taught_endpoint == "logits"
 
     @property
     def task(self) -> str | None:
-        """None where neither the labels nor the teacher's logits train the classifier."""
+        """Classification, or None if neither the labels nor the teacher's logits train the classifier."""
         return super().task if self.action_weight or self.learns_logits else None
 
 
 class FlowRegression(ObjectiveSettings):
-    """A flow decoder on an endpoint, trained beside the action loss (D3D, section 3.1)."""
+    """Optical flow regression by a decoder on an intermediate layer, with the action loss (D3D, section 3.1)."""
 
     name: Literal["flow_regression"] = "flow_regression"
     module: ClassVar[str] = "pipeline_lib.training.objectives.flow_regression"
@@ -109,25 +110,24 @@ class FlowRegression(ObjectiveSettings):
         "mixing": "learns the flow of one clip, and a mixture has two",
     }
     endpoint: str = "MaxPool_3a_3x3"
-    """Where the decoder attaches; Table 6's flow rows use the paper's layer 3A."""
+    """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
     decoder: Literal["simple", "spatial", "pwc", "none"] = "pwc"
-    """D3D's section 4.1 names the Simple decoder, section 5.6 the PWC one. ``none``: the endpoint predicts flow itself
-    (``predicted_flow`` of ``s3dg_predicted_flow``)."""
+    """Decoder architecture. D3D names the Simple decoder in section 4.1 and the PWC decoder in section 5.6. With
+    ``none`` the layer itself outputs flow (``predicted_flow`` of ``s3dg_predicted_flow``)."""
     decoder_width: float = Field(default=1.0, gt=0, le=1)
-    """Factor of the ``pwc`` decoder's channels (128, 128, 96, 64, 32), for narrower networks than the paper's."""
+    """Width multiplier of the ``pwc`` decoder's channels (128, 128, 96, 64, 32), for narrower backbones."""
     unit: Literal["pixels", "bound"] = "pixels"
-    """What the flow loss and the end-point error are measured in: pixels of the clip that the network sees, or the
-    motion kind's bound (20 px for ``tvl1``). The paper prints no unit of the loss. Its end-point errors are in pixels
-    (Table 1: 2.92 for no motion at all), and in pixels the loss starts at 3.8 beside a cross-entropy of 5.99, in units
-    of the bound at 0.056, where a weight of 1 teaches next to nothing."""
+    """Unit of the flow loss and end-point error: ``pixels`` of the input clip, or multiples of the motion's ``bound``
+    (20 px for ``tvl1``). The paper gives no unit for the loss but reports end-point errors in pixels (Table 1: 2.92 for
+    zero flow). The initial flow loss is 3.8 in pixels and 0.056 in units of the bound, against a cross-entropy of 5.99,
+    so with ``bound`` a weight of 1 has almost no effect."""
     weight: float = Field(default=1.0, ge=0)
     """Weight of the flow loss."""
     action_weight: float = Field(default=1.0, ge=0)
-    """Weight of the cross-entropy; 0 trains on the flow alone. Then the network is judged by the flow that it predicts,
-    and keeps its decoder. With an action loss it is judged by its classes, as in Table 6, and the decoder is thrown
-    away."""
+    """Weight of the cross-entropy. If 0, the model is trained and evaluated on flow only and keeps its decoder.
+    Otherwise it is evaluated on classification, as in Table 6, and the decoder is discarded."""
     freeze: bool = False
-    """Train only the decoder, on a frozen network: this measures how much motion its features hold (section 3.2)."""
+    """Freeze the backbone and train only the decoder, to probe the features for motion information (section 3.2)."""
 
     @model_validator(mode="after")
     def _has_something_to_train(self) -> "FlowRegression":
@@ -144,27 +144,27 @@ class FlowRegression(ObjectiveSettings):
 
     @property
     def task(self) -> str | None:
-        """Flow, unless the classes are learned too."""
+        """Flow if there is no action loss, otherwise classification."""
         return "flow" if self.action_weight == 0 else super().task
 
     @property
     def ending(self) -> str | None:
-        """The decoder, where flow is judged."""
+        """Module of the flow decoder if flow is evaluated, otherwise None."""
         return "pipeline_lib.models.flow_readout" if self.task == "flow" else None
 
     @property
     def reads_motion(self) -> bool:
-        """The flow that is predicted."""
+        """True: flow is the regression target."""
         return True
 
     @property
     def is_frozen(self) -> bool:
-        """All but the decoder."""
+        """Whether only the decoder is trained."""
         return self.freeze
 
 
 class MotionDistillation(ObjectiveSettings):
-    """MoDist's contrastive objectives between a visual and a motion pathway (its section 3.1); no label is used."""
+    """Self-supervised contrastive learning between a visual and a motion pathway (MoDist, section 3.1)."""
 
     name: Literal["modist"] = "modist"
     module: ClassVar[str] = "pipeline_lib.training.objectives.modist"
@@ -174,36 +174,37 @@ class MotionDistillation(ObjectiveSettings):
         ("rand_augment", "erasing", "mixing"), "changes its two views by `sampling.colors` alone, as its paper does"
     )
     losses: list[Literal["visual", "motion", "cross"]] = Field(default=["visual", "motion", "cross"], min_length=1)
-    """Terms of equation 3: Lv, Lm, Lmv. ``[visual]`` is the paper's RGB-only baseline."""
+    """Loss terms of equation 3: Lv, Lm and Lmv. ``[visual]`` is the paper's RGB-only baseline."""
     temperature: float = Field(default=0.1, gt=0)
-    """τ of equation 1."""
+    """Temperature (τ in equation 1)."""
     bank_size: int = Field(default=65536, ge=1)
-    """Rows of each memory bank."""
+    """Number of entries in each memory bank."""
     momentum: float = Field(default=0.999, ge=0, lt=1)
-    """Share of the old weights that the momentum networks keep at each step."""
+    """EMA decay of the momentum encoders."""
     dimension: int = Field(default=128, ge=1)
-    """Length of an embedding."""
+    """Embedding dimension."""
     num_hidden: int = Field(default=1, ge=0)
-    """Hidden layers of the projection heads, whose number the paper does not print; the release has one
-    (``CONTRASTIVE_HEAD_LAYERS: 2``), as MoCo v2; CVRL has 3."""
+    """Number of hidden layers in the projection heads. The paper does not specify it. The official code has one
+    (``CONTRASTIVE_HEAD_LAYERS: 2``), like MoCo v2; CVRL has 3."""
     hidden_width: int | None = Field(default=2048, ge=1)
-    """Width of these layers in both pathways, the motion pathway's too, whose features have 256 channels:
-    ``CONTRASTIVE_HIDDEN_DIM: 2048`` in the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py;
-    ContrastiveCodeHead in slowfast/models/head_helper.py). null: as wide as the pathway's features."""
+    """Hidden width of both projection heads, even though the motion features have only 256 channels. The default is
+    ``CONTRASTIVE_HIDDEN_DIM: 2048`` from the official code (amazon-science/self-supervised-maclr,
+    slowfast/config/defaults.py; ContrastiveCodeHead in slowfast/models/head_helper.py). If null, each head uses its
+    pathway's feature dimension."""
     projection_norm: bool = False
-    """Batch normalization in the projection heads, as in SimCLR's; the paper does not say whether it has any."""
+    """Use BatchNorm in the projection heads, as in SimCLR. The paper does not specify this."""
     motion_network: Model = Model(name="modist_motion_r50")
-    """The motion pathway; it is thrown away after the pre-training."""
+    """Model of the motion pathway. It is discarded after pretraining."""
     motion_frames: int = Field(default=16, ge=1)
     motion_stride: int = Field(default=4, ge=1)
     threshold: float = Field(default=0.02, ge=0)
-    """γ (sections 3.1 and 4.1): motion clips are taken only from where the motion is stronger; 0 takes any clip."""
+    """Sample only motion clips whose motion strength exceeds this (γ, sections 3.1 and 4.1). 0 accepts any clip."""
     threshold_of: Literal["frame", "clip_fraction"] = "frame"
-    """What must exceed γ. ``frame``, as section 3.1 says: Σ P / K of every frame of the clip, in the unit of the motion
-    (P of flow edges lies in [0, 10]). ``clip_fraction``: the mean over the whole clip as a share of the motion's bound,
-    in [0, 1]; for flow edges that is ten times stricter."""
+    """Quantity compared with γ. ``frame`` (section 3.1): Σ P / K of every frame in the clip, in the motion's units (P
+    is in [0, 10] for flow edges). ``clip_fraction``: the clip mean divided by the motion's bound, in [0, 1], which is
+    ten times stricter for flow edges."""
     jitter: bool = True
-    """Draw each clip's time independently; false aligns vq with mk, and vk with mq."""
+    """Sample the start time of each clip independently. If false, vq is aligned with mk, and vk with mq."""
 
     @model_validator(mode="after")
     def _a_share_can_exceed_the_threshold(self) -> "MotionDistillation":
@@ -221,7 +222,7 @@ class MotionDistillation(ObjectiveSettings):
 
     @property
     def task(self) -> str | None:
-        """Its features are judged by what is fine-tuned from them."""
+        """None: the features are evaluated by fine-tuning."""
         return None
 
     @property
@@ -231,26 +232,26 @@ class MotionDistillation(ObjectiveSettings):
 
     @property
     def needs_strength(self) -> bool:
-        """Motion clips are taken only from where something moves."""
+        """Whether motion clips are filtered by ``threshold``."""
         return self.reads_motion and self.threshold > 0
 
     @property
     def networks(self) -> dict[str, Model]:
-        """The motion pathway."""
+        """The motion pathway, if any."""
         return {"motion_network": self.motion_network} if self.reads_motion else {}
 
     @property
     def clip_lengths(self) -> dict[str, int]:
-        """Of the motion pathway."""
+        """Clip length of the motion pathway."""
         return {"motion_network": self.motion_frames}
 
     @property
     def passes(self) -> int:
-        """One more for the keys' pass; the motion pathway, of an eighth of the width, is not counted."""
+        """Cost including the key encoder's forward pass. The motion pathway (1/8 of the width) is ignored."""
         return super().passes + 1
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also batch statistics by which a query could tell its key."""
+        """Also reject segment sampling, and unsynchronized BatchNorm, whose statistics would leak the positive key."""
         yield from super().recipe_problems(recipe)
         if recipe.sampling.spacing == "segments":
             yield (

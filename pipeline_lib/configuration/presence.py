@@ -1,4 +1,4 @@
-"""Checks that the data of a target or a manifest exist; one message lists what is missing, before anything runs."""
+"""Up-front checks that the annotation files and video directories of datasets exist."""
 
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -11,10 +11,10 @@ DOCUMENT = "docs/configuration.md (section “Your own data”)"
 
 
 def missing_data(name: str, dataset: Dataset) -> list[str]:
-    """Why a dataset cannot be read: one line per key, with what was looked for and where."""
+    """Return one message for each required path of ``dataset`` that is unset or does not exist."""
     if dataset.is_generated:
         return []
-    # What a part of another dataset lacks is set there.
+    # A dataset with `subset_of` inherits these keys, so point to the parent.
     key = f"datasets.{dataset.subset_of or name}"
 
     def absent(value: str) -> str:
@@ -33,7 +33,7 @@ def missing_data(name: str, dataset: Dataset) -> list[str]:
     for list_name, value in (("ids", dataset.filter.ids), ("classes", dataset.filter.classes)):
         if value is not None and not Path(value).is_file():
             problems.append(f"datasets.{name}.filter.{list_name} is {value!r}: {absent(value)}")
-    # With `probe: none` the list is trusted and needs no files.
+    # With `probe: none` the manifest is built from the annotations alone.
     if not dataset.videos and dataset.probe != "none":
         problems.append(f"{key}.videos is empty: the folders that hold the videos (flat, or a folder per class)")
     for folders, values in (("videos", dataset.videos), ("replacements", dataset.replacements)):
@@ -44,15 +44,10 @@ def missing_data(name: str, dataset: Dataset) -> list[str]:
 
 
 def check_data(wanted: str, names: Iterable[str], datasets: Mapping[str, Dataset]) -> None:
-    """Refuse to plan or to read data that do not exist.
-
-    Args:
-        wanted: the target or rule that needs the data, for the message.
-        names: of the datasets that it needs.
-        datasets: the datasets of the configuration by name.
+    """Check that the datasets ``names`` exist on disk. ``wanted`` is the target or rule named in the message.
 
     Raises:
-        UserError: lists or folders are not configured, or do not exist.
+        UserError: If annotation files or video directories are not configured or do not exist.
     """
     problems = list(dict.fromkeys(problem for name in names for problem in missing_data(name, datasets[name])))
     if problems:

@@ -1,4 +1,4 @@
-"""What one section of the configuration says of another: names must exist, and no experiment may start from itself."""
+"""Validation across configuration sections: references must resolve and dependencies must be acyclic."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
@@ -29,11 +29,11 @@ RULES = frozenset(
         *("retrieve", "train_baseline", "train_teacher", "write_report"),
     )
 )
-"""Names of the workflow's own rules."""
+"""Names of the built-in Snakemake rules."""
 
 
 def ancestors(configuration: Configuration, name: str) -> list[str]:
-    """The experiments that ``name`` starts from directly, those that exist."""
+    """Return the direct dependencies of ``name`` (teacher, initial weights or members) that are experiments."""
     experiment = configuration.experiments.get(name)
     if isinstance(experiment, Ensemble):
         names = [member_name(member)[0] for member in experiment.members]
@@ -46,16 +46,16 @@ def ancestors(configuration: Configuration, name: str) -> list[str]:
 
 
 def _cycles(configuration: Configuration) -> list[list[str]]:
-    """Each ring of experiments that start from each other, once, from its first name in the alphabet."""
-    found: dict[tuple[str, ...], list[str]] = {}
+    """Return each dependency cycle once, rotated to begin with its alphabetically first name."""
+    cycles: dict[tuple[str, ...], list[str]] = {}
     finished: set[str] = set()
 
     def visit(name: str, path: list[str]) -> None:
         if name in path:
-            ring = path[path.index(name) :]
-            start = ring.index(min(ring))
-            ring = ring[start:] + ring[:start]
-            found[tuple(ring)] = ring
+            cycle = path[path.index(name) :]
+            start = cycle.index(min(cycle))
+            cycle = cycle[start:] + cycle[:start]
+            cycles[tuple(cycle)] = cycle
             return
         if name in finished:
             return
@@ -65,7 +65,7 @@ def _cycles(configuration: Configuration) -> list[list[str]]:
 
     for name in sorted(configuration.experiments):
         visit(name, [])
-    return list(found.values())
+    return list(cycles.values())
 
 
 def _table_problems(name: str, table: PaperTable, configuration: Configuration) -> Iterator[Problem]:
@@ -77,25 +77,25 @@ def _table_problems(name: str, table: PaperTable, configuration: Configuration) 
         entry = configuration.experiments.get(cell.experiment)
         if entry is not None and cell.protocol is not None:
             yield from unknown_name(key, f"protocol of {cell.experiment}", cell.protocol, entry.protocols)
-    for experiment in (one for pair in table.compare for one in pair):
+    for experiment in (member for pair in table.compare for member in pair):
         yield from unknown_name(("tables", name, "compare"), "experiment", experiment, table.experiments)
 
 
 def _subset_problems(configuration: Configuration, given: Mapping[str, Any]) -> Iterator[Problem]:
-    """What is wrong with the parts of datasets; ``given`` are the sections as they were written."""
+    """Yield errors in datasets that use ``subset_of``. ``given`` is the raw ``datasets`` section."""
     for name, dataset in configuration.datasets.items():
-        whole = dataset.subset_of
-        if whole is None:
+        parent = dataset.subset_of
+        if parent is None:
             if dataset.own_shards:
                 yield ("datasets", name, "own_shards"), "only a part of another dataset (subset_of) has a choice."
             continue
-        others = {other: one for other, one in configuration.datasets.items() if one.subset_of is None}
-        yield from unknown_name(("datasets", name, "subset_of"), "whole dataset", whole, others)
+        parents = {candidate: entry for candidate, entry in configuration.datasets.items() if entry.subset_of is None}
+        yield from unknown_name(("datasets", name, "subset_of"), "whole dataset", parent, parents)
         for key in given.get(name, {}):
             if key not in OF_SUBSETS:
                 yield (
                     ("datasets", name, key),
-                    f"{name} is a part of {whole}, where this is set. Remove the key here; or write `subset_of: null` "
+                    f"{name} is a part of {parent}, where this is set. Remove the key here; or write `subset_of: null` "
                     "and a format, for a dataset with lists and videos of its own.",
                 )
 
@@ -122,8 +122,8 @@ def _problems(configuration: Configuration, networks: Networks | None) -> Iterat
             yield from unknown_name(
                 ("protocols", name, "proposals"), "proposals", protocol.proposals, configuration.proposals
             )
-    for name, kind in configuration.motions.items():
-        for key, text in validated(METHODS[kind.method].parameters, kind.parameters)[1]:
+    for name, motion in configuration.motions.items():
+        for key, text in validated(METHODS[motion.method].parameters, motion.parameters)[1]:
             yield ("motions", name, "parameters", *key), text
     for name in configuration.experiments:
         if name in (RANDOM, IMAGENET):
@@ -149,14 +149,14 @@ def _problems(configuration: Configuration, networks: Networks | None) -> Iterat
             yield from unknown_name(
                 ("targets", name, "experiments"), "experiment", experiment, configuration.experiments
             )
-        for experiment in (one for pair in target.compare for one in pair):
+        for experiment in (member for pair in target.compare for member in pair):
             yield from unknown_name(("targets", name, "compare"), "experiment", experiment, target.experiments)
     for name in configuration.select:
         valid = [*configuration.experiments, *configuration.targets, *configuration.tables]
         yield from unknown_name(("select",), "experiment, target or table", name, valid)
-    for ring in _cycles(configuration):
-        arrow = " → ".join([*ring, ring[0]])
-        yield ("experiments", ring[0]), f"experiments start from each other in a ring: {arrow}."
+    for cycle in _cycles(configuration):
+        chain = " → ".join([*cycle, cycle[0]])
+        yield ("experiments", cycle[0]), f"experiments start from each other in a ring: {chain}."
 
 
 def _of_entry(
@@ -166,30 +166,30 @@ def _of_entry(
     of_ensemble: Callable[[Ensemble, Configuration], Iterator[Problem]],
     of_experiment: Callable[[Experiment, Configuration, Networks | None], Iterator[Problem]],
 ) -> Iterator[Problem]:
-    """What the check of its kind finds in an experiment or ensemble."""
+    """Run the ensemble or the experiment check on an entry, and make the keys absolute."""
     entry = configuration.experiments[name]
     if isinstance(entry, Ensemble):
-        found = of_ensemble(entry, configuration)
+        problems = of_ensemble(entry, configuration)
     else:
-        found = of_experiment(entry, configuration, networks)
-    for key, text in found:
+        problems = of_experiment(entry, configuration, networks)
+    for key, text in problems:
         yield ("experiments", name, *key), text
 
 
 def misfits(configuration: Configuration, networks: Networks | None, names: Iterable[str]) -> Iterator[Problem]:
-    """What does not fit between some experiments and what they use; see ``experiment_checks``."""
+    """Yield incompatibilities between the entries ``names`` and their dependencies (see ``experiment_checks``)."""
     for name in names:
         yield from _of_entry(name, configuration, networks, ensemble_misfits, experiment_misfits)
 
 
 def refuse_misfits(configuration: Configuration, networks: Networks | None, names: Iterable[str]) -> None:
-    """Refuse to run experiments that do not fit what they use.
+    """Check that the experiments ``names`` are compatible with their dependencies.
 
-    The experiments that the pipeline brings are checked only when they are asked for: a user who makes one network
-    smaller need not do so with every experiment that starts from it.
+    Built-in experiments are checked only when requested, so that a user can shrink one model without updating every
+    experiment that is initialized from it.
 
     Raises:
-        UserError: one message with every problem found: key, value and what would fit.
+        UserError: With all incompatibilities in one message.
     """
     problems = [f"{'.'.join(key)}: {text}" for key, text in misfits(configuration, networks, names)]
     if problems:
@@ -197,21 +197,21 @@ def refuse_misfits(configuration: Configuration, networks: Networks | None, name
 
 
 def check_references(configuration: Configuration, sources: Sources, networks: Networks | None = None) -> None:
-    """Check what pydantic cannot see: names across sections, changed recipes, networks, starts, ensembles, rings.
+    """Check what pydantic cannot: cross-references, recipe overrides, models, initial weights, ensembles and cycles.
 
     Args:
-        configuration: what pydantic found valid.
-        sources: which file each value came from, for the messages.
-        networks: the catalog by name; None leaves ``model`` unchecked.
+        configuration: The configuration as validated by pydantic.
+        sources: The file that set each value, for error messages.
+        networks: The model registry. If None, ``model`` is not checked.
 
     Raises:
-        UserError: one message with every problem found: file, key, value and the nearest valid name.
+        UserError: With all problems in one message.
     """
-    given = sources.users_experiments()
-    own = [name for name in configuration.experiments if name in given]
-    found = list(_subset_problems(configuration, sources.values.get("datasets", {})))
-    if not found:
-        found = [*_problems(configuration, networks), *misfits(configuration, networks, own)]
-    problems = [f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in found]
+    modified = sources.users_experiments()
+    names = [name for name in configuration.experiments if name in modified]
+    errors = list(_subset_problems(configuration, sources.values.get("datasets", {})))
+    if not errors:
+        errors = [*_problems(configuration, networks), *misfits(configuration, networks, names)]
+    problems = [f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in errors]
     if problems:
         raise one_message(problems)

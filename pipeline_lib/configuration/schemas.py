@@ -1,6 +1,6 @@
-"""JSON schemas of what users write, by which an editor completes and explains keys and marks mistakes.
+"""JSON schemas of the configuration files, for completion and validation in editors.
 
-They are generated from the models that check the configuration. They are committed, so that editors need no Python.
+They are generated from the pydantic models and committed, so editors do not need Python.
 """
 
 import json
@@ -20,26 +20,26 @@ DIALECT = "https://json-schema.org/draft/2020-12/schema"
 
 
 def _partial(node: Any) -> Any:
-    """The schema of a part of a document: nothing is required, and a part may fit several alternatives."""
+    """Relax a schema for partial documents: drop ``required`` and turn ``oneOf`` into ``anyOf``."""
     if isinstance(node, dict):
-        changed = {key: _partial(value) for key, value in node.items() if key not in ("required", "discriminator")}
-        if "oneOf" in changed:
-            changed["anyOf"] = changed.pop("oneOf")
-        return changed
+        relaxed = {key: _partial(value) for key, value in node.items() if key not in ("required", "discriminator")}
+        if "oneOf" in relaxed:
+            relaxed["anyOf"] = relaxed.pop("oneOf")
+        return relaxed
     return [_partial(value) for value in node] if isinstance(node, list) else node
 
 
 def _by_name(kind: Any, title: str) -> dict[str, Any]:
-    """A file of entries by name; names that begin with ``_`` only hold YAML anchors."""
+    """Build the schema of a file of named entries. Names that begin with ``_`` only hold YAML anchors."""
     schema = TypeAdapter(dict[Name, kind]).json_schema()
     schema["patternProperties"]["^_"] = {"type": "object"}
     return schema | {"title": title, "additionalProperties": False}
 
 
 def schemas() -> dict[str, str]:
-    """The text of every schema, by its file's name in ``workflow/schemas``."""
-    found = {
-        # An overlay gives parts of it, down to a single key of one experiment.
+    """Return the JSON text of each schema, keyed by its file name in ``workflow/schemas``."""
+    by_filename = {
+        # An overlay may set as little as one key of one experiment.
         "config.json": _partial(Configuration.model_json_schema()) | {"title": "config.yaml and its overlays"},
         "experiments.json": _by_name(AnyExperiment, "A file of workflow/experiments"),
         "recipe.json": Recipe.model_json_schema() | {"title": "A file of workflow/recipes"},
@@ -48,12 +48,12 @@ def schemas() -> dict[str, str]:
     }
     return {
         name: json.dumps({"$schema": DIALECT} | schema, indent=2, ensure_ascii=False) + "\n"
-        for name, schema in found.items()
+        for name, schema in by_filename.items()
     }
 
 
 def outdated(folder: Path) -> list[str]:
-    """The schemas in ``folder`` that are missing or differ from the models."""
+    """Return the names of the schemas in ``folder`` that are missing or out of date."""
     return [
         name
         for name, text in schemas().items()

@@ -1,4 +1,4 @@
-"""The tables and figures of the papers: what they print, and which of our experiments stands for each number."""
+"""Tables and figures of the papers: the reported results and the experiments that reproduce them."""
 
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
@@ -24,102 +24,102 @@ FIGURES: dict[str, tuple[str, str]] = {
     "classes_gained": ("", "classes that gain"),
     "classes_lost": ("", "classes that lose"),
 }
-"""Every figure that a table prints: its unit and what it is."""
+"""Unit and description of each metric that a table can report."""
 
 
 class TableColumn(Section):
-    """One column of figures."""
+    """A column of a paper's table."""
 
     label: str
-    """As the paper heads it."""
+    """Column header in the paper."""
     figure: str = "video_top1"
-    """What its numbers are: a name of ``FIGURES``."""
+    """Metric in this column (a key of ``FIGURES``)."""
     protocol: str | None = None
-    """Protocol under which ours are evaluated; null is the row's."""
+    """Evaluation protocol for this column. If null, the row's is used."""
 
 
 class TableRow(Section):
-    """One line: what the paper prints, and the experiment that repeats it."""
+    """A row of a paper's table: the reported values and the experiments that reproduce them."""
 
     label: str
-    """As the paper calls it."""
+    """Row label in the paper."""
     printed: dict[str, float] = {}
-    """Column → number. A column is left out where the paper prints none."""
+    """Reported value by column. Omit columns for which the paper reports none."""
     experiment: str | None = None
-    """Ours, in every column that ``experiments`` does not name; null where nothing of ours stands for the row."""
+    """Experiment for all columns not listed in ``experiments``. Null if there is none."""
     experiments: dict[str, str] = {}
-    """Column → ours, where columns are of different experiments."""
+    """Experiment by column, for rows whose columns come from different experiments."""
     protocol: str | None = None
-    """Protocol of ours; null is the experiment's first."""
+    """Evaluation protocol for this row. If null, the experiment's first protocol is used."""
     figure: str | None = None
-    """What the row's numbers are, where it is not what the columns say."""
+    """Metric in this row, overriding the columns' metrics."""
     quoted: str | None = None
-    """Whose number it is, if the paper only quotes it: nothing of ours stands for it."""
+    """Original source, if the paper only cites the result. Such rows are not reproduced."""
     command: str | None = None
-    """What draws ours where the paper shows a picture: a command of ``python -m pipeline_lib``."""
+    """For a figure: the ``python -m pipeline_lib`` command that reproduces it."""
     not_yet: str | None = None
-    """What is missing here to run it."""
+    """What is still missing to reproduce this row."""
     differs: str | None = None
-    """Where our experiment is known not to be the paper's."""
+    """Known differences between the experiment and the paper's setup."""
 
     @property
     def ours(self) -> list[str]:
-        """Our experiments of the row, each once."""
+        """The row's experiments, without duplicates."""
         return list(dict.fromkeys([*([self.experiment] if self.experiment else []), *self.experiments.values()]))
 
     def standing(self) -> str:
-        """Our experiments, or why there are none."""
+        """Describe the row's status: its experiments and command, or why it has none."""
         if self.ours or self.command:
             return ", ".join([*self.ours, *([self.command] if self.command else [])])
         return f"quoted: {self.quoted}" if self.quoted else f"not yet: {self.not_yet}"
 
 
 class Cell(NamedTuple):
-    """One number of a table."""
+    """A cell of a paper's table."""
 
     row: TableRow
     column: str
     printed: float | None
     experiment: str | None
     protocol: str | None
-    """None is the experiment's first."""
+    """None means the experiment's first protocol."""
 
 
 class PaperTable(Section):
-    """A table or a figure of a paper, and the target that makes ours."""
+    """A table or figure of a paper, and the target that reproduces it."""
 
     paper: Paper
     number: str
-    """``Table 2``, ``Figure 4``; with the supplement's, ``Supplement, Figure 1``."""
+    """Label in the paper, e.g. ``Table 2``, ``Figure 4`` or ``Supplement, Figure 1``."""
     description: str
-    """What it shows, in our words."""
+    """Summary of what it shows."""
     columns: dict[str, TableColumn]
     rows: list[TableRow]
     compare: list[tuple[str, str]] = []
-    """Pairs of experiments whose difference the report shows; empty takes each student against its baselines."""
+    """Pairs of experiments to compare in the report. If empty, each student is compared with its baselines."""
     notes: list[str] = []
-    """Sentences under the title: what the paper leaves open, and what was taken."""
+    """Notes shown below the title, such as choices made where the paper is ambiguous."""
 
     @property
     def source(self) -> str:
-        """``D3D, Table 2``."""
+        """The citation, e.g. ``D3D, Table 2``."""
         return f"{self.paper}, {self.number}"
 
     @property
     def cells(self) -> Iterator[Cell]:
-        """Its cells that have a number or an experiment, row by row."""
+        """The cells that have a reported value or an experiment, in row-major order."""
         for row in self.rows:
             for name, column in self.columns.items():
                 experiment = row.experiments.get(name, row.experiment)
-                printed = row.printed.get(name)
-                if printed is not None or experiment is not None:
-                    yield Cell(row, name, printed, experiment, column.protocol or row.protocol)
+                reported = row.printed.get(name)
+                if reported is not None or experiment is not None:
+                    yield Cell(row, name, reported, experiment, column.protocol or row.protocol)
 
     @property
     def experiments(self) -> list[str]:
-        """Our experiments, each once, in the order of the rows."""
+        """The table's experiments in row order, without duplicates."""
         cells = [cell.experiment for cell in self.cells if cell.experiment is not None]
-        # A picture has no columns.
+        # A figure has no columns and therefore no cells.
         return list(dict.fromkeys(cells or [name for row in self.rows for name in row.ours]))
 
     @model_validator(mode="after")

@@ -1,22 +1,22 @@
-"""The tasks by which networks are judged, each declared once: what judging needs from the rest of the pipeline.
+"""Registry of evaluation tasks and their requirements.
 
-No other code asks for a task's name: it reads what is declared here. ``pipeline_lib/tasks`` has a folder of each name.
+Other code never branches on a task's name; it reads these entries. Each task has a package in ``pipeline_lib/tasks``.
 """
 
 from typing import NamedTuple
 
 
 class TaskKind(NamedTuple):
-    """A task."""
+    """Registry entry of an evaluation task."""
 
     compares_with: tuple[str, ...] = ()
-    """Modalities that predictions are compared with, beside what the network sees."""
+    """Modalities loaded as ground truth, in addition to the model's input."""
     averages: bool = True
-    """Whether an ensemble can average its members' predictions, as an evaluation stores them."""
+    """Whether the saved predictions can be averaged by an ensemble."""
     needs_keyframes: bool = False
-    """Whether it judges keyframes with boxes, which only some datasets have."""
+    """Whether the task requires a dataset with keyframes and boxes."""
     reads_drawings: bool = False
-    """Whether it asks how the videos of a generated dataset were drawn, from which their true motion follows."""
+    """Whether the task reads a synthetic dataset's rendering parameters to derive ground-truth motion."""
 
 
 TASKS: dict[str, TaskKind] = {
@@ -27,10 +27,10 @@ TASKS: dict[str, TaskKind] = {
 
 
 def streams(seen: str) -> tuple[str, ...]:
-    """The modalities of what a network sees: ``rgb+flow`` is both."""
+    """Split a modality such as ``rgb+flow`` into its streams."""
     return tuple(seen.split("+"))
 
 
 def judged_modalities(task: str, seen: str) -> tuple[str, ...]:
-    """The modalities that are read to judge a network: what it sees, and what the task compares with."""
+    """Return the modalities to load for evaluation: the model's input ``seen`` and the task's ground truth."""
     return tuple(dict.fromkeys((*streams(seen), *TASKS[task].compares_with)))

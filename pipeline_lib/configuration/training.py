@@ -1,4 +1,4 @@
-"""Recipes: how a network is trained."""
+"""Configuration of training recipes."""
 
 from collections.abc import Iterator
 from math import inf
@@ -11,42 +11,42 @@ from pipeline_lib.configuration.tasks import streams
 
 
 class Optimizer(Section):
-    """The optimizer and its constants."""
+    """Optimizer and its hyperparameters."""
 
     name: Literal["sgd", "adamw"] = "sgd"
     momentum: float = 0.9
-    """SGD's momentum; AdamW's first β."""
+    """Momentum for SGD, or β1 for AdamW."""
     beta2: float = Field(default=0.999, gt=0, lt=1)
-    """AdamW's second β."""
+    """β2 for AdamW."""
     nesterov: bool = False
     weight_decay: float = Field(default=1e-7, ge=0)
     weight_decay_norm: float | None = Field(default=None, ge=0)
-    """Decay of normalization weights and biases; null means the same as ``weight_decay``."""
+    """Weight decay for normalization layers and for all biases. If null, the same as ``weight_decay``."""
     clip_gradient_norm: float | None = Field(default=None, gt=0)
 
 
 class Schedule(Section):
-    """Learning rate over the steps."""
+    """Learning rate schedule."""
 
     name: Literal["step", "cosine"] = "step"
     lr: float = Field(gt=0)
-    """Rate at the recipe's global batch, or at a batch of ``per_clips``."""
+    """Base learning rate, for a batch size of ``per_clips`` if that is set and of ``global_batch`` otherwise."""
     per_clips: int | None = Field(default=None, ge=1)
-    """Clips for which the rates are given; the trainer multiplies them by the global batch over this number (Goyal et
-    al. 2017, section 2.1: the linear scaling rule). Null: they are those of the recipe's own global batch."""
+    """Reference batch size for the linear scaling rule (Goyal et al. 2017, section 2.1): learning rates are multiplied
+    by ``global_batch / per_clips``. Null disables scaling."""
     milestones: list[int] = []
-    """Steps at which the rate is multiplied by ``factor``; of ``step`` alone."""
+    """With ``step``: steps at which the learning rate is multiplied by ``factor``."""
     factor: float = 0.1
     restarts: list[int] = []
-    """Steps at which the rate starts at ``lr`` again (I3D's flow stream); later milestones count from there. Of
-    ``step`` alone."""
+    """With ``step``: steps at which the learning rate is reset to ``lr`` (I3D's flow stream). After a restart, only
+    later milestones apply."""
     warmup_steps: int = Field(default=0, ge=0)
     warmup_start_lr: float = Field(default=0.0, ge=0)
-    """Scaled by ``per_clips`` as ``lr`` is."""
+    """Learning rate at the start of warmup. Scaled by ``per_clips`` like ``lr``."""
 
     @model_validator(mode="after")
     def _cosine_has_no_steps(self) -> "Schedule":
-        # An experiment that changes a recipe to cosine would keep them, though nothing reads them.
+        # An override that switches to cosine would otherwise inherit these and silently ignore them.
         for name in ("milestones", "restarts"):
             if self.name == "cosine" and getattr(self, name):
                 raise ValueError(f"{name}: {getattr(self, name)} belong to the schedule `step`; with cosine set []")
@@ -54,20 +54,20 @@ class Schedule(Section):
 
 
 class Colors(Section):
-    """How the colors of a training clip change, all its frames alike; drawn for each clip (MoDist, section 4.1)."""
+    """Color augmentation, sampled per clip and applied identically to all its frames (MoDist, section 4.1)."""
 
     brightness: float = Field(default=0.0, ge=0, le=1)
-    """Ratio: the factor is drawn from [1 − ratio, 1 + ratio]."""
+    """Brightness jitter: the factor is sampled from [1 − brightness, 1 + brightness]."""
     contrast: float = Field(default=0.0, ge=0, le=1)
-    """The same for contrast."""
+    """Contrast jitter: the factor is sampled from [1 − contrast, 1 + contrast]."""
     saturation: float = Field(default=0.0, ge=0, le=1)
-    """The same for saturation."""
+    """Saturation jitter: the factor is sampled from [1 − saturation, 1 + saturation]."""
     jitter: float = Field(default=0.0, ge=0, le=1)
-    """Probability that brightness, contrast and saturation change; they do so together."""
+    """Probability of applying the brightness, contrast and saturation jitter (all together)."""
     gray: float = Field(default=0.0, ge=0, le=1)
-    """Probability that a clip turns gray."""
+    """Probability of converting to grayscale."""
     blur: float = Field(default=0.0, ge=0, le=1)
-    """Probability of a Gaussian blur, whose σ is drawn from [0.1, 2] pixels."""
+    """Probability of Gaussian blur, with σ sampled from [0.1, 2] pixels."""
 
     @model_validator(mode="after")
     def _jitter_has_ratios(self) -> "Colors":
@@ -80,51 +80,51 @@ class Colors(Section):
 
 
 class RandAugment(Section):
-    """RandAugment of RGB training clips (Cubuk et al. 2020), torchvision's, the same for all frames of a clip."""
+    """RandAugment (Cubuk et al. 2020) as in torchvision, applied identically to all frames of an RGB clip."""
 
     num_ops: int = Field(default=2, ge=1)
-    """Operations that a clip goes through, one after the other."""
+    """Number of operations applied in sequence."""
     magnitude: int = Field(default=9, ge=0, le=30)
-    """How strong they are, of 31 levels."""
+    """Magnitude of the operations, from 0 to 30."""
     operations: Literal["all", "colors"] = "all"
-    """``all`` of torchvision's. ``colors`` leaves out those that move pixels (shear, translation, rotation), after
-    which flow beside the clip would not be that of its frames."""
+    """``all`` uses all of torchvision's operations. ``colors`` omits the geometric ones (shear, translation, rotation),
+    which would misalign the frames with their flow."""
 
 
 class Erasing(Section):
-    """Random erasing (Zhong et al. 2020), torchvision's: a rectangle of a training clip, the same in all its frames.
+    """Random erasing (Zhong et al. 2020) as in torchvision, with the same rectangle in all frames of a clip.
 
-    The erased pixels are zeros of the network's input (mid-gray, or no motion), in RGB and flow alike.
+    Erased pixels are set to zero in the model's input: mid-gray for RGB and no motion for flow.
     """
 
     probability: float = Field(default=0.25, gt=0, le=1)
-    """Of a clip to lose a rectangle."""
+    """Probability of erasing a rectangle from a clip."""
     area: tuple[float, float] = (0.02, 0.33)
-    """Range of its share of the clip's area."""
+    """Range of the erased area, as a fraction of the frame."""
     aspect: tuple[float, float] = (0.3, 3.3)
-    """Range of its height over its width, drawn on a logarithmic scale."""
+    """Range of the rectangle's aspect ratio (height / width), sampled log-uniformly."""
 
     @model_validator(mode="after")
     def _ranges(self) -> "Erasing":
-        for name, (low, high), most in (("area", self.area, 1.0), ("aspect", self.aspect, inf)):
-            if not 0 < low <= high <= most or high == inf:
+        for name, (low, high), limit in (("area", self.area, 1.0), ("aspect", self.aspect, inf)):
+            if not 0 < low <= high <= limit or high == inf:
                 raise ValueError(f"{name}: {[low, high]} is no range of positive numbers, smaller one first")
         return self
 
 
 class Mixing(Section):
-    """MixUp (Zhang et al. 2018) and CutMix (Yun et al. 2019) of a step's clips, as torchvision's.
+    """MixUp (Zhang et al. 2018) and CutMix (Yun et al. 2019) as in torchvision.
 
-    Each clip is mixed with the one before it in the global batch, by one λ a step; the loss is
-    λ · loss(own label) + (1 − λ) · loss(the other's label). A teacher sees the same mixture as its student.
+    Each clip is mixed with its predecessor in the global batch, using one λ per step. The loss is λ · loss(label) + (1
+    − λ) · loss(other label). A teacher receives the same mixed input as the student.
     """
 
     mixup: float = Field(default=0.0, ge=0)
-    """α of MixUp's λ ~ Beta(α, α); 0 leaves MixUp out."""
+    """MixUp α, with λ ~ Beta(α, α). 0 disables MixUp."""
     cutmix: float = Field(default=0.0, ge=0)
-    """α of CutMix; 0 leaves CutMix out. With both, a step takes either with equal probability."""
+    """CutMix α. 0 disables CutMix. If both are enabled, each step picks one with equal probability."""
     probability: float = Field(default=1.0, gt=0, le=1)
-    """Of a step to mix its clips."""
+    """Probability of mixing a batch."""
 
     @model_validator(mode="after")
     def _mixes(self) -> "Mixing":
@@ -134,57 +134,57 @@ class Mixing(Section):
 
 
 PastEnd: TypeAlias = Literal["loop", "clamp", "pad"]
-"""What a clip holds beyond the end of its video: the video again from its start (I3D, section 2.5: "looping the video
-as many times as necessary"), its last frame again (PySlowFast's ``temporal_sampling`` in datasets/decoder.py), or
-nothing, which is zeros of the network's input."""
+"""Padding past the end of a video. ``loop`` repeats the video (I3D, section 2.5: "looping the video as many times as
+necessary"), ``clamp`` repeats the last frame (PySlowFast's ``temporal_sampling`` in datasets/decoder.py), and ``pad``
+fills the model's input with zeros."""
 
 SHORT_SIDE = (256, 256)
 
 LEAST_BATCH = 2
-"""Clips to which a trial shrinks a batch at most: one clip has nothing to be normalized with or contrasted to."""
+"""Smallest batch size that ``trial`` can produce. BatchNorm and contrastive losses need at least two clips."""
 LEAST_SHARED_BATCH = 8
-"""The same where the GPUs of a machine share each batch normalization: one clip for each of eight."""
+"""The same with synchronized BatchNorm: one clip per GPU on an 8-GPU node."""
 
 
 class Sampling(Section):
-    """Which frames and pixels a clip holds. Evaluation and prediction follow it in all that is not drawn at random."""
+    """Clip sampling and augmentation. Evaluation and inference use the same settings without the randomness."""
 
     num_frames: int = Field(default=64, ge=1)
     stride: int = Field(default=1, ge=1)
-    """Distance of two frames of a clip: in stored frames, or in units of 1 / ``fps`` seconds."""
+    """Temporal stride, in stored frames or, if ``fps`` is set, in units of 1 / ``fps`` seconds."""
     fps: float | None = Field(default=None, gt=0)
-    """The rate at which ``stride`` counts, whatever the rate of the stored frames: at 30, a stride of 8 is 8/30 seconds
-    (``TARGET_FPS`` of PySlowFast). Null counts stored frames."""
+    """Frame rate at which ``stride`` is measured, regardless of the stored frame rate (PySlowFast's ``TARGET_FPS``). At
+    30, a stride of 8 is 8/30 seconds. If null, ``stride`` counts stored frames."""
     spacing: Literal["stride", "segments"] = "stride"
-    """``stride`` takes a part of the video. ``segments`` cuts the whole video into ``num_frames`` equal segments and
-    takes one frame of each: a random one in training, the middle one in evaluation. It reads neither ``stride`` nor
-    ``fps``."""
+    """``stride`` samples a window of the video. ``segments`` divides the whole video into ``num_frames`` equal segments
+    and takes one frame from each: a random one for training and the center one for evaluation. It ignores ``stride``
+    and ``fps``."""
     past_end: PastEnd = "loop"
-    """What a clip holds beyond the end of a video that is shorter: ``loop`` the video again, ``clamp`` its last frame,
-    ``pad`` zeros of the network's input (mid-gray, or no motion)."""
+    """Padding for videos shorter than the clip: ``loop`` repeats the video, ``clamp`` repeats the last frame, and
+    ``pad`` fills the model's input with zeros (mid-gray, or no motion)."""
     crop: int = Field(default=224, ge=16)
-    """Side of the square crop, pixels."""
+    """Size of the square crop in pixels."""
     resize: tuple[int, int] | None = None
-    """Height and width, pixels: every frame is resized to exactly this before the crop; its aspect is not kept. Without
-    ``short_side``."""
+    """Resize frames to this (height, width) in pixels before cropping, without preserving the aspect ratio. Mutually
+    exclusive with ``short_side``."""
     short_side: tuple[int, int] | None = None
-    """The frame's short side is resized to a value drawn from this range before the crop, aspect kept; evaluation takes
-    the lower one. Null is [256, 256], or nothing with ``resize``."""
+    """Range from which the short side is sampled before cropping, preserving the aspect ratio. Evaluation uses the
+    lower bound. Defaults to [256, 256] unless ``resize`` is set."""
     flip: bool = True
-    """Whether training clips are mirrored at random, where the dataset's ``horizontal_flip`` allows it."""
+    """Apply random horizontal flips in training, if the dataset's ``horizontal_flip`` allows it."""
     area: tuple[float, float] | None = None
-    """Training clips are random resized crops whose share of the stored frame's area lies in this range; training then
-    uses neither ``short_side`` nor ``resize``, which evaluation follows all the same."""
+    """Scale range of a random resized crop, as fractions of the stored frame's area. If set, ``short_side`` and
+    ``resize`` apply to evaluation only."""
     aspect: tuple[float, float] = (3 / 4, 4 / 3)
-    """Range of the width over the height of what ``area`` cuts out, drawn on a logarithmic scale."""
+    """Aspect ratio range (width / height) of the random resized crop, sampled log-uniformly."""
     augmentation: Literal["standard", "none"] = "standard"
-    """``standard`` crops and mirrors at random, ``none`` takes the center."""
+    """``standard`` uses random crops and flips. ``none`` uses a center crop."""
     colors: Colors | None = None
-    """How the colors of RGB training clips change; null leaves them."""
+    """Color augmentation of RGB training clips. Null disables it."""
     rand_augment: RandAugment | None = None
-    """RandAugment of RGB training clips, before ``colors``; null leaves it out."""
+    """RandAugment of RGB training clips, applied before ``colors``. Null disables it."""
     erasing: Erasing | None = None
-    """Random erasing of training clips; null leaves it out."""
+    """Random erasing of training clips. Null disables it."""
 
     @field_validator("short_side")
     @classmethod
@@ -233,57 +233,57 @@ class Sampling(Section):
 
 
 class Recipe(Section):
-    """A training recipe. Constants carry their source in the YAML's comments."""
+    """A training recipe. Comments in the YAML files cite the source of each hyperparameter."""
 
     source: str
-    """Where the constants come from (paper and section)."""
+    """Source of the hyperparameters (paper and section)."""
     optimizer: Optimizer
     schedule: Schedule
     steps: int = Field(ge=0)
-    """0 trains nothing: the network stays its ``start``, to be judged, to be compared with others, or to teach."""
+    """Number of optimizer steps. 0 keeps the initial weights, e.g. to evaluate them or use them as a teacher."""
     global_batch: int = Field(ge=1)
     """Clips per optimizer step over all devices."""
     batch_norm_batch: int | None = Field(default=None, ge=1)
-    """Clips that one batch normalization sees; also the size of a micro-batch. Null takes all clips of a device."""
+    """Micro-batch size, over which BatchNorm statistics are computed. If null, the whole per-device batch."""
     synchronize_batch_norm: bool = False
-    """Batch normalization sees the micro-batches of all processes together."""
+    """Synchronize BatchNorm statistics across the micro-batches of all processes."""
     batch_norm_momentum: float | None = Field(default=None, gt=0, le=1)
-    """Overrides the network's; short runs need a larger one than the papers' 0.001."""
+    """Overrides the model's BatchNorm momentum. Short runs need a larger value than the papers' 0.001."""
     reestimate_batch_norm: int = Field(default=0, ge=0)
-    """Training batches over which the running statistics are computed again at the end; 0 keeps them."""
+    """Number of batches used to recompute BatchNorm running statistics after training (precise BN). 0 disables it."""
     frozen_batch_norm: bool = False
-    """Normalize by the statistics of the first weights, and keep their scales and shifts too, as detectors with few
-    clips a device do."""
+    """Freeze the BatchNorm statistics and affine parameters of the initial weights, as is common for detectors with
+    small per-device batches."""
     sampling: Sampling
     mixing: Mixing | None = None
-    """MixUp and CutMix of the clips of a step; null leaves them out."""
+    """MixUp and CutMix. Null disables them."""
     dropout: float = Field(default=0.2, ge=0, lt=1)
-    """Probability of dropping a feature before the classifier."""
+    """Dropout probability before the classifier."""
     precision: Literal["float32", "bfloat16"] = "float32"
-    """Autocast type on a GPU; the CPU always trains in float32, and so do NVIDIA's GPUs before Ampere."""
+    """Autocast dtype on GPU. CPUs and pre-Ampere NVIDIA GPUs always train in float32."""
     ema_decay: float | None = Field(default=None, gt=0, lt=1)
     log_steps: int = Field(default=10, ge=1)
-    """A line of metrics.jsonl holds the means over this many steps."""
+    """Logging interval in steps. Each line of metrics.jsonl holds the means over one interval."""
     checkpoint_steps: int = Field(default=500, ge=1)
     checkpoint_minutes: float = Field(default=10.0, gt=0, exclude=True)
     keep_checkpoints: int = Field(default=2, ge=1, exclude=True)
-    """How many of the last ones are kept; the best one is kept as well."""
+    """Number of most recent checkpoints to keep, in addition to the best one."""
     validation_steps: int | None = Field(default=None, ge=0)
-    """Judge the network on the validation list every so many steps; 0 never does. Null draws a curve alone: ten times
-    in a training, on a fixed part of the list, which costs a fiftieth of the training at most and decides nothing."""
+    """Validation interval in steps. 0 disables validation. Null validates ten times per run on a fixed sample of the
+    validation subset, for monitoring only and at no more than 2% of the training cost."""
     validation_videos: int | None = Field(default=None, ge=1)
-    """With ``validation_steps``: how many videos of that list are judged, on one central clip each; null takes all."""
+    """With ``validation_steps``: number of videos to validate on, with one center clip each. Null uses all."""
     final_weights: Literal["last", "best"] = "last"
-    """``best`` keeps those of the checkpoint with the least validation loss, or without validation the least training
-    loss."""
+    """Which weights to save. ``best`` selects the checkpoint with the lowest validation loss or, without validation,
+    the lowest training loss."""
     max_skipped_steps: int = Field(default=0, ge=0, exclude=True)
-    """Steps with a non-finite loss that are skipped before the run stops."""
+    """Number of steps with a non-finite loss to skip before aborting the run."""
 
     @property
     def care(self) -> dict[str, Any]:
-        """How the trainer looks after a run: it changes no weights, so it is no part of a specification.
+        """Runtime options, which do not affect the weights and are excluded from the job spec.
 
-        So a training that stopped goes on when more skipped steps are allowed.
+        Changing them does not restart a run, so an aborted run can resume with a higher ``max_skipped_steps``.
         """
         return {name: getattr(self, name) for name, field in type(self).model_fields.items() if field.exclude}
 
@@ -310,13 +310,10 @@ class Recipe(Section):
         return self
 
     def shrunk(self, trial: float) -> "Recipe":
-        """The recipe with every number of steps, and the batch, multiplied by ``trial``; its shape stays.
+        """Return a copy with all step counts and the batch size scaled by ``trial``, in (0, 1].
 
-        The rates follow the batch in proportion (Goyal et al. 2017, section 2.1). A batch of more than one group of
-        batch normalization keeps whole groups.
-
-        Args:
-            trial: in (0, 1]; 1 gives the recipe itself.
+        Learning rates follow the linear scaling rule (Goyal et al. 2017, section 2.1). A batch larger than one
+        micro-batch is rounded down to a multiple of the micro-batch size.
         """
         if trial == 1.0:
             return self
@@ -324,17 +321,17 @@ class Recipe(Section):
         def shorter(steps: int) -> int:
             return max(1, round(steps * trial))
 
-        schedule, size = self.schedule, self.batch_norm_batch
-        least = LEAST_SHARED_BATCH if self.synchronize_batch_norm else LEAST_BATCH
-        batch = min(self.global_batch, max(least, round(self.global_batch * trial)))
-        if size is not None:
-            batch -= batch % size if batch > size else 0
-            size = min(size, batch)
+        schedule, micro_batch_size = self.schedule, self.batch_norm_batch
+        min_batch_size = LEAST_SHARED_BATCH if self.synchronize_batch_norm else LEAST_BATCH
+        batch_size = min(self.global_batch, max(min_batch_size, round(self.global_batch * trial)))
+        if micro_batch_size is not None:
+            batch_size -= batch_size % micro_batch_size if batch_size > micro_batch_size else 0
+            micro_batch_size = min(micro_batch_size, batch_size)
         return self.model_copy(
             update={
                 "steps": shorter(self.steps) if self.steps else 0,
-                "global_batch": batch,
-                "batch_norm_batch": size,
+                "global_batch": batch_size,
+                "batch_norm_batch": micro_batch_size,
                 "validation_steps": shorter(self.validation_steps) if self.validation_steps else self.validation_steps,
                 "reestimate_batch_norm": shorter(self.reestimate_batch_norm) if self.reestimate_batch_norm else 0,
                 "schedule": schedule.model_copy(
@@ -350,15 +347,15 @@ class Recipe(Section):
 
 
 def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tuple[str, str]]:
-    """Keys of a recipe that do not suit motion in its clips, and why.
+    """Yield ``(key, reason)`` for each augmentation that is incompatible with motion inputs.
 
     Args:
-        recipe: with its changes.
-        modality: what the trained network sees.
-        beside: whether the teacher or the loss sees motion of the same frames.
+        recipe: The recipe with overrides applied.
+        modality: Input modality of the trained model.
+        beside: Whether the teacher or the loss uses motion from the same frames.
     """
-    asked = recipe.sampling.rand_augment
-    if asked is None:
+    rand_augment = recipe.sampling.rand_augment
+    if rand_augment is None:
         return
     if modality == "flow":
         yield (
@@ -366,7 +363,7 @@ def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tup
             "rand_augment: flow has no colors, and turned or stretched flow would need other vectors; leave it out, "
             "or use `erasing` and `mixing`, which suit flow",
         )
-    elif (beside or "flow" in streams(modality)) and asked.operations == "all":
+    elif (beside or "flow" in streams(modality)) and rand_augment.operations == "all":
         yield (
             "sampling",
             "rand_augment.operations: `all` moves the pixels of the RGB clip, and the flow of the same frames stays "
@@ -375,7 +372,7 @@ def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tup
 
 
 def merged(base: Any, changes: Any) -> Any:
-    """``base`` with ``changes``: mappings are merged key by key, everything else is replaced."""
+    """Return ``base`` updated with ``changes``. Mappings are merged recursively; other values are replaced."""
     if isinstance(base, dict) and isinstance(changes, dict):
         return base | {name: merged(base.get(name), value) for name, value in changes.items()}
     return changes
