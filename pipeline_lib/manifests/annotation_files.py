@@ -1,4 +1,4 @@
-"""Where a dataset's annotations and videos lie, and one message that lists everything that is not there."""
+"""Helpers for locating and parsing annotation files."""
 
 import csv
 import itertools
@@ -16,49 +16,48 @@ from pipeline_lib.manifests.text_files import csv_lines, read_lines
 
 DOCUMENT = "docs/manifests.md"
 WHOLE_NUMBER = r"\d{1,18}(?!\d)"
-"""As a pattern. Python refuses to convert thousands of digits, and no list needs them."""
+"""Regex for a non-negative integer. Length-limited because ``int`` rejects strings with thousands of digits."""
 CLASS_LIST = "labels"
-"""The key under ``annotations`` of an optional list of classes."""
+"""Key in ``annotations`` of the optional class list."""
 SUBSET_NAMES = dict.fromkeys(("train", "training"), "train") | dict.fromkeys(
     ("val", "valid", "validate", "validation"), "validation"
 )
-"""What annotations call the two lists → how they are called here."""
+"""Maps the subset names found in annotations to their canonical names."""
 
 
 def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[str, str]]]:
-    """Rows of a CSV with a header, with their line numbers; commas, semicolons or tabs stand between the columns.
+    """Yield ``(line number, row)`` from a CSV with a header, delimited by commas, semicolons or tabs.
 
-    Columns have their names in small letters, however the header spells them; a ``path`` of Windows gets slashes.
+    Column names are lowercased, and Windows backslashes in ``path`` are converted to slashes.
 
     Raises:
-        UserError: the file is not text, a column is missing (the message names the columns found), or a row has more
-            cells than there are columns.
+        UserError: If the file is not text, one of ``columns`` is missing, or a row has more cells than the header.
     """
     try:
         lines = csv_lines(path)
         header = next(lines, "")
-        # Spreadsheets of many countries write semicolons.
+        # Spreadsheets use semicolons in many locales.
         delimiter = max(",;\t", key=header.count)
         reader = csv.DictReader(itertools.chain([header], lines), delimiter=delimiter)
-        found = [column.strip().lower() for column in reader.fieldnames or []]
-        absent = [column for column in columns if column not in found]
-        if absent:
+        header_names = [column.strip().lower() for column in reader.fieldnames or []]
+        missing = [column for column in columns if column not in header_names]
+        if missing:
             raise UserError(
-                f"{path}: column(s) {', '.join(absent)} are missing; found {', '.join(found) or 'no header'}. "
+                f"{path}: column(s) {', '.join(missing)} are missing; found {', '.join(header_names) or 'no header'}. "
                 f"{DOCUMENT} shows the format."
             )
-        reader.fieldnames = found
+        reader.fieldnames = header_names
         for row in reader:
-            beyond: Any = row.get(None)  # type: ignore[call-overload]
-            if any(map(str.strip, beyond or ())):
+            extra_cells: Any = row.get(None)  # type: ignore[call-overload]
+            if any(map(str.strip, extra_cells or ())):
                 raise UserError(
-                    f"{path}:{reader.line_num}: more cells than columns, from {beyond[0]!r:.200} on. A name with "
+                    f"{path}:{reader.line_num}: more cells than columns, from {extra_cells[0]!r:.200} on. A name with "
                     f"{delimiter!r} in it needs quotation marks around it."
                 )
             cells = {key: (value or "").strip() for key, value in row.items() if key is not None}
             if "/" not in cells.get("path", "/"):
                 cells["path"] = cells["path"].replace("\\", "/")
-            # Spreadsheets leave empty rows behind the last one.
+            # Spreadsheets often export trailing empty rows.
             if any(cells.values()):
                 yield reader.line_num, cells
     except UnicodeDecodeError as error:
@@ -68,36 +67,35 @@ def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[s
 
 
 def files_below(folder: Path) -> list[Path]:
-    """Every file below a folder of lists, sorted; linked folders are followed, as they are when a list is read."""
-    return sorted(Path(place) / name for place, _, names in os.walk(folder, followlinks=True) for name in names)
+    """List all files under ``folder`` recursively, sorted, following symlinks."""
+    return sorted(Path(directory) / name for directory, _, names in os.walk(folder, followlinks=True) for name in names)
 
 
 def named_sources(paths: Sequence[Path]) -> dict[str, Path]:
-    """Annotation files by the names under which a manifest records them.
+    """Assign each annotation file a unique, machine-independent name for the manifest's provenance.
 
-    A unique name stands alone, because folders differ between machines. Files of the same name get their folder's name
-    in front, and a number behind if that is not enough.
+    The name is the file name, prefixed with the parent directory and then numbered if needed to disambiguate.
     """
     distinct = list(dict.fromkeys(paths))
-    times = Counter(path.name for path in distinct)
-    result: dict[str, Path] = {}
+    name_counts = Counter(path.name for path in distinct)
+    sources: dict[str, Path] = {}
     for path in distinct:
-        stem = name = path.name if times[path.name] == 1 else f"{path.parent.name}/{path.name}"
+        stem = name = path.name if name_counts[path.name] == 1 else f"{path.parent.name}/{path.name}"
         number = 1
-        while name in result:
+        while name in sources:
             number += 1
             name = f"{stem} ({number})"
-        result[name] = path
-    return result
+        sources[name] = path
+    return sources
 
 
 def source_digests(sources: Mapping[str, Path]) -> dict[str, str]:
-    """SHA-256 of each annotation file, by its recorded name."""
+    """Compute the SHA-256 of each annotation file, keyed by name."""
     return {name: file_digest(path) for name, path in sources.items()}
 
 
 def annotation(dataset: Dataset, key: str) -> Path:
-    """Path of one annotation list, which ``check_data`` has found to exist."""
+    """Return the path in ``annotations[key]``. Its existence is checked earlier by ``check_data``."""
     path = dataset.annotations[key]
     if path is None:
         raise UserError(f"annotations.{key} is not set; {DOCUMENT} says what it must name.")
@@ -105,20 +103,20 @@ def annotation(dataset: Dataset, key: str) -> Path:
 
 
 def annotation_lists(dataset: Dataset) -> dict[str, Path]:
-    """The files that list videos: key under ``annotations`` → path."""
+    """Return the annotation files that list videos, keyed as in ``annotations``."""
     return {key: Path(value) for key, value in dataset.annotations.items() if value and key != CLASS_LIST}
 
 
 def all_sources(dataset: Dataset) -> dict[str, Path]:
-    """Every file under ``annotations`` by its recorded name, for a format that reads each of them."""
+    """Return all files in ``annotations``, keyed by their provenance names."""
     return named_sources([Path(value) for value in dataset.annotations.values() if value])
 
 
 def class_list(dataset: Dataset) -> list[str] | None:
-    """The classes that ``annotations.labels`` lists, one a line in the order of the file; None where it is not set.
+    """Read the class names from ``annotations.labels`` in file order, or return None if it is not set.
 
     Raises:
-        UserError: the file is not text or is empty.
+        UserError: If the file is not text or is empty.
     """
     if not dataset.annotations.get(CLASS_LIST):
         return None
@@ -133,11 +131,7 @@ def class_list(dataset: Dataset) -> list[str] | None:
 
 
 def number(text: str, path: Path, line: int, column: str) -> float:
-    """A finite number in an annotation file.
-
-    Raises:
-        UserError: it is not a number, or is infinite or nan; the message names file, line and column.
-    """
+    """Parse a finite number, raising a ``UserError`` with the file, line and column on failure."""
     try:
         return finite(text)
     except ValueError:
@@ -145,12 +139,7 @@ def number(text: str, path: Path, line: int, column: str) -> float:
 
 
 def finite(value: Any) -> float:
-    """A value as a finite number.
-
-    Raises:
-        ValueError: it is not a number, or is infinite or nan.
-        TypeError: it is neither a number nor a text.
-    """
+    """Convert ``value`` to a float, raising ``ValueError`` if it is infinite or NaN."""
     try:
         number = float(value)
     except OverflowError:

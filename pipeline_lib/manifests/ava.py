@@ -1,4 +1,4 @@
-"""AVA v2.1 and v2.2: keyframes with boxes and actions, excluded timestamps, one manifest row per film."""
+"""Importer for AVA v2.1 and v2.2, with one manifest row per video."""
 
 import csv
 import re
@@ -12,9 +12,9 @@ from pipeline_lib.manifests.annotation_files import DOCUMENT, WHOLE_NUMBER, anno
 from pipeline_lib.manifests.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.manifests.text_files import csv_lines, read_text
 
-# The 15 minutes of each film that are annotated (AVA, section 3: from the 15th to the 30th minute); keyframes are the
-# seconds 902 to 1798, and the margin leaves room for the clip around each. PySlowFast cuts the same part
-# (slowfast/datasets/DATASET.md: `-ss 900 -t 901`), so at 30 frames a second a film has 27,030 frames.
+# Minutes 15 to 30 of each video are annotated (AVA, section 3). Keyframes are seconds 902 to 1798, and the margin
+# leaves space for a clip around each. PySlowFast cuts the same segment (slowfast/datasets/DATASET.md: `-ss 900 -t
+# 901`), which gives 27,030 frames at 30 fps.
 SEGMENT_START = 900.0
 SEGMENT_END = 1801.0
 FIRST_KEYFRAME, LAST_KEYFRAME = 902, 1798
@@ -25,10 +25,10 @@ _ID = re.compile(rf"\b(?:label_)?id:\s*({WHOLE_NUMBER})")
 
 
 def read_action_list(path: Path) -> dict[int, str]:
-    """Action names by number from an AVA label map (``item {name id}`` of v2.1, ``label {name label_id}`` of v2.2).
+    """Read an AVA label map (v2.1 ``item {name id}``, v2.2 ``label {name label_id}``) as ID → action name.
 
     Raises:
-        UserError: the file holds no such entry.
+        UserError: If the file has no such entry.
     """
     actions = {}
     for item in _ITEM.findall(read_text(path)):
@@ -52,15 +52,16 @@ def _rows(path: Path) -> list[tuple[int, list[str]]]:
 def read(dataset: Dataset) -> Listing:
     """Read ``ava_{train,val}_v2.x.csv``: video_id, timestamp, x1, y1, x2, y2 (in [0, 1]), action_id, person_id.
 
-    A row of two columns, video_id and timestamp, is a keyframe without a labeled person (the lists since 2020). A
-    second from 902 to 1798 that a list does not name at all is ``unnamed``. ``902``, ``0902`` and ``902.0`` are one
-    time, and it may be a fraction. All 80 actions are kept: the label map of the 2018 challenge names only the 60 that
-    are evaluated, and one that it does not name is called ``action 16``. ``annotations.excluded_train`` and
-    ``excluded_validation`` may name lists of excluded timestamps: a box at such a timestamp is dropped. A film's file
-    is named by its YouTube id; it is whole or cut to the 15 minutes.
+    A row with only video_id and timestamp is a keyframe without labeled people (in the CSVs since 2020). Seconds from
+    902 to 1798 that are absent from the CSV get the status ``unnamed``. Timestamps are parsed as floats, so ``902``,
+    ``0902`` and ``902.0`` are equal.
+
+    All 80 actions are kept. Those missing from the label map (the 2018 challenge lists only the 60 evaluated ones) get
+    names like ``action 16``. Boxes at the timestamps in ``annotations.excluded_train`` and ``excluded_validation`` are
+    dropped. Video files are named by YouTube ID and may be full length or trimmed to the annotated 15 minutes.
 
     Raises:
-        UserError: a file is not in the format; the message names file and line.
+        UserError: If a file is malformed.
     """
     actions_path = annotation(dataset, "actions")
     actions = read_action_list(actions_path)
@@ -73,15 +74,15 @@ def read(dataset: Dataset) -> Listing:
             for line, row in _rows(path):
                 excluded.add((row[0], number(row[1], path, line, "timestamp")))
     boxes = []
-    named: set[tuple[str, float]] = set()
+    listed: set[tuple[str, float]] = set()
     labels: dict[tuple[str, str], set[str]] = defaultdict(set)
     for subset in ("train", "validation"):
         path = annotation(dataset, subset)
         paths.append(path)
         for line, row in _rows(path):
             video, time = row[0], number(row[1], path, line, "timestamp")
-            found = labels[video, subset]
-            named.add((video, time))
+            video_labels = labels[video, subset]
+            listed.add((video, time))
             if not any(row[2:]):
                 continue
             if len(row) < 7:
@@ -96,14 +97,14 @@ def read(dataset: Dataset) -> Listing:
                 continue
             person = int(number(row[7], path, line, "person_id")) if len(row) > 7 and row[7] else -1
             boxes.append(Box(video, time, x1, y1, x2, y2, actions.setdefault(action, f"action {action}"), person))
-            found.add(actions[action])
+            video_labels.add(actions[action])
     videos = [
         ListedVideo(video, tuple(sorted(names)), (subset,), (video,), SEGMENT_START, SEGMENT_END, trim=True)
         for (video, subset), names in sorted(labels.items())
     ]
-    keyframes = [Keyframe(video, time, EMPTY) for video, time in sorted(named - excluded)]
+    keyframes = [Keyframe(video, time, EMPTY) for video, time in sorted(listed - excluded)]
     keyframes += [Keyframe(video, time, EXCLUDED) for video, time in sorted(excluded)]
     for video in sorted({video for video, _ in labels}):
         seconds = {(video, float(second)) for second in range(FIRST_KEYFRAME, LAST_KEYFRAME + 1)}
-        keyframes += [Keyframe(video, time, UNNAMED) for video, time in sorted(seconds - named - excluded)]
+        keyframes += [Keyframe(video, time, UNNAMED) for video, time in sorted(seconds - listed - excluded)]
     return Listing(videos, named_sources(paths), sorted(actions.values()), boxes, keyframes)

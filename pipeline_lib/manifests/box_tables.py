@@ -1,4 +1,4 @@
-"""A dataset of one's own for action detection: videos, and a CSV of boxes."""
+"""Importer for custom action detection datasets: videos and a CSV of boxes."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,7 +24,7 @@ _CORNERS = ("x1", "y1", "x2", "y2")
 
 
 class _Video(NamedTuple):
-    """What the rows of a video say of it."""
+    """Per-video fields collected from the CSV rows."""
 
     path: str
     subset: str
@@ -35,24 +35,25 @@ class _Video(NamedTuple):
 def read(dataset: Dataset) -> Listing:
     """Read CSVs with the columns ``path``, ``time`` or ``frame``, ``x1``, ``y1``, ``x2``, ``y2`` and ``label``.
 
-    A row is a box. ``time`` is in seconds, ``frame`` the number of a frame, from 0. The corners are shares of the
-    frame's width and height; with the columns ``width`` and ``height``, the size of the frame, they are pixels.
-    ``label`` may hold several labels with ``|`` between them, or none: then somebody is there and does nothing that has
-    a class. A row without corners is a keyframe at which nobody is; one whose ``status`` is ``excluded`` is not
-    judged, whatever other rows say of it. A row that occurs twice counts once. Optional: ``person`` (a number that
-    follows somebody through the video), ``subset`` and ``group`` as in the format ``table``. ``annotations.labels`` may
-    name a file of classes.
+    Each row is one box, and duplicate rows count once. ``time`` is in seconds and ``frame`` is a 0-based index.
+    Coordinates are normalized to [0, 1], or in pixels if the columns ``width`` and ``height`` give the frame size.
+    ``label`` holds ``|``-separated labels, or is empty for a person who performs none of the actions. A row without
+    coordinates marks an empty keyframe. A row with the ``status`` ``excluded`` excludes its keyframe from evaluation,
+    overriding other rows.
+
+    Optional columns are ``person`` (an integer track ID), and ``subset`` and ``group`` as in the ``table`` format.
+    ``annotations.labels`` may point to a class list.
 
     Raises:
-        UserError: a column is missing, a value is not allowed, or the rows of a video contradict each other.
+        UserError: If a column is missing, a value is invalid, or the rows of a video conflict.
     """
-    lists = annotation_lists(dataset)
+    csv_paths = annotation_lists(dataset)
     boxes: list[Box] = []
     keyframes: list[Keyframe] = []
-    found: dict[str, _Video] = {}
+    videos_by_id: dict[str, _Video] = {}
     units = set()
-    for key, path in lists.items():
-        default = named_list(key, lists)
+    for key, path in csv_paths.items():
+        default = named_list(key, csv_paths)
         for line, row in sniff_rows(path, ("path", *_CORNERS, "label")):
             unit = "frame" if "frame" in row else "time"
             if unit not in row:
@@ -65,10 +66,10 @@ def read(dataset: Dataset) -> Listing:
                 raise UserError(f"{path}:{line}: {'path is empty' if not row['path'] else f'{unit} is below 0'}.")
             labels = [label.strip() for label in row["label"].split("|") if label.strip()]
             video = _video(row, default, dataset.group_pattern, path, line)
-            known = found.setdefault(id, video)
-            if known[:3] != video[:3]:
+            first = videos_by_id.setdefault(id, video)
+            if first[:3] != video[:3]:
                 raise UserError(f"{path}:{line}: {row['path']} has another path, list or group than in an earlier row.")
-            known.labels.update(labels)
+            first.labels.update(labels)
             if row.get("status", "") not in ("", EXCLUDED):
                 raise UserError(f"{path}:{line}: status is {row['status']!r:.200}; it must be {EXCLUDED} or empty.")
             if row.get("status") or not any(row[name] for name in _CORNERS):
@@ -79,20 +80,23 @@ def read(dataset: Dataset) -> Listing:
             boxes += [Box(id, time, *corners, label, person) for label in labels or [""]]
     if len(units) > 1:
         raise UserError(
-            f"{', '.join(map(str, lists.values()))}: one list has `time`, the other `frame`; use one of them in both."
+            f"{', '.join(map(str, csv_paths.values()))}: one list has `time`, the other `frame`; use one of them in "
+            "both."
         )
-    excluded = {one[:2] for one in keyframes if one.status == EXCLUDED}
+    excluded = {keyframe[:2] for keyframe in keyframes if keyframe.status == EXCLUDED}
     boxes = [box for box in dict.fromkeys(boxes) if box[:2] not in excluded]
-    keyframes = [one for one in keyframes if one.status == EXCLUDED or one[:2] not in excluded]
+    keyframes = [keyframe for keyframe in keyframes if keyframe.status == EXCLUDED or keyframe[:2] not in excluded]
     videos = [
-        ListedVideo(id, tuple(sorted(one.labels)), (one.subset,) * dataset.num_splits, (one.path,), group=one.group)
-        for id, one in found.items()
+        ListedVideo(
+            id, tuple(sorted(entry.labels)), (entry.subset,) * dataset.num_splits, (entry.path,), group=entry.group
+        )
+        for id, entry in videos_by_id.items()
     ]
-    divided = [video for video in videos if any(video.subsets)]
-    undivided = [video for video in videos if not any(video.subsets)]
-    if not divided:
-        undivided = divide(undivided, dataset.validation_fraction)
-    videos = [*divided, *undivided]
+    assigned = [video for video in videos if any(video.subsets)]
+    unassigned = [video for video in videos if not any(video.subsets)]
+    if not assigned:
+        unassigned = divide(unassigned, dataset.validation_fraction)
+    videos = [*assigned, *unassigned]
     return Listing(videos, all_sources(dataset), class_list(dataset), boxes, keyframes, "frame" in units)
 
 
@@ -105,11 +109,7 @@ def _video(row: Mapping[str, str], default: str, pattern: str | None, path: Path
 
 
 def _corners(row: Mapping[str, str], path: Path, line: int) -> tuple[float, float, float, float]:
-    """The corners as shares of the frame.
-
-    Raises:
-        UserError: they do not lie in the frame, or are in the wrong order.
-    """
+    """Parse and validate the box of a row, in normalized coordinates."""
     x1, y1, x2, y2 = (number(row[name], path, line, name) for name in _CORNERS)
     if row.get("width") and row.get("height"):
         width, height = (number(row[name], path, line, name) for name in ("width", "height"))

@@ -1,4 +1,4 @@
-"""A manifest as text: how many videos are usable, and why the others are not."""
+"""Text report of a manifest: how many videos are usable and why the others are not."""
 
 from pathlib import Path
 
@@ -14,35 +14,37 @@ from pipeline_lib.text_table import text_table
 
 
 def _one_line(text: str) -> str:
-    r"""A name may hold a line break or a control character, which is shown as ``\n`` or ``\x1b``."""
+    r"""Escape line breaks and control characters, e.g. as ``\n`` or ``\x1b``."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
-    """Counts per list and status, what is unusual, the reasons with examples, digest and classes, as text.
+    """Format a manifest's counts by subset and status, its warnings and its rejection reasons as text.
 
     Args:
-        folder: ``manifests/{dataset}``, or a manifest.parquet in it.
-        reason: list every video with this reason instead of examples of each.
-        limit: examples per reason.
+        folder: ``manifests/{dataset}``, or the manifest.parquet in it.
+        reason: If given, list all videos with this rejection reason instead.
+        limit: Number of examples per reason.
 
     Raises:
-        UserError: there is no manifest, or no video has the reason; it names the manifests below the folder.
+        UserError: If there is no manifest, or no video has the given reason.
     """
     folder = folder.parent if folder.name == MANIFEST else folder
     if not (folder / SUMMARY).is_file():
-        below = sorted(str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}"))
-        if below:
-            raise UserError(f"{folder} is no manifest's folder, but there are manifests below it: {', '.join(below)}.")
+        nested = sorted(
+            str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}")
+        )
+        if nested:
+            raise UserError(f"{folder} is no manifest's folder, but there are manifests below it: {', '.join(nested)}.")
     summary = read_summary(folder / SUMMARY)
     table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
-    bad = table.filter(pc.not_equal(table["reason"], "")).to_pylist()
+    unusable = table.filter(pc.not_equal(table["reason"], "")).to_pylist()
     if reason is not None:
-        chosen = [row for row in bad if reason_code(row["reason"]) == reason]
-        if not chosen:
+        matching = [row for row in unusable if reason_code(row["reason"]) == reason]
+        if not matching:
             known = ", ".join(sorted(summary.reasons)) or "none"
             raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
-        return "\n".join("\t".join(map(_one_line, (row["id"], row["path"], row["reason"]))) for row in chosen)
+        return "\n".join("\t".join(map(_one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
     lines = [
         f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes",
         f"digest {summary.digest}",
@@ -55,8 +57,10 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             rows.append([f"{split} {subset}", *(str(counts[status]) for status in statuses)])
     lines.append(text_table(["list", *statuses], rows))
     if summary.keyframes:
-        named = ", ".join(f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count)
-        lines += ["", f"keyframes: {named}; {summary.num_boxes} boxes"]
+        breakdown = ", ".join(
+            f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count
+        )
+        lines += ["", f"keyframes: {breakdown}; {summary.num_boxes} boxes"]
     warnings = [
         *one_sided_lines(summary.one_sided_classes, 10),
         *divided_lines(summary.divided_groups, 10),
@@ -64,13 +68,13 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
     ]
     if warnings:
         lines += ["", *map(_one_line, warnings)]
-    if bad:
+    if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
         lines += ["", text_table(["reason", "videos"], reasons), ""]
-        shown: dict[str, int] = {}
-        for row in bad:
+        num_examples: dict[str, int] = {}
+        for row in unusable:
             code = reason_code(row["reason"])
-            shown[code] = shown.get(code, 0) + 1
-            if shown[code] <= limit:
+            num_examples[code] = num_examples.get(code, 0) + 1
+            if num_examples[code] <= limit:
                 lines.append(_one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
     return "\n".join(lines)

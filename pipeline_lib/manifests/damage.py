@@ -1,4 +1,4 @@
-"""What the structure of a container says about damage, where decoding alone does not tell."""
+"""Container-level corruption checks for cases that decoding alone does not detect."""
 
 import re
 import struct
@@ -6,16 +6,16 @@ from collections.abc import Callable
 from pathlib import Path
 
 CLOCK_GAP_SECONDS = 600.0
-"""A video whose clock stands still for longer than this is rejected: at a fixed rate one frame would fill the gap."""
+"""Videos with a longer gap between timestamps are rejected, since resampling would fill it with one frame."""
 
 
 def is_mp4(head: bytes) -> bool:
-    """Whether a file's first bytes are those of an MP4 or QuickTime file."""
+    """Return whether the leading bytes are those of an MP4 or QuickTime file."""
     return head[4:8] in (b"ftyp", b"moov", b"mdat", b"free", b"wide", b"skip")
 
 
 def is_avi(head: bytes) -> bool:
-    """Whether a file's first bytes are those of an AVI."""
+    """Return whether the leading bytes are those of an AVI file."""
     return head[:4] == b"RIFF" and head[8:12] == b"AVI "
 
 
@@ -23,95 +23,87 @@ _TOP_LEVEL = frozenset(b"ftyp styp moov moof mdat mfra free skip wide udta meta 
 
 
 def mp4_boxes(path: Path, size: int) -> tuple[set[bytes], bool]:
-    """Types of an MP4's top-level boxes, and whether the last one is longer than the file.
+    """Return the types of an MP4's top-level boxes and whether the last box is truncated.
 
-    What some cameras append (Insta360, dashcams with GPS, Samsung) is no box, whatever length its first bytes spell.
+    Trailers appended by some cameras (Insta360, GPS dashcams, Samsung) are not boxes and do not count as truncation.
     """
     types: set[bytes] = set()
-    kind = b""
+    box_type = b""
     position = 0
     with open(path, "rb") as file:
         while position + 8 <= size:
             file.seek(position)
-            length, kind = struct.unpack(">I4s", file.read(8))
+            length, box_type = struct.unpack(">I4s", file.read(8))
             if length == 1:
                 large = file.read(8)
                 if len(large) < 8:
-                    return types | {kind}, True
+                    return types | {box_type}, True
                 length = struct.unpack(">Q", large)[0]
             elif length == 0:
                 length = size - position
             if length < 8:
                 break
-            types.add(kind)
+            types.add(box_type)
             position += length
-    return types, position > size and kind in _TOP_LEVEL
+    return types, position > size and box_type in _TOP_LEVEL
 
 
 def avi_repeats(path: Path, stream: int) -> int:
-    """How many chunks of a stream are empty in an AVI.
+    """Count the empty video chunks of the stream with index ``stream`` in an AVI file, which may be malformed.
 
-    Capture programs, XviD and ffmpeg write an empty chunk for a frame that is shown once more. The header counts it,
-    and no decoder gives it (OpenDML AVI file format extensions, section 3: "drop frames").
-
-    Args:
-        path: the file; nothing is assumed of its content.
-        stream: the stream's number in the file.
+    Capture programs, XviD and ffmpeg write an empty chunk for a repeated frame. The header counts it, but decoders
+    output no frame for it (OpenDML AVI file format extensions, section 3: "drop frames").
     """
-    wanted = f"{stream:02d}".encode()
-    empty = 0
+    stream_id = f"{stream:02d}".encode()
+    num_empty = 0
     with open(path, "rb") as file:
-        # Lists of chunks are entered, and everything else is stepped over; a file has several RIFF parts beyond 1 GB.
+        # Descend into chunk lists and skip everything else. Files over 1 GB have several RIFF parts.
         while len(head := file.read(8)) == 8:
-            kind, length = struct.unpack("<4sI", head)
-            if kind in (b"RIFF", b"LIST"):
-                inside = file.read(4)
-                if inside in (b"AVI ", b"AVIX", b"movi", b"rec "):
+            chunk_id, length = struct.unpack("<4sI", head)
+            if chunk_id in (b"RIFF", b"LIST"):
+                list_type = file.read(4)
+                if list_type in (b"AVI ", b"AVIX", b"movi", b"rec "):
                     continue
                 length -= 4
-            elif kind[:2] == wanted and kind[2:] in (b"dc", b"db") and length == 0:
-                empty += 1
-            if length < 0 or not kind.isascii():
+            elif chunk_id[:2] == stream_id and chunk_id[2:] in (b"dc", b"db") and length == 0:
+                num_empty += 1
+            if length < 0 or not chunk_id.isascii():
                 break
             file.seek(length + length % 2, 1)
-    return empty
+    return num_empty
 
 
 def asf_size(head: bytes) -> int:
-    """Bytes that an ASF file (WMV) declares itself to have; 0 if it does not, or is another kind of file.
+    """Return the size in bytes declared in an ASF (WMV) header, or 0 if there is none.
 
-    libavformat finds the film's duration only if the file's end is there. The size stands in the file properties object
-    behind its id, its length and the file's id (Advanced Systems Format specification, section 3.2).
-
-    Args:
-        head: the file's first bytes.
+    libavformat reports the duration only for complete files. The size is in the File Properties Object, after the
+    object ID, object size and file ID (Advanced Systems Format specification, section 3.2).
     """
     properties = bytes.fromhex("a1dcab8c47a9cf118ee400c00c205365")
-    place = head.find(properties)
-    if not head.startswith(bytes.fromhex("3026b2758e66cf11")) or place < 0 or len(head) < place + 48:
+    offset = head.find(properties)
+    if not head.startswith(bytes.fromhex("3026b2758e66cf11")) or offset < 0 or len(head) < offset + 48:
         return 0
-    return int.from_bytes(head[place + 40 : place + 48], "little")
+    return int.from_bytes(head[offset + 40 : offset + 48], "little")
 
 
 def _program_ends(tail: bytes) -> bool:
-    """Whether the last packet of an MPEG program stream is whole: behind its start code stands its length."""
+    """Return whether the last packet of an MPEG program stream is complete, according to its length field."""
     *_, last = [None, *re.finditer(rb"\0\0\x01[\xbb-\xff](..)", tail, re.DOTALL)]
     return last is None or last.end() + int.from_bytes(last[1], "big") <= len(tail)
 
 
 def _ogg_ends(tail: bytes) -> bool:
-    """Whether the last page of an Ogg file ends a stream and is whole (RFC 3533, section 6)."""
+    """Return whether the last Ogg page is complete and marks the end of a stream (RFC 3533, section 6)."""
     page = tail[max(tail.rfind(b"OggS"), 0) :]
     return len(page) > 27 and bool(page[5] & 4) and 27 + page[26] + sum(page[27 : 27 + page[26]]) <= len(page)
 
 
-# Containers that state neither a length nor a number of frames, by the name of libavformat's demuxer: whether the
-# file's last bytes are those of a whole file.
+# End-of-file checks for containers that declare neither a duration nor a frame count, by libavformat demuxer name.
 _ENDS: dict[str, Callable[[bytes], bool]] = {
-    "gif": lambda tail: b"\0;" in tail[-64:],  # the last block's end and the trailer; some programs write more behind
+    "gif": lambda tail: b"\0;" in tail[-64:],  # block terminator and trailer; some encoders append more bytes
     "mjpeg": lambda tail: b"\xff\xd9" in tail[-64:],
     "mpeg": _program_ends,
-    # Packets of 188 bytes begin with a G; cameras write a time in front, broadcasters a checksum behind.
+    # 188-byte packets start with the sync byte "G". Cameras prepend a timestamp, and broadcasters append a checksum.
     "mpegts": lambda tail: any(tail[-a::-b].startswith(b"GGG") for a, b in ((188, 188), (188, 192), (204, 204))),
     "ogg": _ogg_ends,
 }
@@ -119,26 +111,26 @@ _FRAMES_ALONE = ("dv", "yuv4mpegpipe")
 
 
 def ends_early(path: Path, size: int, container: str, last_frame_end: int) -> bool:
-    """Whether a file ends inside a packet or without its container's end mark, where no header tells its length.
+    """Return whether a file without a declared length ends mid-packet or lacks its end marker.
 
     Args:
-        path: the file.
-        size: of the file, bytes.
-        container: the name of libavformat's demuxer.
-        last_frame_end: where the last frame that was read ends in the file, bytes.
+        path: Video file.
+        size: File size in bytes.
+        container: Name of the libavformat demuxer.
+        last_frame_end: Byte offset of the end of the last frame read.
     """
     if container in _FRAMES_ALONE:
         return last_frame_end != size
     if container not in _ENDS:
         return False
     with open(path, "rb") as file:
-        # The longest packet of all has 65,541 bytes, and its start must be seen.
+        # Read enough to include the start of the largest possible packet (65,541 bytes).
         file.seek(max(size - (1 << 17), 0))
         return not _ENDS[container](file.read())
 
 
 def clock_gap(seconds: float, num_frames: int) -> str:
-    """The reason for a gap of so many seconds after so many frames, or an empty string if it is short enough."""
+    """Return the rejection reason for a timestamp gap after ``num_frames`` frames, or "" if the gap is tolerable."""
     if seconds <= CLOCK_GAP_SECONDS:
         return ""
     return f"clock gap: frame {num_frames} comes {seconds:.0f} s after the one before"

@@ -1,4 +1,4 @@
-"""Reduced datasets: lists of ids or classes, the largest classes, or counts drawn with a seed."""
+"""Dataset filters: by video ID, by class, by class size, or by seeded sampling."""
 
 import hashlib
 from collections import Counter, defaultdict
@@ -29,42 +29,41 @@ def _rank(seed: int, id: str) -> bytes:
 def _draw(
     videos: Sequence[ListedVideo], counts: dict[Any, int], seed: int, part: Callable[[ListedVideo], object]
 ) -> list[ListedVideo]:
-    """Keep the ``counts[subset]`` videos of each part of each list whose seeded hash is smallest."""
-    parts: dict[tuple[str, object], list[ListedVideo]] = defaultdict(list)
+    """Keep the ``counts[subset]`` videos with the smallest seeded hash in each ``(subset, part)`` bucket."""
+    buckets: dict[tuple[str, object], list[ListedVideo]] = defaultdict(list)
     for video in videos:
-        parts[video.subsets[0], part(video)].append(video)
+        buckets[video.subsets[0], part(video)].append(video)
     kept: set[str] = set()
-    for (subset, _), members in parts.items():
+    for (subset, _), members in buckets.items():
         ranked = sorted(members, key=lambda video: _rank(seed, video.id))
         kept.update(video.id for video in ranked[: counts.get(subset, len(ranked))])
     return [video for video in videos if video.id in kept]
 
 
 def _largest_classes(videos: Sequence[ListedVideo], num_classes: int) -> set[str]:
-    """The classes with the most training videos in the first split; of equal ones those whose names come first."""
+    """Return the classes with the most training videos in the first split, breaking ties by name."""
     counts = Counter(label for video in videos if video.subsets[0] == "train" for label in set(video.labels))
     return set(sorted(counts, key=lambda label: (-counts[label], label))[:num_classes])
 
 
 def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[ListedVideo]:
-    """Keep the videos of a reduced dataset, in their order.
+    """Return the videos that pass the filter, in their original order.
+
+    Sampling is from the annotations, not the files on disk, so the result does not depend on which files are missing.
 
     Args:
-        videos: with unique ids. Videos are drawn from what is listed, not from what lies on disk, so that two people
-            who miss different files draw the same ones.
-        settings: the filter; ids may be video ids or YouTube ids (11 characters, all intervals).
+        videos: Videos with unique IDs.
+        settings: The filter. Its ``ids`` may be video IDs or 11-character YouTube IDs, which match all their segments.
 
     Raises:
-        UserError: a list cannot be read, or nothing is left.
+        UserError: If a filter file is unreadable or invalid, or no video remains.
     """
-    result = list(videos)
+    kept = list(videos)
     if settings.ids is not None:
-        wanted = {
-            Path(line).stem if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(settings.ids)
-        }
-        # A name that is a video's whole id means that video alone, however long it is.
-        youtube = {id for id in wanted if len(id) == YOUTUBE_ID_LENGTH} - {video.id for video in result}
-        result = [video for video in result if video.id in wanted or video.id[:YOUTUBE_ID_LENGTH] in youtube]
+        ids = {Path(line).stem if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(settings.ids)}
+        # An exact video ID matches only that video, even if it has the length of a YouTube ID.
+        youtube_ids = {id for id in ids if len(id) == YOUTUBE_ID_LENGTH} - {video.id for video in kept}
+        kept = [video for video in kept if video.id in ids or video.id[:YOUTUBE_ID_LENGTH] in youtube_ids]
     if settings.classes is not None:
         names = _lines(settings.classes)
         unknown = names - {label for video in videos for label in video.labels}
@@ -73,30 +72,30 @@ def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[Listed
                 f"{settings.classes}: no video of the dataset has the label(s) {', '.join(sorted(unknown)[:5])}; "
                 "one class name a line, spelled as in the annotations."
             )
-        result = [video for video in result if names.intersection(video.labels)]
+        kept = [video for video in kept if names.intersection(video.labels)]
     if settings.largest_classes is not None:
-        names = _largest_classes(result, settings.largest_classes)
+        names = _largest_classes(kept, settings.largest_classes)
         if len(names) < settings.largest_classes:
             raise UserError(
                 f"filter.largest_classes: {settings.largest_classes} classes are wanted, but only {len(names)} have "
                 "training videos."
             )
-        result = [video for video in result if names.intersection(video.labels)]
+        kept = [video for video in kept if names.intersection(video.labels)]
     if settings.per_class:
-        result = _draw(result, dict(settings.per_class), settings.seed, lambda video: video.labels)
+        kept = _draw(kept, dict(settings.per_class), settings.seed, lambda video: video.labels)
     if settings.total:
-        result = _draw(result, dict(settings.total), settings.seed, lambda _: None)
-    if videos and not result:
+        kept = _draw(kept, dict(settings.total), settings.seed, lambda _: None)
+    if videos and not kept:
         raise UserError(
             f"the filter leaves no video: ids {settings.ids}, classes {settings.classes}, "
             f"largest_classes {settings.largest_classes}, per_class {dict(settings.per_class)}, "
             f"total {dict(settings.total)}."
         )
-    return result
+    return kept
 
 
 def filter_identity(settings: Filter) -> dict[str, Any]:
-    """The filter as plain data, its lists as digests; it enters the manifest's digest."""
+    """Serialize the filter for the manifest's digest, replacing file paths with their digests."""
     identity = settings.model_dump()
     for key in ("ids", "classes"):
         if identity[key] is not None:

@@ -1,8 +1,8 @@
-"""Videos that come as folders of numbered images, with their flow if it lies there too.
+"""Videos stored as directories of numbered images, optionally with precomputed flow.
 
-Layouts: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow, MMAction2's rawframes);
-``x_00001.jpg`` and ``y_00001.jpg``, or folders ``u`` and ``v`` (older TSN trees); ``00001.jpg`` (Something-Something).
-It imports no decoder, because the stages behind the manifest read such folders by it too.
+Supported layouts: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow, MMAction2
+rawframes); ``x_00001.jpg`` and ``y_00001.jpg``, or subdirectories ``u`` and ``v`` (older TSN layouts); and
+``00001.jpg`` (Something-Something). Later stages also use this module, so it imports no decoder.
 """
 
 import re
@@ -19,10 +19,10 @@ _FLOW_FOLDERS = {"u": _X, "v": _Y}
 
 @dataclass(frozen=True)
 class FrameFolder:
-    """The images of one video, each list in the order of its numbers.
+    """The image paths of one video, in frame order.
 
-    ``flow_x`` and ``flow_y`` are equally long, and empty where there is no flow. ``problem`` is empty, or says why the
-    folder cannot be used, as ``reason: detail``; then the lists mean nothing.
+    ``flow_x`` and ``flow_y`` have equal length and are empty if there is no flow. If the directory is unusable,
+    ``problem`` is ``reason: detail`` and the paths must be ignored.
     """
 
     frames: list[Path] = field(default_factory=list)
@@ -32,44 +32,40 @@ class FrameFolder:
 
     @property
     def images(self) -> list[Path]:
-        """All of them."""
+        """All frame and flow images."""
         return [*self.frames, *self.flow_x, *self.flow_y]
 
 
 def read_frame_folder(folder: Path) -> FrameFolder:
-    """Find the frames and the flow of a video.
+    """List the frames and flow images in a video's directory.
 
-    Args:
-        folder: of the video.
-
-    Returns:
-        What lies there, or the problem: ``empty``, ``unnumbered images``, ``missing frames`` (a number in between),
-        ``missing flow`` (x without y, or a number in between), ``unmatched flow`` (its numbers begin elsewhere).
+    Errors are reported in ``problem``: ``empty``, ``unnumbered images``, ``missing frames`` (a gap in the numbering),
+    ``missing flow`` (an unpaired component or a gap) or ``unmatched flow`` (numbering starts at a different index).
     """
-    found: dict[str, dict[int, Path]] = {_FRAMES: {}, _X: {}, _Y: {}}
+    by_stream: dict[str, dict[int, Path]] = {_FRAMES: {}, _X: {}, _Y: {}}
     for image in image_files(folder):
         match = _NAME.fullmatch(image.stem)
         if match is None:
             return FrameFolder(problem=f"unnumbered images: {image.name} is named as no frame of a video")
-        kind = _KINDS.get((match[1] or "").lower(), _FRAMES)
+        stream = _KINDS.get((match[1] or "").lower(), _FRAMES)
         if image.parent != folder:
-            kind = _FLOW_FOLDERS[image.parent.name]
+            stream = _FLOW_FOLDERS[image.parent.name]
         number = int(match[2])
-        if number in found[kind]:
-            same = found[kind][number].name
-            return FrameFolder(problem=f"unnumbered images: {same} and {image.name} have the same number")
-        found[kind][number] = image
-    frames, flow_x, flow_y = found[_FRAMES], found[_X], found[_Y]
+        if number in by_stream[stream]:
+            duplicate = by_stream[stream][number].name
+            return FrameFolder(problem=f"unnumbered images: {duplicate} and {image.name} have the same number")
+        by_stream[stream][number] = image
+    frames, flow_x, flow_y = by_stream[_FRAMES], by_stream[_X], by_stream[_Y]
     if not frames:
         return FrameFolder(problem="empty: the folder holds no images" + (" but flow" if flow_x or flow_y else ""))
-    for along, (own, other) in {"y": (flow_x, flow_y), "x": (flow_y, flow_x)}.items():
-        alone = sorted(own.keys() - other.keys())
-        if alone:
-            return FrameFolder(problem=f"missing flow: {own[alone[0]].name} has no flow along {along}")
-    for images, what in ((frames, "frames"), (flow_x, "flow")):
+    for axis, (present, other) in {"y": (flow_x, flow_y), "x": (flow_y, flow_x)}.items():
+        unpaired = sorted(present.keys() - other.keys())
+        if unpaired:
+            return FrameFolder(problem=f"missing flow: {present[unpaired[0]].name} has no flow along {axis}")
+    for images, description in ((frames, "frames"), (flow_x, "flow")):
         gap = _gap(images)
         if gap is not None:
-            return FrameFolder(problem=f"missing {what}: there is no number {gap}")
+            return FrameFolder(problem=f"missing {description}: there is no number {gap}")
     if flow_x and min(flow_x) != min(frames):
         first, first_flow = frames[min(frames)].name, flow_x[min(flow_x)].name
         return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
@@ -78,6 +74,8 @@ def read_frame_folder(folder: Path) -> FrameFolder:
 
 
 def _gap(images: dict[int, Path]) -> int | None:
-    """The first number that is missing between the first and the last, if any."""
+    """Return the first gap in the numbering, or None."""
     numbers = sorted(images)
-    return next((one + 1 for one, after in zip(numbers, numbers[1:], strict=False) if after != one + 1), None)
+    return next(
+        (number + 1 for number, successor in zip(numbers, numbers[1:], strict=False) if successor != number + 1), None
+    )

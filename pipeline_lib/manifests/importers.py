@@ -1,4 +1,4 @@
-"""From a dataset's format to its importer."""
+"""Dispatch from a dataset's format to its importer."""
 
 import csv
 import importlib
@@ -11,11 +11,7 @@ from pipeline_lib.manifests.schema import Listing
 
 
 def read_listing(dataset: Dataset) -> Listing:
-    """Read a dataset's annotations with the importer that its ``format`` names.
-
-    Raises:
-        UserError: a file is not in the format.
-    """
+    """Read a dataset's annotations with the importer for its ``format``. Raise ``UserError`` if they are malformed."""
     format = FORMATS[dataset.format]
     module, _, function = (format.importer or "").partition(":")
     read = getattr(importlib.import_module(module), function)

@@ -1,4 +1,4 @@
-"""The two tables of an action detection dataset: its keyframes, and the boxes at them."""
+"""The keyframe and box tables of an action detection dataset."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -15,11 +15,11 @@ from pipeline_lib.manifests.schema import ACCEPTED, Box, Keyframe, Listing
 
 _KINDS = {"id": pa.string(), "label": pa.string(), "status": pa.string(), "person": pa.int64()}
 PAST_END = "past_end"
-"""Under this name a manifest's summary counts the keyframes that lie behind their video's last frame."""
+"""Summary key that counts the keyframes past the last frame of their video."""
 
 
 class _Source(NamedTuple):
-    """What the manifest found of an accepted video."""
+    """Timing of an accepted video, from the manifest."""
 
     start: float | None
     fps: float | None
@@ -27,18 +27,18 @@ class _Source(NamedTuple):
 
 
 def _table(rows: Sequence[Any], names: Sequence[str]) -> pa.Table:
-    """Named tuples as a table, one column at a time."""
+    """Convert named tuples to a table, column by column."""
     return pa.table(
         {
-            name: pa.array(map(itemgetter(place), rows), type=_KINDS.get(name, pa.float64()))
-            for place, name in enumerate(names)
+            name: pa.array(map(itemgetter(index), rows), type=_KINDS.get(name, pa.float64()))
+            for index, name in enumerate(names)
         }
     )
 
 
 def all_keyframes(listing: Listing) -> list[Keyframe]:
-    """The keyframes of a listing, sorted and each once: those with boxes, and those that are listed without."""
-    status = {(one.id, one.time): one.status for one in listing.keyframes}
+    """Return all keyframes of a listing, with or without boxes, sorted and deduplicated."""
+    status = {(keyframe.id, keyframe.time): keyframe.status for keyframe in listing.keyframes}
     status |= dict.fromkeys(((box.id, box.time) for box in listing.boxes), LABELED)
     return [Keyframe(id, time, status[id, time]) for id, time in sorted(status)]
 
@@ -46,21 +46,21 @@ def all_keyframes(listing: Listing) -> list[Keyframe]:
 def write_keyframes(
     output: Path, listing: Listing, columns: Mapping[str, Sequence[Any]], late: Mapping[str, float]
 ) -> tuple[dict[str, int], dict[Path, str]]:
-    """Write ``keyframes.parquet`` and ``boxes.parquet`` with the rows of the accepted videos, sorted.
+    """Write the sorted ``keyframes.parquet`` and ``boxes.parquet`` for the accepted videos.
 
-    ``keyframes.parquet`` also has ``seconds``: where the keyframe lies in the stored frames, counted from their first
-    one. It is null where the annotations count frames and nobody knows the video's rate. Where they count frames, those
-    behind the video's last one are left out with their boxes (three clips of JHMDB have such).
+    ``keyframes.parquet`` has the extra column ``seconds``: the keyframe's time relative to the first stored frame. It
+    is null if the annotations use frame indices and the frame rate is unknown. Frame indices past the end of the video
+    are dropped with their boxes (this affects three JHMDB clips).
 
     Args:
-        output: the manifest's folder.
-        listing: as the importer gave it.
-        columns: of the manifest.
-        late: seconds from a file's beginning to its first frame, by the video's id; 0 where it is not in it.
+        output: Manifest directory.
+        listing: Output of the importer.
+        columns: Manifest columns.
+        late: Offset in seconds of the first frame from the start of the file, by video ID. Defaults to 0.
 
     Returns:
-        How many keyframes of each status, and the files with the digests of what they hold; both empty for a dataset
-        without keyframes.
+        The keyframe counts by status, and the content digest of each written file. Both are empty if the dataset has no
+            keyframes.
     """
     if not listing.boxes and not listing.keyframes:
         return {}, {}
@@ -81,14 +81,14 @@ def write_keyframes(
             return one.time / source.fps if source.fps else None
         return one.time - (late.get(one.id, 0.0) if source.start is None else source.start)
 
-    accepted = [one for one in all_keyframes(listing) if one.id in sources]
-    keyframes = [one for one in accepted if is_there(one)]
-    places = pa.array(map(seconds, keyframes), type=pa.float64())
+    accepted = [keyframe for keyframe in all_keyframes(listing) if keyframe.id in sources]
+    keyframes = [keyframe for keyframe in accepted if is_there(keyframe)]
+    times = pa.array(map(seconds, keyframes), type=pa.float64())
     boxes = sorted(box for box in listing.boxes if box.id in sources and is_there(box))
     tables = {
-        output / KEYFRAMES: _table(keyframes, Keyframe._fields).append_column("seconds", places),
+        output / KEYFRAMES: _table(keyframes, Keyframe._fields).append_column("seconds", times),
         output / BOXES: _table(boxes, Box._fields),
     }
-    counted = Counter(one.status for one in keyframes)
-    counts = {status: counted[status] for status in KEYFRAME_STATUSES} | {PAST_END: len(accepted) - len(keyframes)}
+    by_status = Counter(keyframe.status for keyframe in keyframes)
+    counts = {status: by_status[status] for status in KEYFRAME_STATUSES} | {PAST_END: len(accepted) - len(keyframes)}
     return counts, {path: write_table(path, table) for path, table in tables.items()}

@@ -1,4 +1,4 @@
-"""Finding the listed videos among the files that lie on disk."""
+"""Matching of annotated videos to files on disk."""
 
 import os
 from collections import defaultdict
@@ -20,25 +20,18 @@ YOUTUBE_ID_LENGTH = 11
 
 
 def is_hidden(name: str) -> bool:
-    """Whether a file or folder is skipped because of its name.
-
-    Skipped are hidden names, among them the ``._*`` files that macOS leaves beside each copied file, and
-    ``lost+found``, in which a file system keeps damaged files and which only root may read.
-    """
+    """Return whether to skip a name: dotfiles (including macOS's ``._*``) and the root-only ``lost+found``."""
     return name.startswith(".") or name == "lost+found"
 
 
 def split_ending(name: str) -> tuple[str, str]:
-    """A file's name without its ending, and the ending in lower case with its dot (empty if there is none).
-
-    The same as ``os.path.splitext`` for such names, and cheap enough for half a million of them.
-    """
+    """Split a file name into its stem and lowercase suffix, like ``os.path.splitext`` but faster."""
     stem, dot, ending = name.rpartition(".")
     return (stem, dot + ending.lower()) if stem and "/" not in ending else (name, "")
 
 
 def _is_folder(entry: "os.DirEntry[str]") -> bool:
-    """Whether an entry is a folder or leads to one; a link that leads to itself does not."""
+    """Like ``entry.is_dir()``, but return False for a symlink loop."""
     try:
         return entry.is_dir()
     except OSError:
@@ -46,27 +39,25 @@ def _is_folder(entry: "os.DirEntry[str]") -> bool:
 
 
 def _walk(root: str) -> Iterable[tuple[str, bool]]:
-    """Paths of the videos (False) and folders (True) below a folder, sorted within each folder.
+    """Yield ``(path, is_directory)`` for the videos and directories under ``root``, sorted within each directory.
 
-    Links to folders are followed, except a link to a folder that contains it, which would never end.
-
-    Raises:
-        UserError: a folder cannot be read. Skipping it would count its videos as missing.
+    Symlinks are followed unless they point to an ancestor. An unreadable directory raises ``UserError``, since skipping
+    it would report its videos as missing.
     """
-    waiting = [root]
-    while waiting:
-        folder = waiting.pop()
+    stack = [root]
+    while stack:
+        folder = stack.pop()
         subfolders = []
         try:
             with os.scandir(folder) as entries:
-                found = sorted(
+                children = sorted(
                     (entry.name, _is_folder(entry), entry.is_symlink())
                     for entry in entries
                     if not is_hidden(entry.name)
                 )
         except OSError as error:
             raise UserError(f"{folder} cannot be searched for videos: {error.strerror}.") from error
-        for name, is_folder, is_link in found:
+        for name, is_folder, is_link in children:
             path = f"{folder}/{name}"
             if is_folder:
                 if is_link and Path(folder).resolve().is_relative_to(Path(path).resolve()):
@@ -75,20 +66,20 @@ def _walk(root: str) -> Iterable[tuple[str, bool]]:
                 yield path, True
             elif split_ending(name)[1] in VIDEO_ENDINGS:
                 yield path, False
-        waiting.extend(reversed(subfolders))
+        stack.extend(reversed(subfolders))
 
 
 def _spelling(label: str) -> str:
-    """A class name as folders spell it: spaces or underscores, any case, no brackets or quotes."""
+    """Normalize a class name for comparison with directory names."""
     return "".join(c for c in composed(label).lower().replace(" ", "_") if c not in "()'\"")
 
 
 class FileIndex:
-    """The videos (or frame folders) below some folders, by path and by name.
+    """Index of video files or frame directories, by path and by name.
 
     Args:
-        roots: folders, searched in this order; the first hit wins.
-        folders: index folders instead of files, for datasets that come as frames.
+        roots: Directories to search, in order of precedence.
+        folders: Index directories instead of files, for datasets stored as frames.
     """
 
     def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
@@ -102,7 +93,7 @@ class FileIndex:
                 if is_folder != folders:
                     continue
                 self.num_files += 1
-                # Lists and disks may spell an accented letter in different Unicode forms; an equal one comes first.
+                # Annotations and file systems may use different Unicode normal forms. An exact match wins.
                 self._paths[path] = path
                 self._paths.setdefault(composed(path), path)
                 name = composed(path.rsplit("/", 1)[1])
@@ -110,31 +101,31 @@ class FileIndex:
         self._by_prefix: dict[str, list[str]] | None = None
 
     def about(self) -> str:
-        """What lies in the folders, in words: how much, and an example of how it is called."""
-        what = "folder" if self.folders else "video"
+        """Describe the index for error messages: its size and an example path."""
+        noun = "folder" if self.folders else "video"
         if not self.num_files:
-            return f"no {what} lies there"
-        return f"{self.num_files:,} {what}(s) lie there, e.g. {next(iter(self._paths))}"
+            return f"no {noun} lies there"
+        return f"{self.num_files:,} {noun}(s) lie there, e.g. {next(iter(self._paths))}"
 
     def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
-        """Path of a video by a relative path (with or without its ending) or a bare name, or None.
+        """Find a video by relative path or bare name, with or without suffix. Return None if there is no match.
 
-        A relative path must match as a whole, at the end of a file's path; the file that lies just there below a root
-        comes first. Of several files with one bare name, the one in a folder called like a label is preferred, then one
-        with the listed ending, then the first in the order of the roots.
+        A relative path must match the end of a file's path, and an exact match under a root wins. Among files with the
+        same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
+        order.
         """
         for root in self.roots:
-            # A root may have `..` or `.` in it, which the files' paths then have too.
+            # Indexed paths keep any `..` or `.` in the root, so try both forms.
             paths = (
                 [normpath(name)] if name.startswith("/") else [f"{root}/{normpath(name)}", normpath(f"{root}/{name}")]
             )
             for path in paths:
-                found = self._paths.get(path) or self._paths.get(composed(path))
-                if found is not None:
-                    return found
+                exact = self._paths.get(path) or self._paths.get(composed(path))
+                if exact is not None:
+                    return exact
         name = composed(name)
-        stem, ending = split_ending(name)
-        if self.folders or ending not in VIDEO_ENDINGS:
+        stem, suffix = split_ending(name)
+        if self.folders or suffix not in VIDEO_ENDINGS:
             stem = name
         folder, _, bare = stem.rpartition("/")
         candidates = self._by_stem.get(bare, [])
@@ -142,47 +133,41 @@ class FileIndex:
             tail = "/" + folder.strip("/").removeprefix("./")
             candidates = [path for path in candidates if composed(path.rsplit("/", 1)[0]).endswith(tail)]
         if len(candidates) > 1:
-            candidates = sorted(candidates, key=lambda path: split_ending(path)[1] != ending)
-            spelled = {_spelling(label) for label in labels}
+            candidates = sorted(candidates, key=lambda path: split_ending(path)[1] != suffix)
+            class_names = {_spelling(label) for label in labels}
             for path in candidates:
-                if _spelling(path.rsplit("/", 2)[-2]) in spelled:
+                if _spelling(path.rsplit("/", 2)[-2]) in class_names:
                     return path
         return candidates[0] if candidates else None
 
     def find_by_youtube_id(self, youtube_id: str) -> str | None:
-        """The file whose name begins with a YouTube id (11 characters); None if there is none, or more than one."""
+        """Return the only file whose name starts with the 11-character YouTube ID, or None if not exactly one does."""
         if self._by_prefix is None:
             self._by_prefix = defaultdict(list)
             for stem, paths in self._by_stem.items():
                 self._by_prefix[stem[:YOUTUBE_ID_LENGTH]] += paths
-        found = self._by_prefix.get(youtube_id[:YOUTUBE_ID_LENGTH], [])
-        return found[0] if len(found) == 1 else None
+        matches = self._by_prefix.get(youtube_id[:YOUTUBE_ID_LENGTH], [])
+        return matches[0] if len(matches) == 1 else None
 
 
 def match(listed: Sequence[ListedVideo], files: FileIndex, replacements: FileIndex | None = None) -> list[str]:
-    """Paths of the videos, in their order; empty where nothing was found.
+    """Return the path of each video in ``listed``, or "" if it is not found.
 
-    A video's names are tried in their order. A replacement is preferred to the file that it replaces. It is found by
-    the video's first name, or by the first 11 characters of it if exactly one replacement and one listed video have
-    them.
-
-    Args:
-        listed: the videos to find.
-        files: what lies in the video folders.
-        replacements: what lies in the folders of replacements.
+    A video's names are tried in order, and a replacement takes precedence over the original. Replacements are matched
+    by the video's first name, or by its first 11 characters if those are unique among both replacements and videos.
     """
-    times_prefix: dict[str, int] = defaultdict(int)
+    prefix_counts: dict[str, int] = defaultdict(int)
     for video in listed:
-        times_prefix[video.names[0][:YOUTUBE_ID_LENGTH]] += 1
-    result = []
+        prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] += 1
+    paths = []
     for video in listed:
         path = None
         if replacements is not None:
             path = replacements.find(video.names[0], video.labels)
-            if path is None and times_prefix[video.names[0][:YOUTUBE_ID_LENGTH]] == 1:
+            if path is None and prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] == 1:
                 path = replacements.find_by_youtube_id(video.names[0])
         for name in video.names:
             if path is None:
                 path = files.find(name, video.labels)
-        result.append(path or "")
-    return result
+        paths.append(path or "")
+    return paths

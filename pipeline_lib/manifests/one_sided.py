@@ -1,4 +1,4 @@
-"""Classes that only one of the two lists has: mostly one class that the lists spell in two ways."""
+"""Detection of classes that occur only in train or only in validation, usually because of a misspelling."""
 
 import difflib
 from collections import defaultdict
@@ -7,63 +7,63 @@ from collections.abc import Iterable, Mapping, Sequence
 from pipeline_lib.manifests.text_files import composed
 
 _LISTS = ("train", "validation")
-# Comparing every name with every other takes seconds beyond this.
+# Above this, pairwise fuzzy matching takes seconds.
 _MAX_COMPARED = 1000
 
 
 def _letters(name: str) -> str:
-    """A name without case, blanks, underscores and signs."""
+    """Casefold a name and keep only its alphanumeric characters."""
     return "".join(character for character in composed(name).casefold() if character.isalnum())
 
 
 def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, dict[str, str]]:
-    """The classes without a usable clip in the training or in the validation list.
+    """Find the classes that have no usable video in train or none in validation.
 
     Args:
-        rows: list and labels of each usable video, of one split.
+        rows: Subset and labels of each usable video in one split.
 
     Returns:
-        ``train`` and ``validation``, where classes are absent from that list → class → the class of that list, absent
-        from the other one, whose name is nearest; empty if none resembles it. Empty if a list has no video at all.
+        Subset → class missing from it → most similar class that occurs only in that subset ("" if none is similar).
+            Empty if either subset has no videos.
     """
     classes: dict[str, set[str]] = defaultdict(set)
     for subset, labels in rows:
         classes[subset].update(labels)
     if not all(classes[subset] for subset in _LISTS):
         return {}
-    result = {}
+    missing_by_subset = {}
     for subset, other in (_LISTS, _LISTS[::-1]):
-        absent = sorted(classes[other] - classes[subset])
-        if absent:
-            result[subset] = _nearest(absent, sorted(classes[subset] - classes[other]))
-    return result
+        missing = sorted(classes[other] - classes[subset])
+        if missing:
+            missing_by_subset[subset] = _nearest(missing, sorted(classes[subset] - classes[other]))
+    return missing_by_subset
 
 
 def _nearest(names: Sequence[str], candidates: Sequence[str]) -> dict[str, str]:
     by_letters = {_letters(name): name for name in candidates}
     compared = list(by_letters) if max(len(names), len(candidates)) <= _MAX_COMPARED else []
-    result = {}
+    closest = {}
     for name in names:
         letters = _letters(name)
         close = [letters] if letters in by_letters else difflib.get_close_matches(letters, compared, 1, 0.8)
-        result[name] = by_letters[close[0]] if close else ""
-    return result
+        closest[name] = by_letters[close[0]] if close else ""
+    return closest
 
 
 def one_sided_lines(classes: Mapping[str, Mapping[str, Mapping[str, str]]], limit: int) -> list[str]:
-    """What a manifest's summary says of such classes, as text.
+    """Format warnings about classes that are missing from a subset.
 
     Args:
-        classes: ``subset_1`` … → what :func:`one_sided_classes` gives.
-        limit: classes that are named of each list.
+        classes: Result of :func:`one_sided_classes` for each split column (``subset_1``, …).
+        limit: Maximum number of classes to name per subset.
     """
     lines = []
-    for split, lists in classes.items():
-        for subset, names in lists.items():
-            # Those with a like spelling first: they are most likely one class.
+    for split, by_subset in classes.items():
+        for subset, names in by_subset.items():
+            # Put likely misspellings first.
             ordered = sorted(names, key=lambda name: (not names[name], name))
-            shown = [name + (f" (there is {names[name]})" if names[name] else "") for name in ordered[:limit]]
+            examples = [name + (f" (there is {names[name]})" if names[name] else "") for name in ordered[:limit]]
             more = f" and {len(ordered) - limit} more" if len(ordered) > limit else ""
             plural = "class has" if len(ordered) == 1 else "classes have"
-            lines.append(f"{split}: {len(ordered)} {plural} no {subset} clip: {', '.join(shown)}{more}")
+            lines.append(f"{split}: {len(ordered)} {plural} no {subset} clip: {', '.join(examples)}{more}")
     return lines

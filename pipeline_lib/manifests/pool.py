@@ -1,4 +1,4 @@
-"""Probes many files in processes that can be killed, because a hostile file can hang or crash a decoder."""
+"""Parallel probing in killable worker processes, since a malicious file can hang or crash a decoder."""
 
 import json
 import math
@@ -20,24 +20,24 @@ from pipeline_lib.artifacts.fingerprint import PACKAGE_FOLDER
 from pipeline_lib.manifests.content import read_through
 from pipeline_lib.manifests.probing import Probe, probe_file, unreadable
 
-# A hostile file may declare a frame of gigabytes; 8K video needs far less memory than this.
+# A malicious file can declare gigabyte frames. Even 8K video needs far less than this.
 _MEMORY_BYTES = 6 << 30
-# A film may take several times as long as it lasts: of 4K with 60 frames a second a core decodes 25.
+# Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.
 _TIMES_ITS_LENGTH = 10
-# Up to this: the frames stage gives none more.
+# Upper bound on the timeout, the same as in frame extraction.
 _LONGEST_SECONDS = 3600.0
 TIMED_OUT = "probing timed out"
-# Workers are forked from a process that has imported the decoders, so that a new one takes milliseconds.
+# Fork workers from a server that has already imported the decoders, so that starting one takes milliseconds.
 _CONTEXT = multiprocessing.get_context("forkserver")
 _CONTEXT.set_forkserver_preload([__name__])
-# Starting a process also collects those that have ended; two threads at a time would lose an exit status.
+# Starting a process also reaps finished ones, so concurrent threads could lose an exit status.
 _LOCK = Lock()
 
 ProbeFunction = Callable[[Path, bool], Probe]
 
 
 class _Worker:
-    """A probing process, used by one thread at a time."""
+    """A probing process. Not thread-safe."""
 
     def __init__(self, decode: bool, seconds: float, probe: ProbeFunction, longest: float = _LONGEST_SECONDS) -> None:
         self.decode, self.seconds, self.probe, self.longest = decode, seconds, probe, longest
@@ -48,7 +48,7 @@ class _Worker:
             self.process.start()
 
     def ask(self, path: str) -> tuple[Probe, bool]:
-        """The probe of a file, or how the process ended on it; and whether the process can be used again."""
+        """Probe a file. Return the result (possibly a timeout or crash) and whether the worker is reusable."""
         seconds = self.seconds
         try:
             self.pipe.send(path)
@@ -63,14 +63,14 @@ class _Worker:
             return _crashed(self.process.exitcode or 0), False
 
     def _film_seconds(self, path: str) -> float:
-        """How long a film lasts by its header, which another process reads while this one decodes; 0 if unknown."""
+        """Read the duration from the header in a second process while this one decodes. Return 0 if unknown."""
         if not self.decode or self.longest <= self.seconds:
             return 0.0
-        opener = _Worker(False, self.seconds, self.probe)
+        header_worker = _Worker(False, self.seconds, self.probe)
         try:
-            return opener.ask(path)[0].seconds or 0.0
+            return header_worker.ask(path)[0].seconds or 0.0
         finally:
-            opener.stop()
+            header_worker.stop()
 
     def stop(self) -> None:
         """Kill the process."""
@@ -88,16 +88,16 @@ def probe_each(
     probe: ProbeFunction = probe_file,
     longest: float = _LONGEST_SECONDS,
 ) -> Iterator[tuple[str, Probe]]:
-    """Probe files; yield each with its probe when it finishes, in any order.
+    """Probe files in parallel and yield ``(path, probe)`` in completion order.
 
     Args:
-        paths: files or folders of frames.
-        num_workers: processes at a time.
-        decode: decode every frame, or only the first.
-        seconds: time limit per file, or ten times as long as its film lasts if that is more; the process that exceeds
-            it is killed and replaced, and the file tried once more.
-        probe: the function that probes a file; it must belong to a module, because other processes call it.
-        longest: time limit of the longest film, seconds.
+        paths: Video files or frame directories.
+        num_workers: Number of worker processes.
+        decode: Decode all frames instead of only the first.
+        seconds: Timeout per file, extended to ten times the video's duration if that is longer. On timeout the worker
+            is replaced and the file is retried once.
+        probe: Probing function. Must be picklable.
+        longest: Upper bound on the extended timeout, in seconds.
     """
     num_workers = max(1, num_workers)
     idle: SimpleQueue[_Worker | None] = SimpleQueue()
@@ -106,20 +106,20 @@ def probe_each(
 
     def probe_once(path: str) -> Probe:
         worker = idle.get() or _Worker(decode, seconds, probe, longest)
-        found, usable = worker.ask(path)
-        if not usable:
+        result, reusable = worker.ask(path)
+        if not reusable:
             worker.stop()
-        idle.put(worker if usable else None)
-        return found
+        idle.put(worker if reusable else None)
+        return result
 
     def probe_one(path: str) -> tuple[str, Probe]:
-        found = probe_once(path)
-        if found.problem.startswith(TIMED_OUT):
-            # The file server may have stalled, and not the decoder. If it refuses now, the second probe says why.
+        result = probe_once(path)
+        if result.problem.startswith(TIMED_OUT):
+            # The file server may have stalled rather than the decoder. The retry reports any read error.
             with suppress(OSError):
                 read_through(Path(path))
-            found = probe_once(path)
-        return path, found
+            result = probe_once(path)
+        return path, result
 
     try:
         with ThreadPool(num_workers) as threads:
@@ -132,54 +132,49 @@ def probe_each(
 
 
 def run_alone(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
-    """Run some lines of Python in an interpreter of its own.
+    """Run a Python script in a fresh interpreter with a timeout of ``seconds``.
 
-    It serves programs that cannot use :mod:`multiprocessing`, because that runs a program's main file again.
+    Unlike :mod:`multiprocessing`, this does not re-import the caller's main module.
 
     Raises:
-        subprocess.TimeoutExpired: it takes longer than ``seconds``.
+        subprocess.TimeoutExpired: If the script times out.
     """
-    others = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE_FOLDER.parent), *others])}
+    python_path = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE_FOLDER.parent), *python_path])}
     command = [sys.executable, "-c", script, *arguments]
     return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
 
 
 def probe_alone(path: Path, seconds: float) -> Probe:
-    """Probe one file in an interpreter of its own, every frame of it.
-
-    Args:
-        path: a file or a folder of frames.
-        seconds: time limit.
-    """
+    """Fully decode and probe one file or frame directory in a fresh interpreter, with a timeout of ``seconds``."""
     script = "import sys; from pipeline_lib.manifests import pool; pool.print_probe(sys.argv[1])"
     try:
-        done = run_alone(script, [os.fspath(path)], seconds)
-        return Probe(**json.loads(done.stdout))
+        process = run_alone(script, [os.fspath(path)], seconds)
+        return Probe(**json.loads(process.stdout))
     except subprocess.TimeoutExpired:
         return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", passing=True)
     except ValueError:
-        return _crashed(done.returncode)
+        return _crashed(process.returncode)
 
 
 def print_probe(path: str) -> None:
-    """Print the probe of a file as JSON: what ``probe_alone`` runs."""
+    """Print the probe of a file as JSON. This is the subprocess entry point of ``probe_alone``."""
     limit_resources()
     print(json.dumps(_guarded(probe_file, path, decode=True).to_json()))
 
 
 def _crashed(status: int) -> Probe:
-    """The probe of a file on which the process ended; the machine may have ended it for want of memory."""
+    """Return the probe for a worker that died. It is marked transient because the cause may be the OOM killer."""
     if status == -signal.SIGALRM:
-        # Its own alarm, which also goes off when all processes were stopped for an hour.
+        # The worker's own alarm, which also fires if all processes were suspended for an hour.
         return Probe(problem=f"{TIMED_OUT}: no answer within an hour", passing=True)
-    how = f"signal {-status}" if status < 0 else f"exit status {status}"
-    return Probe(problem=f"undecodable: the decoder crashed ({how})", passing=True)
+    cause = f"signal {-status}" if status < 0 else f"exit status {status}"
+    return Probe(problem=f"undecodable: the decoder crashed ({cause})", passing=True)
 
 
 def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
-    """Bound the address space of this process, and let a crash leave no core file."""
-    # A hard limit of the machine's own (ulimit -v, a cluster's) stays; it cannot be raised.
+    """Limit the address space of this process and disable core dumps."""
+    # An existing hard limit (ulimit -v, a cluster scheduler) cannot be raised.
     hard = resource.getrlimit(resource.RLIMIT_AS)[1]
     soft = memory_bytes if hard == resource.RLIM_INFINITY else min(memory_bytes, hard)
     resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
@@ -187,7 +182,7 @@ def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
 
 
 def _guarded(probe: ProbeFunction, path: str, decode: bool) -> Probe:
-    """A probe, or the error as one."""
+    """Run ``probe``, converting exceptions to failed probes."""
     try:
         return probe(Path(path), decode)
     except FileNotFoundError:
@@ -195,14 +190,14 @@ def _guarded(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     except OSError as error:
         return Probe(problem=unreadable(error), passing=True)
     except (MemoryError, ValueError, ArithmeticError) as error:
-        # The message is left out: libavformat's holds the path, which differs between machines.
+        # Omit the message: libavformat includes the path, which differs between machines.
         return Probe(problem=f"undecodable: {type(error).__name__}", passing=isinstance(error, MemoryError))
 
 
 def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:
-    """Run in a probing process: receive paths and send probes until the connection is closed."""
+    """Run the worker loop: receive paths and send probes until the pipe closes."""
     limit_resources()
-    # If the parent is killed while a decoder hangs here, the alarm ends this process.
+    # The alarm kills this worker if a decoder hangs after the parent has died.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     while True:
         try:
@@ -210,6 +205,6 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
         except EOFError:
             return
         signal.alarm(math.ceil(max(seconds, _LONGEST_SECONDS)) + 5)
-        found = _guarded(probe, path, decode)
+        result = _guarded(probe, path, decode)
         signal.alarm(0)
-        pipe.send(found)
+        pipe.send(result)

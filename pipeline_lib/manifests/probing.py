@@ -1,7 +1,7 @@
-"""What is in one video file: its frames, rate and size, or the reason why it cannot be used.
+"""Probing of a video file for its frame count, frame rate and size, or the reason why it is unusable.
 
-Probing uses PyAV, because the ffmpeg of the package imageio-ffmpeg comes without ffprobe. It decodes with one thread
-and packet by packet, so that it also sees errors over which the ffmpeg command goes on.
+This uses PyAV because imageio-ffmpeg ships no ffprobe. Decoding is single-threaded and packet by packet, to catch
+errors that the ffmpeg command ignores.
 """
 
 import errno
@@ -30,8 +30,8 @@ from pipeline_lib.manifests.content import (
 from pipeline_lib.manifests.damage import asf_size, avi_repeats, clock_gap, ends_early, is_avi, is_mp4, mp4_boxes
 from pipeline_lib.manifests.frame_folders import read_frame_folder
 
-# libavformat opens text, subtitles and still pictures as these formats. They open no other file, and knowing them gives
-# the better reason. An SVG may name other files.
+# Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
+# error message. SVG is excluded because it can reference other files.
 _NO_VIDEO_FORMATS = frozenset({"tty", "srt", "webvtt", "ass", "lrc", "subviewer"}) | {
     name for name in av.formats_available if name.endswith("_pipe") and name != "svg_pipe"
 }
@@ -39,7 +39,7 @@ _READING = {
     "protocol_whitelist": PROTOCOLS,
     "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)]),
 }
-# Containers whose header holds the film's duration, written when the film was complete.
+# Containers whose header stores the duration of the complete file.
 _STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm", "wtv"})
 _MACHINE_ERRORS = frozenset(
     {
@@ -51,20 +51,28 @@ _MACHINE_ERRORS = frozenset(
 
 
 LEAST_LATE = 0.5
-"""Seconds. A film that was cut without decoding it has its sound at once, and a picture from the next key frame on."""
+"""Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
+next keyframe."""
 
 
 @dataclass(frozen=True)
 class Probe:
-    """What probing found.
+    """Result of probing a video.
 
-    ``num_frames`` counts the frames that decode (None if they were not decoded); ``height`` and ``width`` are as
-    displayed, pixels; ``problem`` is empty, or ``reason: detail``; ``usable`` says whether anything was decoded.
-    ``stream`` is the film's number among the file's pictures (covers not counted). ``passing``: the problem may lie in
-    the machine and not in the file's bytes, so that it must be looked for again. ``num_flows``: of a folder.
-    ``seconds`` is the film's duration: of the frames that decode, or as the header says. ``sampled_digest`` is that of
-    size, beginning and end, if ``content_digest`` is that of the whole file. ``late``: seconds from the file's
-    beginning, which is its sound's, to the first frame; 0 below ``LEAST_LATE``.
+    Attributes:
+        num_frames: Number of decodable frames, or None if the video was not fully decoded.
+        fps: Frame rate.
+        height: Display height in pixels.
+        width: Display width in pixels.
+        content_digest: Digest of the content.
+        problem: ``reason: detail``, or empty.
+        usable: Whether any frame was decoded.
+        stream: Index among the file's video streams, excluding cover art.
+        passing: Whether the problem may be transient (caused by the machine), so the file must be probed again.
+        num_flows: Number of flow fields in a frame directory.
+        seconds: Duration of the decoded frames, or the duration in the header.
+        sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
+        late: Offset in seconds of the first frame from the start of the file; 0 if below ``LEAST_LATE``.
     """
 
     num_frames: int | None = None
@@ -82,20 +90,20 @@ class Probe:
     late: float = 0.0
 
     def to_json(self) -> dict[str, Any]:
-        """Plain data, for the pipe between processes and for the cache."""
+        """Convert to a JSON-serializable dict."""
         return asdict(self)
 
 
 def _why_unopened(path: Path, size: int, head: bytes, error: Exception) -> str:
-    """The reason for a file that libavformat does not open."""
+    """Return the rejection reason for a file that libavformat cannot open."""
     start = head[:512].lstrip().lower()
     if start.startswith((b"<!doctype", b"<html", b"<?xml", b"<head", b"<body")):
         return "not a video: the file is an HTML or XML page"
     if is_mp4(head):
-        types, cut = mp4_boxes(path, size)
+        types, truncated = mp4_boxes(path, size)
         if b"moov" not in types:
             return "truncated: the file ends before its index (moov atom)"
-        if cut:
+        if truncated:
             return "truncated: the file ends inside a box"
         return f"undecodable: {_first_line(error)}"
     if head[:4] in (b"\x1aE\xdf\xa3", b"RIFF", b"FLV\x01", b"\x00\x00\x01\xba", b"OggS"):
@@ -106,14 +114,14 @@ def _why_unopened(path: Path, size: int, head: bytes, error: Exception) -> str:
 
 
 def unreadable(error: OSError) -> str:
-    """The reason for a file that the machine does not let read."""
+    """Return the rejection reason for an OS-level read error."""
     return f"unreadable: {error.strerror or type(error).__name__}"
 
 
 def is_passing(error: BaseException, path: Path) -> bool:
-    """Whether an error says something about the machine (no memory, no rights, a server that is away).
+    """Return whether an error is transient, i.e. caused by the machine (memory, permissions, an unreachable server).
 
-    libavformat also says EIO of a file that ends too early: there the file itself is read once more.
+    libavformat also reports EIO for truncated files, so on EIO the file is reread to tell the two apart.
     """
     if isinstance(error, MemoryError):
         return True
@@ -128,34 +136,27 @@ def is_passing(error: BaseException, path: Path) -> bool:
 
 
 def _first_line(error: Exception) -> str:
-    """The error's message without the path, which differs between machines."""
+    """Return the first line of the error message, without the machine-specific path."""
     text = getattr(error, "strerror", None) or str(error)
     return (text.splitlines() or [type(error).__name__])[0]
 
 
 def _image_size(image: Path) -> tuple[int, int]:
-    """Height and width of a picture, which is decoded.
-
-    Raises:
-        av.FFmpegError: it cannot be decoded.
-        ValueError: it is a JPEG that cannot be decoded to its end, which libavcodec would not say.
-    """
+    """Decode an image and return (height, width). JPEGs use simplejpeg, as libavcodec ignores truncation."""
     data = image.read_bytes()
     if data.startswith(JPEG_START):
         height, width = simplejpeg.decode_jpeg(data, colorspace="GRAY").shape[:2]
         return height, width
-    # By its content alone, because libavformat takes a % in a picture's path for a pattern.
+    # Open from memory, because libavformat treats % in an image path as a pattern.
     with av.open(io.BytesIO(data), "r", options=_READING) as container:
         frame = next(container.decode(video=0))
         return frame.height, frame.width
 
 
 def probe_frames(path: Path, decode: bool) -> Probe:
-    """Probe a folder of numbered images: counts, sizes, and the digest of names and sizes.
+    """Probe a directory of numbered images. Its digest covers the file names and sizes.
 
-    Args:
-        path: the folder.
-        decode: decode every image; otherwise only the first of each kind.
+    If ``decode`` is false, only the first frame and the first image of each flow component are decoded.
     """
     folder = read_frame_folder(path)
     digest = frames_digest(path)
@@ -164,9 +165,9 @@ def probe_frames(path: Path, decode: bool) -> Probe:
     empty = [image.name for image in folder.images if image.stat().st_size == 0]
     if empty:
         return Probe(content_digest=digest, problem=f"damaged packet: {empty[0]} is empty")
-    kinds = (folder.frames, folder.flow_x, folder.flow_y)
+    streams = (folder.frames, folder.flow_x, folder.flow_y)
     size: tuple[int, int] | None = None
-    for image in (image for images in kinds for image in (images if decode else images[:1])):
+    for image in (image for images in streams for image in (images if decode else images[:1])):
         try:
             height, width = _image_size(image)
         except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
@@ -178,30 +179,30 @@ def probe_frames(path: Path, decode: bool) -> Probe:
             problem = f"unequal sizes: {image.name} is {width}×{height}, {first} is {size[1]}×{size[0]}"
             return Probe(content_digest=digest, problem=problem)
     assert size is not None
-    flows = len(folder.flow_x) or None
-    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=flows)
+    num_flows = len(folder.flow_x) or None
+    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=num_flows)
 
 
 def probe_file(path: Path, decode: bool) -> Probe:
-    """Probe one video file, or one folder of frames.
+    """Probe a video file or a frame directory.
 
     Args:
-        path: the file.
-        decode: decode every frame; otherwise only the first.
+        path: File or directory.
+        decode: Decode all frames instead of only the first.
 
     Returns:
-        What was found. A bad file raises nothing: its reason stands in ``problem`` (``empty``, ``not a video``, ``no
-        video stream``, ``undecodable``, ``damaged packet``, ``truncated``, ``clock gap``).
+        The probe. A bad file does not raise but sets ``problem`` (``empty``, ``not a video``, ``no video stream``,
+            ``undecodable``, ``damaged packet``, ``truncated`` or ``clock gap``).
 
     Raises:
-        OSError: the file cannot be read; that is an error of the machine, or the file has vanished.
+        OSError: If the file cannot be read or no longer exists.
     """
     av.logging.set_level(None)
     if path.is_dir():
         return probe_frames(path, decode)
-    unusual = not_regular(path)
-    if unusual:
-        return Probe(problem=unusual)
+    irregularity = not_regular(path)
+    if irregularity:
+        return Probe(problem=irregularity)
     size = path.stat().st_size
     if size == 0:
         return Probe(problem="empty: the file has 0 bytes")
@@ -209,7 +210,7 @@ def probe_file(path: Path, decode: bool) -> Probe:
     with open(path, "rb") as file:
         head = file.read(HEAD_BYTES)
     try:
-        # file: keeps a name such as "a:b.mp4" or "-x.mp4" from being read as a protocol or an option.
+        # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
         container = av.open(f"file:{path}", options=_READING, metadata_errors="replace")
     except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
         problem = _why_unopened(path, size, head, error)
@@ -221,15 +222,15 @@ def probe_file(path: Path, decode: bool) -> Probe:
             )
         streams = [s for s in container.streams.video if not s.disposition & Disposition.attached_pic]
         if not streams:
-            kinds = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
-            return Probe(content_digest=digest, problem=f"no video stream: the file holds {kinds}")
+            stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
+            return Probe(content_digest=digest, problem=f"no video stream: the file holds {stream_types}")
         return _decode(container, streams, _film(streams), path, size, head, digest, decode)
 
 
 def _film(streams: Sequence["av.VideoStream"]) -> int:
-    """Which of several pictures is the film, as players choose it: the default one, then the largest, then the first.
+    """Select the main video stream as players do: the default one, then the largest, then the first.
 
-    A stream of one frame is a cover or a thumbnail, even if it does not say so.
+    Single-frame streams are treated as cover art even if they are not flagged as such.
     """
 
     def rank(number: int) -> tuple[bool, bool, bool, int]:
@@ -255,22 +256,22 @@ def _decode(
     if stream.codec_context is None:
         return Probe(content_digest=digest, problem="undecodable: no decoder for its codec")
     stream.codec_context.thread_count = 1
-    rate = stream.average_rate or stream.guessed_rate
-    if rate and stream.guessed_rate and rate * (stream.time_base or 0) == 1:
-        # Of DV, libavformat gives the ticks of its clock (60,000 a second).
-        rate = min(rate, stream.guessed_rate)
+    fps = stream.average_rate or stream.guessed_rate
+    if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
+        # For DV, libavformat reports the clock frequency (60,000 Hz) as the average frame rate.
+        fps = min(fps, stream.guessed_rate)
     declared = stream.frames
-    if declared and rate and stream.duration and stream.time_base and not is_avi(head):
-        # An edit list may leave frames out on purpose; the stream's duration then is the shorter of the two.
-        declared = min(declared, int(stream.duration * stream.time_base * rate + 0.5))
+    if declared and fps and stream.duration and stream.time_base and not is_avi(head):
+        # An edit list may drop frames on purpose, in which case the duration implies fewer frames.
+        declared = min(declared, int(stream.duration * stream.time_base * fps + 0.5))
     num_frames = num_packets = frame_end = 0
     height = width = None
     problem = gap = ""
     last_end = 0.0
     first_time = time = None
-    passing = False
-    # ffmpeg takes jumps out of the clocks of such formats (MPEG transport streams), and gives no frame for them.
-    keeps_time = not container.format.flags & cast("int", av.format.Flags.ts_discont.value)
+    transient = False
+    # ffmpeg removes timestamp discontinuities in these formats (MPEG-TS) instead of filling them with frames.
+    continuous_clock = not container.format.flags & cast("int", av.format.Flags.ts_discont.value)
     try:
         for packet in container.demux():
             if packet.pts is not None and packet.time_base:
@@ -285,7 +286,7 @@ def _decode(
             try:
                 frames = cast("list[av.VideoFrame]", packet.decode())
             except av.FFmpegError as error:
-                passing |= is_passing(error, path)
+                transient |= is_passing(error, path)
                 problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
                 continue
             for frame in frames:
@@ -295,7 +296,7 @@ def _decode(
                     height, width = frame.height, frame.width
                     if round(frame.rotation) % 180:
                         height, width = width, height
-                if frame.time is not None and keeps_time:
+                if frame.time is not None and continuous_clock:
                     gap = gap or clock_gap(frame.time - (frame.time if time is None else time), num_frames)
                     time = frame.time
                     first_time = time if first_time is None else first_time
@@ -303,40 +304,40 @@ def _decode(
             if num_frames and not decode:
                 break
     except av.FFmpegError as error:
-        passing |= is_passing(error, path)
+        transient |= is_passing(error, path)
         problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
     if not num_frames:
         detail = problem.partition(": ")[2] or "no frame could be decoded"
-        return Probe(content_digest=digest, problem=f"undecodable: {detail}", passing=passing)
+        return Probe(content_digest=digest, problem=f"undecodable: {detail}", passing=transient)
     if decode:
-        # The header of an AVI counts chunks, also those that hold no picture of their own.
+        # An AVI header counts chunks, including the empty ones for repeated frames.
         stored = num_packets + avi_repeats(path, stream.index) if is_avi(head) else num_frames
-        cut = _truncation(container, size, path, head, num_frames, stored, declared, last_end, float(rate or 0))
-        # A truncated file also has a damaged last packet; the truncation is the cause.
-        if not cut and ends_early(path, size, container.format.name, frame_end):
-            cut = f"truncated: the file's end is missing, after {num_frames} frames"
-        problem = cut or problem or gap
+        truncation = _truncation(container, size, path, head, num_frames, stored, declared, last_end, float(fps or 0))
+        # Truncation also corrupts the last packet, so report it first as the root cause.
+        if not truncation and ends_early(path, size, container.format.name, frame_end):
+            truncation = f"truncated: the file's end is missing, after {num_frames} frames"
+        problem = truncation or problem or gap
     seconds = container.duration / av.time_base if container.duration else None
-    lasts = 0.0 if first_time is None or time is None else time - first_time
-    if decode and rate and not stream.average_rate and num_frames > 1 and (lasts or seconds):
-        # Browsers record WebM without a rate, and libavformat guesses the ticks of its clock (1,000 a second).
-        counted = (num_frames - 1) / lasts if lasts else num_frames / (seconds or 1)
-        rate = rate if rate < 2 * counted else Fraction(counted).limit_denominator(1000)
-    if decode and rate:
-        seconds = num_frames / float(rate)
-        if lasts > 0:
-            # Of a variable rate Matroska and FLV state the highest, by which the film would be shorter.
-            seconds = round(lasts + 1 / float(rate), 2)
+    span = 0.0 if first_time is None or time is None else time - first_time
+    if decode and fps and not stream.average_rate and num_frames > 1 and (span or seconds):
+        # Browser-recorded WebM has no frame rate, so libavformat guesses the clock frequency (1,000 Hz).
+        measured_fps = (num_frames - 1) / span if span else num_frames / (seconds or 1)
+        fps = fps if fps < 2 * measured_fps else Fraction(measured_fps).limit_denominator(1000)
+    if decode and fps:
+        seconds = num_frames / float(fps)
+        if span > 0:
+            # For variable frame rates, Matroska and FLV declare the maximum, which underestimates the duration.
+            seconds = round(span + 1 / float(fps), 2)
     return Probe(
         num_frames=num_frames if decode else None,
-        fps=float(rate) if rate else None,
+        fps=float(fps) if fps else None,
         height=height,
         width=width,
         content_digest=digest,
         problem=problem,
         usable=True,
         stream=film,
-        passing=passing,
+        passing=transient,
         seconds=seconds,
         sampled_digest=content_digest(path, size, whole=False) if decode else "",
         late=0.0 if first_time is None else _late(first_time - (container.start_time or 0) / av.time_base),
@@ -358,12 +359,11 @@ def _truncation(
     last_end: float,
     rate: float,
 ) -> str:
-    """The reason if much less was decoded than the container declares, else an empty string.
+    """Return the rejection reason if much less was decoded than the container declares, otherwise "".
 
-    One frame less than declared comes from a damaged packet or from rounding and is not a truncation. Containers
-    without a frame count declare a duration. It covers all their streams, and ``last_end`` is the end of the last
-    packet of any stream. So in those that write it, the two agree to a frame or so (the last one's length is often not
-    written). Elsewhere the duration is libavformat's estimate from the file's size or rate.
+    One missing frame is attributed to rounding or a corrupt packet. Without a frame count, the declared duration is
+    compared with ``last_end``, the end time of the last packet of any stream. The tolerance is tight if the header
+    stores the duration, and loose if libavformat estimates it from the file size or bit rate.
     """
     if is_mp4(head) and mp4_boxes(path, size)[1]:
         return f"truncated: {num_frames} of {declared} frames decode" if declared else "truncated: the file ends early"

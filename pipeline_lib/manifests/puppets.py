@@ -1,4 +1,4 @@
-"""JHMDB from the dataset's own files: the official lists and a puppet mask per clip, whose extent is the box."""
+"""Importer for the original JHMDB release, with boxes derived from the puppet masks."""
 
 from pathlib import Path
 
@@ -16,12 +16,13 @@ from pipeline_lib.manifests.splits import read_hmdb51
 def read(dataset: Dataset) -> Listing:
     """Read ``annotations.boxes`` (``JHMDB-GT.pkl``), or ``annotations.masks`` with ``annotations.splits``.
 
-    ``masks`` is the folder ``puppet_mask`` with ``{class}/{video}/puppet_mask.mat`` (or ``{class}/{video}.mat``), key
-    ``part_mask``, (H, W, T). ``splits`` has the files ``{class}_test_split1.txt`` …, as HMDB51's. Some clips have fewer
-    masks than frames: frames without a mask are no keyframes. (The authors of the pickle hold the last mask instead.)
+    ``masks`` is the ``puppet_mask`` directory. It contains ``{class}/{video}/puppet_mask.mat`` or
+    ``{class}/{video}.mat``, each with a ``part_mask`` of shape (H, W, T). ``splits`` contains HMDB51-style
+    ``{class}_test_split1.txt`` files. Some clips have fewer masks than frames. Frames without a mask are not keyframes
+    here, whereas the pickle repeats the last mask.
 
     Raises:
-        UserError: a file is missing or is not in the format.
+        UserError: If a file is missing or malformed.
     """
     if dataset.annotations.get("boxes"):
         return tubes.read(dataset)
@@ -33,8 +34,8 @@ def read(dataset: Dataset) -> Listing:
     folder = annotation(dataset, "masks")
     paths, boxes, keyframes, videos = [], [], [], []
     for video in listing.videos:
-        places = [folder / video.id / "puppet_mask.mat", folder / f"{video.id}.mat"]
-        path = next((place for place in places if place.is_file()), None)
+        candidates = [folder / video.id / "puppet_mask.mat", folder / f"{video.id}.mat"]
+        path = next((candidate for candidate in candidates if candidate.is_file()), None)
         if path is None:
             videos.append(video._replace(reason="missing mask: no puppet_mask.mat of this clip"))
             continue
@@ -50,10 +51,10 @@ def read(dataset: Dataset) -> Listing:
 
 
 def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
-    """The extent of the mask in each frame, as shares of width and height; None where the mask is empty.
+    """Return the normalized bounding box (x1, y1, x2, y2) of each frame's mask, or None for an empty mask.
 
     Raises:
-        UserError: it is not a file with ``part_mask``.
+        UserError: If the file has no valid ``part_mask``.
     """
     from scipy.io import loadmat
 
@@ -62,7 +63,7 @@ def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
         if masks.ndim == 2:
             masks = masks[..., None]
         height, width, num_frames = masks.shape
-    # A damaged file can raise any error.
+    # A corrupt file can raise any exception.
     except Exception as error:
         raise UserError(
             f"{path} holds no part_mask ({type(error).__name__}: {error!s:.200}); see {DOCUMENT}."
@@ -73,6 +74,6 @@ def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
         if not len(rows):
             extents.append(None)
             continue
-        left, right, top, bottom = (int(place) for place in (columns[0], columns[-1] + 1, rows[0], rows[-1] + 1))
+        left, right, top, bottom = (int(edge) for edge in (columns[0], columns[-1] + 1, rows[0], rows[-1] + 1))
         extents.append((left / width, top / height, right / width, bottom / height))
     return extents

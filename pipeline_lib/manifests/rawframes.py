@@ -1,4 +1,4 @@
-"""Frames that people already have, perhaps with flow: a folder of images per video, as MMAction2 has them."""
+"""Importer for MMAction2-style raw frames: one image directory per video, optionally with flow."""
 
 import re
 from pathlib import Path
@@ -17,33 +17,33 @@ from pipeline_lib.manifests.schema import ListedVideo, Listing
 from pipeline_lib.manifests.tables import class_folders, named_list
 from pipeline_lib.manifests.text_files import read_lines
 
-# Folder, number of frames, and labels; a folder's name may hold blanks.
+# Directory (may contain spaces), frame count and labels.
 _LINE = re.compile(rf"(?P<folder>\S.*?)\s+(?P<total>{WHOLE_NUMBER})(?P<labels>(?:\s+{WHOLE_NUMBER})+)\s*")
 
 
 def read(dataset: Dataset) -> Listing:
-    """Read MMAction2's lists, or, where none is given, the folders ``class/video`` below each video folder.
+    """Read MMAction2 annotation files or, if there are none, scan for ``class/video`` directories.
 
-    A list has a line ``folder total_frames label`` per video, the label a number from 0 (several for several labels).
-    ``annotations.labels`` may name a file with one class a line, in the order of the numbers; without it a class is
-    called by its number. The keys ``train``, ``validation`` (or ``val``, ``test``) and ``unlabeled`` are the lists; a
-    list alone is divided. Class folders may lie in folders ``train`` and ``validation``.
+    Each line is ``folder total_frames label``, with one or more 0-based labels. ``annotations.labels`` may point to a
+    class list in index order; otherwise the indices are the class names. The keys ``train``, ``validation`` (or
+    ``val``, ``test``) and ``unlabeled`` give the subset, and a lone ``train`` file is split automatically. Class
+    directories may be nested in ``train`` and ``validation``.
 
     Raises:
-        UserError: a line has another form, or there is no video.
+        UserError: If a line is malformed or no video is found.
     """
-    lists = annotation_lists(dataset)
+    paths = annotation_lists(dataset)
     classes = class_list(dataset)
-    if not lists and classes is not None:
+    if not paths and classes is not None:
         raise UserError(
             "annotations.labels names the classes of lists; folders of classes have their own names. Remove it."
         )
-    if not lists:
+    if not paths:
         return Listing(_class_folders(dataset), {})
     videos: list[ListedVideo] = []
-    undivided: list[ListedVideo] = []
-    for key, path in lists.items():
-        subset = named_list(key, lists)
+    unassigned: list[ListedVideo] = []
+    for key, path in paths.items():
+        subset = named_list(key, paths)
         for line, text in enumerate(read_lines(path), 1):
             match = _LINE.fullmatch(text)
             if match is None:
@@ -52,8 +52,8 @@ def read(dataset: Dataset) -> Listing:
                     "format."
                 )
             video = _listed(match, classes, (subset,) * dataset.num_splits)
-            (videos if subset else undivided).append(video)
-    videos += divide(undivided, dataset.validation_fraction)
+            (videos if subset else unassigned).append(video)
+    videos += divide(unassigned, dataset.validation_fraction)
     return Listing(videos, all_sources(dataset), classes)
 
 
@@ -64,30 +64,26 @@ def _listed(match: re.Match[str], classes: list[str] | None, subsets: tuple[str,
         labels, reason = tuple(map(str, numbers)), ""
     else:
         labels = tuple(classes[number] for number in numbers if number < len(classes))
-        beyond = [number for number in numbers if number >= len(classes)]
-        reason = f"unknown label: {beyond[0]}, the list of classes has {len(classes)}" if beyond else ""
+        out_of_range = [number for number in numbers if number >= len(classes)]
+        reason = f"unknown label: {out_of_range[0]}, the list of classes has {len(classes)}" if out_of_range else ""
     return ListedVideo(folder, labels, subsets, (folder,), reason=reason, num_frames=int(match["total"]))
 
 
 def _class_folders(dataset: Dataset) -> list[ListedVideo]:
-    """The folders ``class/video`` below each video folder.
-
-    Raises:
-        UserError: there is none.
-    """
+    """List the ``class/video`` directories under each video root."""
     videos: list[ListedVideo] = []
-    undivided: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
-            for place in sorted(
+            for video_dir in sorted(
                 child for child in folder.iterdir() if child.is_dir() and not child.name.startswith(".")
             ):
-                name = str(place.relative_to(root))
+                name = str(video_dir.relative_to(root))
                 video = ListedVideo(name, (folder.name,), (subset,) * dataset.num_splits, (name,))
-                (videos if subset else undivided).append(video)
-    if not videos and not undivided:
+                (videos if subset else unassigned).append(video)
+    if not videos and not unassigned:
         raise UserError(
             f"no class folder with a folder of images lies in {', '.join(dataset.videos)}; looked for "
             f"class/video/img_00001.jpg. {DOCUMENT} shows the layout."
         )
-    return videos + divide(undivided, dataset.validation_fraction)
+    return videos + divide(unassigned, dataset.validation_fraction)

@@ -1,4 +1,4 @@
-"""The manifest's schema, the same for all datasets: columns, statuses, and what every row must satisfy."""
+"""The manifest schema shared by all datasets: columns, statuses and row invariants."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -14,18 +14,24 @@ ACCEPTED = "accepted"
 REJECTED = "rejected"
 MISSING = "missing"
 UNLABELED = "unlabeled"
-"""A list whose labels are not public, such as a test list; its videos are predicted, not judged."""
+"""Subset without public labels, such as a test set. It gets predictions but no metrics."""
 SUBSETS = ("train", "validation", UNLABELED, "")
 
 
 class ListedVideo(NamedTuple):
-    """A video as an annotation file lists it, before anything is looked for on disk.
+    """A video as given in the annotations, before it is matched to a file.
 
-    ``subsets`` has one entry per split (``train``, ``validation``, ``unlabeled`` or empty). ``names`` are the possible
-    names of its file, in order of preference: a path relative to one of the video folders, or a bare name without
-    ending. ``start`` and ``end`` are seconds in the source; ``trim`` says that the file on disk is the whole source, of
-    which the video is only this interval. ``reason`` is empty, or says why the video is unusable even if its file
-    exists. ``num_frames``: images of a folder, if the list counts them.
+    Attributes:
+        id: Video ID.
+        labels: Class names.
+        subsets: Subset in each split: ``train``, ``validation``, ``unlabeled`` or empty.
+        names: Candidate file names in order of preference: paths relative to a video root, or bare stems.
+        start: Start time in the source video, in seconds.
+        end: End time in the source video, in seconds.
+        group: Source shared with related videos, or empty.
+        reason: Why the video is unusable even if its file exists, or empty.
+        trim: Whether the file is the whole source, to be trimmed to ``start`` and ``end``.
+        num_frames: Number of images in a frame directory, if annotated.
     """
 
     id: str
@@ -41,12 +47,12 @@ class ListedVideo(NamedTuple):
 
 
 class Box(NamedTuple):
-    """One annotated box of an action detection dataset: a person, or an object, who does something at a keyframe.
+    """An annotated box with one action label at a keyframe.
 
-    ``time`` names the keyframe as the annotations do: seconds in the source video (AVA, ``boxes``) or the number of the
-    frame, from 0 (JHMDB, UCF101-24). The corners are shares of the frame's width and height, in [0, 1], and continuous:
-    a box of one pixel is one pixel wide. ``label`` is empty for somebody who does nothing that has a class. Somebody
-    with several labels has a row for each, with the same ``person``; −1 where nobody says who it is.
+    ``time`` follows the annotations: seconds in the source video (AVA, ``boxes``) or a 0-based frame index (JHMDB,
+    UCF101-24). Coordinates are continuous and normalized to [0, 1], so x2 − x1 is the width. ``label`` is empty for an
+    actor who performs none of the actions. An actor with several labels has one row per label, all with the same
+    ``person``, which is −1 if unknown.
     """
 
     id: str
@@ -60,7 +66,7 @@ class Box(NamedTuple):
 
 
 class Keyframe(NamedTuple):
-    """A frame at which actions are annotated; ``time`` as in ``Box``, ``status`` one of ``KEYFRAME_STATUSES``."""
+    """An annotated frame. ``time`` is as in ``Box``, and ``status`` is one of ``KEYFRAME_STATUSES``."""
 
     id: str
     time: float
@@ -69,12 +75,16 @@ class Keyframe(NamedTuple):
 
 @dataclass
 class Listing:
-    """What an importer found in the annotation files.
+    """Output of an importer.
 
-    ``sources`` are the files that were read, by the names under which the manifest records them. ``classes`` is the
-    official list of classes, or None if there is none: the classes are then those that occur. ``skipped`` counts files
-    in the video folders that are listed as no video, by what is unusual about them. ``keyframes`` are those without a
-    box; the others follow from ``boxes``. ``counts_frames`` says that their ``time`` is the number of a frame.
+    Attributes:
+        videos: The annotated videos.
+        sources: Annotation files that were read, by provenance name.
+        classes: Official class list, or None to use the labels that occur.
+        boxes: Annotated boxes.
+        keyframes: Keyframes in addition to those implied by ``boxes``.
+        counts_frames: Whether ``time`` is a frame index instead of seconds.
+        skipped: Number of ignored files in the video directories, by reason.
     """
 
     videos: list[ListedVideo]
@@ -87,16 +97,16 @@ class Listing:
 
 
 def subset_columns(num_splits: int) -> list[str]:
-    """Names of the columns that hold each split's list of a video: ``subset_1``, ``subset_2`` and so on."""
+    """Return the names of the per-split subset columns: ``subset_1``, ``subset_2`` and so on."""
     return [f"subset_{split}" for split in range(1, num_splits + 1)]
 
 
 def manifest_schema(num_splits: int) -> pa.Schema:
-    """The Parquet schema of ``manifest.parquet``.
+    """Return the schema of ``manifest.parquet``.
 
-    ``start`` and ``end`` are seconds in the source video; ``height`` and ``width`` are pixels as displayed (after
-    rotation flags); ``fps`` is the file's own rate; ``content_digest`` identifies the bytes (empty where
-    nothing was probed); ``shard`` is the name of the packed shard that holds the video.
+    ``start`` and ``end`` are seconds in the source video. ``height`` and ``width`` are the display size in pixels,
+    after rotation. ``fps`` is the native frame rate. ``content_digest`` is empty if the file was not probed. ``shard``
+    names the shard that holds the video.
     """
     return pa.schema(
         [
@@ -122,25 +132,25 @@ def manifest_schema(num_splits: int) -> pa.Schema:
 def reject_unusable(
     videos: Sequence[ListedVideo], num_splits: int, classes: Sequence[str] | None, needs_label: bool = True
 ) -> list[ListedVideo]:
-    """Mark duplicate videos and unknown labels, so that each id is unique and each label known.
+    """Set ``reason`` on duplicate videos and videos with unknown labels, and make all IDs unique.
 
-    The first of several rows with one id stays. Each later one gets ``#2``, ``#3`` … behind its id and the reason
-    ``duplicate video``. Another interval of the same source has another id: it is another video.
+    The first video with an ID is kept. Later ones get the suffix ``#2``, ``#3``, … and the reason ``duplicate video``.
+    Different segments of one source have different IDs and are not duplicates.
 
     Args:
-        videos: as the importer gave them.
-        num_splits: how many subsets each video must have.
-        classes: the official classes; None accepts every label.
-        needs_label: false for a detection dataset, where a film in which nothing happens is of use.
+        videos: Output of the importer.
+        num_splits: Required length of each video's ``subsets``.
+        classes: Official class list, or None to accept any label.
+        needs_label: Reject videos without labels. False for detection, where they serve as negatives.
 
     Raises:
-        UserError: a video has no id, an unknown subset, or the wrong number of splits.
+        UserError: If a video has no ID, an unknown subset or the wrong number of splits.
     """
     known = None if classes is None else frozenset(classes)
     first: dict[str, ListedVideo] = {}
-    # A listed id may itself end in #2.
+    # An annotated ID may itself end in #2.
     taken = {video.id for video in videos}
-    again: Counter[str] = Counter()
+    repeats: Counter[str] = Counter()
     result: list[ListedVideo] = []
     for video in videos:
         if not video.id:
@@ -152,13 +162,13 @@ def reject_unusable(
                 "Set num_splits and the annotation lists as docs/manifests.md says."
             )
         if video.id in first:
-            again[video.id] += 1
-            while f"{video.id}#{again[video.id] + 1}" in taken:
-                again[video.id] += 1
+            repeats[video.id] += 1
+            while f"{video.id}#{repeats[video.id] + 1}" in taken:
+                repeats[video.id] += 1
             earlier = first[video.id]
-            where = "/".join(subset for subset in earlier.subsets if subset) or "no list"
-            note = f"duplicate video: listed before in {where} as {', '.join(earlier.labels)}"
-            result.append(video._replace(id=f"{video.id}#{again[video.id] + 1}", reason=note))
+            subset_names = "/".join(subset for subset in earlier.subsets if subset) or "no list"
+            reason = f"duplicate video: listed before in {subset_names} as {', '.join(earlier.labels)}"
+            result.append(video._replace(id=f"{video.id}#{repeats[video.id] + 1}", reason=reason))
             continue
         first[video.id] = video
         if not video.reason:

@@ -1,4 +1,4 @@
-"""Something-Something v1 (folders of frames, CSV) and v2 (webm, JSON)."""
+"""Importers for Something-Something v1 (frame directories, CSV) and v2 (WebM, JSON)."""
 
 import csv
 from collections.abc import Iterable
@@ -20,13 +20,14 @@ def _unlabeled(ids: Iterable[str]) -> list[ListedVideo]:
 
 
 def read_v1(dataset: Dataset) -> Listing:
-    """Read ``something-something-v1-{train,validation}.csv``: an id, a semicolon, the label.
+    """Read ``something-something-v1-{train,validation}.csv``, whose lines are ``id;label``.
 
-    ``annotations.labels`` may name ``something-something-v1-labels.csv``, one class a line; ``annotations.unlabeled``
-    the test list, ``something-something-v1-test.csv``, one id a line. A video is a folder of images named by its id.
+    Optionally, ``annotations.labels`` is ``something-something-v1-labels.csv`` (one class per line) and
+    ``annotations.unlabeled`` is ``something-something-v1-test.csv`` (one ID per line). Each video is an image directory
+    named by its ID.
 
     Raises:
-        UserError: a line is not ``id;label``.
+        UserError: If a line is malformed.
     """
     videos = []
     for key in _LISTS:
@@ -52,18 +53,18 @@ def _json(path: Path) -> Any:
 
 
 def read_v2(dataset: Dataset) -> Listing:
-    """Read ``something-something-v2-{train,validation}.json``: a list of id, label, template, placeholders.
+    """Read ``something-something-v2-{train,validation}.json``, whose entries have id, label, template and placeholders.
 
-    The class is the template without its brackets, which is how ``something-something-v2-labels.json``
-    (``annotations.labels``, optional) spells it; the label holds the objects' own names. ``annotations.unlabeled`` may
-    name the test list, ``something-something-v2-test.json``, whose entries have an id alone.
+    The class is the template without brackets, as in ``something-something-v2-labels.json`` (the optional
+    ``annotations.labels``). The label field is not used because it names the specific objects.
+    ``annotations.unlabeled`` may be ``something-something-v2-test.json``, whose entries have only an ID.
 
     Raises:
-        UserError: the JSON has another form.
+        UserError: If the JSON is malformed.
     """
     videos = []
-    lists = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
-    for key in lists:
+    subsets = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
+    for key in subsets:
         path = annotation(dataset, key)
         try:
             if key == UNLABELED:

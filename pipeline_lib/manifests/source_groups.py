@@ -1,7 +1,6 @@
-"""Which videos are of one source (a film, a person, a round of recording), recognized from their names.
+"""Inference of source groups (same original video, subject or session) from file names.
 
-Clips of one source look alike. With some of them in training and others in validation a network is judged on what it
-has seen, so a source goes to one list as a whole.
+Clips from one source are correlated, so splitting a source between train and validation leaks data.
 """
 
 from collections import defaultdict
@@ -11,17 +10,17 @@ from typing import NamedTuple
 from pipeline_lib.manifests.schema import ListedVideo
 from pipeline_lib.manifests.tables import group_of
 
-# What cameras and programs begin every name with: it tells no film from another.
+# Generic prefixes from cameras and editors, which do not identify a source.
 _ANY_FILM = "img|image|mvi|dsc[nf]?|vid|video|mov|movie|pxl|gopr|gx|gh|dji|clip|film|rec|recording"
 
 
 class Rule(NamedTuple):
-    """A way to name sources.
+    """A naming convention that identifies sources.
 
     Attributes:
-        pattern: ``group_pattern`` of a dataset.
-        about: what it takes for a source, as the end of a sentence.
-        is_shared: whether a source holds videos of several classes; only then the names say that it is one.
+        pattern: Value for the dataset's ``group_pattern``.
+        about: Description of what a source is, phrased to complete a sentence.
+        is_shared: Whether the rule applies only if sources span several classes.
     """
 
     pattern: str
@@ -55,11 +54,11 @@ _LEAST_MATCHED = 0.9
 
 
 def sources_of(videos: Sequence[ListedVideo], pattern: str) -> dict[str, set[tuple[str, ...]]]:
-    """The classes of each source that a pattern finds; a video that it does not match is a source of its own."""
-    found: dict[str, set[tuple[str, ...]]] = defaultdict(set)
+    """Map each source matched by ``pattern`` to its classes. An unmatched video is its own source."""
+    classes_by_source: dict[str, set[tuple[str, ...]]] = defaultdict(set)
     for video in videos:
-        found[group_of(video.id, pattern) or video.id].add(video.labels)
-    return found
+        classes_by_source[group_of(video.id, pattern) or video.id].add(video.labels)
+    return classes_by_source
 
 
 def _fits(videos: Sequence[ListedVideo], rule: Rule) -> bool:
@@ -68,17 +67,17 @@ def _fits(videos: Sequence[ListedVideo], rule: Rule) -> bool:
     if matched < _LEAST_MATCHED * len(videos) or len(sources) == len(videos):
         return False
     classes = {video.labels for video in videos}
-    # Both lists need a source of each class.
-    if any(sum(labels in held for held in sources.values()) < 2 for labels in classes):
+    # Each class needs one source for training and one for validation.
+    if any(sum(labels in source_classes for source_classes in sources.values()) < 2 for labels in classes):
         return False
-    shared = sum(len(held) > 1 for held in sources.values())
+    shared = sum(len(source_classes) > 1 for source_classes in sources.values())
     return not rule.is_shared or shared >= len(sources) / 2
 
 
 def recognized(videos: Sequence[ListedVideo]) -> Rule | None:
-    """The first rule by which the videos' names tell their sources; None if none does.
+    """Return the first rule that identifies the videos' sources, or None.
 
-    A rule fits if it matches nine of ten names, if some source has several videos, and if each class has two sources or
-    more. Numbers alone are taken for sources only if half of them occur in several classes.
+    A rule applies if it matches 90% of the names, some source has several videos, and each class has at least two
+    sources. Bare numbers count as sources only if at least half of them occur in several classes.
     """
     return next((rule for rule in RULES if _fits(videos, rule)), None)

@@ -1,4 +1,4 @@
-"""UCF101 and HMDB51: the official files of their three splits."""
+"""Importers for the three official splits of UCF101 and HMDB51."""
 
 import re
 from collections.abc import Iterator
@@ -12,23 +12,23 @@ from pipeline_lib.manifests.schema import ListedVideo, Listing
 from pipeline_lib.manifests.text_files import read_text
 
 _UCF101_GROUP = re.compile(r"_g(\d+)_c\d+$")
-# HMDB51's flag: 1 is training, 2 is testing, 0 is unused in that split (the readme of its split files).
+# From the readme of HMDB51's splits: 1 is train, 2 is test, 0 is unused in that split.
 _HMDB51_FLAGS = {"0": "", "1": "train", "2": "validation"}
 
 
 def official_group(label: str, name: str) -> str:
-    """The group of a clip of UCF101 or HMDB51, or of their parts with boxes; empty if its name tells none.
+    """Return the source group of a UCF101 or HMDB51 clip (also UCF101-24 and JHMDB), or "" if it has none.
 
-    Clips of one class from one film look alike, and the official splits never divide them.
+    Clips of one class from the same video are correlated, and the official splits keep them together.
 
     Args:
-        label: the clip's class.
-        name: of its file, without the ending: ``v_Class_g01_c01``, or ``FILM_class_u_cm_np1_fr_med_0``.
+        label: Class of the clip.
+        name: File stem, e.g. ``v_Class_g01_c01`` or ``TITLE_class_u_cm_np1_fr_med_0``.
     """
-    if found := _UCF101_GROUP.search(name):
-        return f"{label}_g{found[1]}"
-    film = name.rpartition(f"_{label}_")[0]
-    return f"{label}/{film}" if film else ""
+    if match := _UCF101_GROUP.search(name):
+        return f"{label}_g{match[1]}"
+    title = name.rpartition(f"_{label}_")[0]
+    return f"{label}/{title}" if title else ""
 
 
 def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
@@ -42,17 +42,17 @@ def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
 
 
 class Lists(NamedTuple):
-    """The official lists of UCF101: the files, and each video's list in each split, by its name with ending."""
+    """UCF101's split files, and each video's subset in each split, keyed by ``Class/file.avi``."""
 
     paths: list[Path]
     subsets: dict[str, list[str]]
 
 
 def read_ucf101_lists(folder: Path, num_splits: int) -> Lists:
-    """Read ``trainlist0{s}.txt`` and ``testlist0{s}.txt``; the test lists become ``validation``.
+    """Read ``trainlist0{s}.txt`` and ``testlist0{s}.txt``. The test sets become ``validation``.
 
     Raises:
-        UserError: a file is missing or a line is not ``Class/v_Class_g01_c01.avi [number]``.
+        UserError: If a file is missing or a line is not ``Class/v_Class_g01_c01.avi [number]``.
     """
     paths = []
     subsets: dict[str, list[str]] = {}
@@ -72,12 +72,12 @@ def read_ucf101_lists(folder: Path, num_splits: int) -> Lists:
 
 
 def read_ucf101(dataset: Dataset) -> Listing:
-    """Read ``classInd.txt`` and the lists of UCF101's action recognition task (``read_ucf101_lists``).
+    """Read ``classInd.txt`` and the splits of UCF101's action recognition task.
 
-    Videos may lie in class folders or flat, with any ending.
+    Videos may be in class directories or in a flat directory, with any video suffix.
 
     Raises:
-        UserError: a file is missing or a line is not in the format.
+        UserError: If a file is missing or malformed.
     """
     folder = annotation(dataset, "splits")
     classes = []
@@ -89,20 +89,20 @@ def read_ucf101(dataset: Dataset) -> Listing:
     paths, subsets = read_ucf101_lists(folder, dataset.num_splits)
     paths = [folder / "classInd.txt", *paths]
     videos = []
-    for name, lists in sorted(subsets.items()):
+    for name, membership in sorted(subsets.items()):
         label, _, file = name.partition("/")
         stem = file.rsplit(".", 1)[0]
-        videos.append(ListedVideo(stem, (label,), tuple(lists), (name, stem), group=official_group(label, stem)))
+        videos.append(ListedVideo(stem, (label,), tuple(membership), (name, stem), group=official_group(label, stem)))
     return Listing(videos, named_sources(paths), classes)
 
 
 def read_hmdb51(dataset: Dataset) -> Listing:
-    """Read ``{class}_test_split{s}.txt``: a file name and the flag 0 (unused), 1 (training) or 2 (testing) a line.
+    """Read ``{class}_test_split{s}.txt``, whose lines are a file name and 0 (unused), 1 (train) or 2 (test).
 
-    Some editions use a file name in several classes, so the class is part of a video's id.
+    Video IDs include the class because some releases reuse file names across classes.
 
     Raises:
-        UserError: there is no such file, a split is missing for a class, or a flag is not 0, 1 or 2.
+        UserError: If a split file is missing or malformed.
     """
     folder = annotation(dataset, "splits")
     paths = []
@@ -120,7 +120,9 @@ def read_hmdb51(dataset: Dataset) -> Listing:
                     raise UserError(f"{path}:{number}: {line!r:.200} is not 'video.avi' and a flag 0, 1 or 2.")
                 subsets.setdefault((label, parts[0]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[parts[1]]
     videos = []
-    for (label, file), lists in sorted(subsets.items()):
+    for (label, file), membership in sorted(subsets.items()):
         stem, names = file.rsplit(".", 1)[0], (f"{label}/{file}", file)
-        videos.append(ListedVideo(f"{label}/{stem}", (label,), tuple(lists), names, group=official_group(label, stem)))
+        videos.append(
+            ListedVideo(f"{label}/{stem}", (label,), tuple(membership), names, group=official_group(label, stem))
+        )
     return Listing(videos, named_sources(paths), classes)

@@ -1,4 +1,4 @@
-"""Sports-1M: lists of URLs with one or several labels each."""
+"""Importer for Sports-1M, whose annotations are URLs with one or more labels."""
 
 import re
 
@@ -12,13 +12,13 @@ _LINE = re.compile(rf"^\S*[?&/](?:v=|v/)?([\w-]{{11}})\S*\s+({WHOLE_NUMBER}(?:\s
 
 
 def read(dataset: Dataset) -> Listing:
-    """Read ``train_partition.txt`` and ``test_partition.txt``: a URL, a space, label numbers with commas between.
+    """Read ``train_partition.txt`` and ``test_partition.txt``, whose lines are a URL and comma-separated labels.
 
-    ``annotations.labels`` may name ``labels.txt``, one class a line, counted from 0; without it the numbers are the
-    classes. Files are named by the YouTube id.
+    ``annotations.labels`` may point to ``labels.txt``, which names the 0-based label indices; otherwise the indices are
+    the class names. Video files are named by YouTube ID.
 
     Raises:
-        UserError: a line has another form, or a number lies beyond the list of classes.
+        UserError: If a line is malformed or a label is out of range.
     """
     classes = class_list(dataset)
     videos = []
@@ -27,12 +27,12 @@ def read(dataset: Dataset) -> Listing:
         for line, text in enumerate(read_text(path).splitlines(), 1):
             if not text.strip():
                 continue
-            found = _LINE.match(text.strip())
-            if found is None:
+            match = _LINE.match(text.strip())
+            if match is None:
                 raise UserError(f"{path}:{line}: {text!r:.200} is not a YouTube URL and label numbers; see {DOCUMENT}.")
-            numbers = [int(word) for word in found[2].split(",")]
+            numbers = [int(word) for word in match[2].split(",")]
             if classes is not None and max(numbers) >= len(classes):
                 raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
             labels = tuple(str(number) if classes is None else classes[number] for number in numbers)
-            videos.append(ListedVideo(found[1], labels, (key,), (found[1],)))
+            videos.append(ListedVideo(match[1], labels, (key,), (match[1],)))
     return Listing(videos, all_sources(dataset), classes)

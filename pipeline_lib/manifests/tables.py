@@ -1,4 +1,4 @@
-"""The two formats for a user's own videos: a CSV with path and label, or a folder per class."""
+"""Importers for custom datasets: a CSV of paths and labels, or one directory per class."""
 
 import os
 import re
@@ -24,31 +24,23 @@ from pipeline_lib.manifests.schema import UNLABELED, ListedVideo, Listing, subse
 
 LIST_NAMES = SUBSET_NAMES | dict.fromkeys(("test", "testing", "eval", "evaluation", "dev"), "validation")
 LIST_NAMES |= {UNLABELED: UNLABELED, "": ""}
-"""What a key, a column or a folder calls a list → how it is called here."""
+"""Maps the subset names accepted in keys, columns and directories to their canonical names."""
 _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
-"""``1:02:03.5`` or ``62:03.5``."""
+"""Matches ``1:02:03.5`` or ``62:03.5``."""
 
 
 def group_of(id: str, pattern: str | None) -> str:
-    """The source of a video by its id: what the groups of a pattern match in it; empty where it does not match.
-
-    Args:
-        id: of the video.
-        pattern: ``group_pattern`` of the dataset.
-    """
-    found = re.search(pattern, id) if pattern is not None else None
-    return "/".join(part for part in found.groups() if part) if found is not None else ""
+    """Return the capture groups of ``pattern`` in a video ID, joined by ``/``, or "" if it does not match."""
+    match = re.search(pattern, id) if pattern is not None else None
+    return "/".join(part for part in match.groups() if part) if match is not None else ""
 
 
 def named_list(key: str, keys: Collection[str]) -> str:
-    """The list that a key of ``annotations`` names; empty where the videos are divided here.
-
-    Args:
-        key: of a file.
-        keys: of all files.
+    """Return the subset for ``key``, one of the ``keys`` of ``annotations``, or "" to split its videos automatically.
 
     Raises:
-        UserError: other keys name lists, and this one does not: its videos would be divided, held-out ones too.
+        UserError: If other keys name subsets but this one does not. Splitting it could put held-out videos into the
+            training subset.
     """
     if len(keys) == 1 and key == "train":
         return ""
@@ -69,7 +61,7 @@ def _subset(text: str, path: Path, line: int, column: str) -> str:
 
 
 def _seconds(text: str, path: Path, line: int, column: str) -> float:
-    """A time in a file, seconds: a number, or hours, minutes and seconds as players show them."""
+    """Parse a time in seconds, given as a number or as ``[hours:]minutes:seconds``."""
     clock = _CLOCK.fullmatch(text)
     if clock is None:
         return number(text, path, line, column)
@@ -77,7 +69,7 @@ def _seconds(text: str, path: Path, line: int, column: str) -> float:
 
 
 def _interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:
-    """Start and end of the video within its file, seconds; both None if the video is the whole file."""
+    """Return the segment's start and end in seconds, or ``(None, None)`` for the whole file."""
     texts = {column: row[column] for column in ("start", "end") if row.get(column)}
     if not texts:
         return None, None
@@ -90,23 +82,21 @@ def _interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None,
 
 
 def read_table(dataset: Dataset) -> Listing:
-    """Read CSVs with the columns ``path`` and ``label``.
+    """Read CSVs with the columns ``path`` and ``label`` (``|``-separated for multiple labels).
 
-    ``label`` may hold several labels with ``|`` between them. Optional columns: ``subset`` (or ``split``) for one
-    split, ``subset_1`` … for several, ``group`` (videos of one source), ``start`` and ``end`` (seconds: the video is
-    only this part of the file; another part is another video). Without a column of subsets a video belongs to the list
-    that the key of its CSV names (``train``, ``validation`` or ``unlabeled``). Without both, a share of each class
-    becomes validation. ``annotations.labels`` may name a file with one class a line; a label that is not in it is
-    unknown.
+    Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
+    source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
+    the subset is the CSV's key in ``annotations`` (``train``, ``validation`` or ``unlabeled``). If neither gives one, a
+    fraction of each class is held out. If ``annotations.labels`` points to a class list, other labels are unknown.
 
     Raises:
-        UserError: a column is missing or a value is not allowed.
+        UserError: If a column is missing or a value is invalid.
     """
     videos: list[ListedVideo] = []
-    undivided: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
     columns = subset_columns(dataset.num_splits)
-    lists = annotation_lists(dataset)
-    for key, path in lists.items():
+    csv_paths = annotation_lists(dataset)
+    for key, path in csv_paths.items():
         for line, row in sniff_rows(path, ("path", "label")):
             if not row["path"]:
                 raise UserError(f"{path}:{line}: path is empty.")
@@ -119,53 +109,52 @@ def read_table(dataset: Dataset) -> Listing:
             elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
                 column = "subset" if "subset" in row else "split"
                 subsets = (_subset(row[column], path, line, column),)
-            elif named := named_list(key, lists):
-                subsets = (named,) * dataset.num_splits
-            elif given := [column for column in ("subset", "split", *columns) if column in row]:
+            elif key_subset := named_list(key, csv_paths):
+                subsets = (key_subset,) * dataset.num_splits
+            elif present := [column for column in ("subset", "split", *columns) if column in row]:
                 raise UserError(
-                    f"{path}: the column {given[0]} does not give the lists of {dataset.num_splits} splits "
+                    f"{path}: the column {present[0]} does not give the lists of {dataset.num_splits} splits "
                     f"(num_splits). Name {columns[0]} … {columns[-1]}, set num_splits: 1, or take the column away: "
                     "then the videos are divided into folds."
                 )
             id, trim = split_ending(row["path"])[0], start is not None
             group = row.get("group") or group_of(id, dataset.group_pattern)
             if trim:
-                # Parts of one file look alike, and like the whole file, whose source is its id.
+                # Keep all segments of a file in one group with the whole file, whose source is its ID.
                 group = group or id
                 id = f"{id}_{start:.2f}_{end:.2f}"
-            lists_of = subsets or ("",) * dataset.num_splits
-            video = ListedVideo(id, labels, lists_of, names, start, end, group, trim=trim)
-            (videos if subsets else undivided).append(video)
-    videos += divide(undivided, dataset.validation_fraction)
+            membership = subsets or ("",) * dataset.num_splits
+            video = ListedVideo(id, labels, membership, names, start, end, group, trim=trim)
+            (videos if subsets else unassigned).append(video)
+    videos += divide(unassigned, dataset.validation_fraction)
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
 def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
-    """The class folders below a folder of videos, and the list that each belongs to (empty if none is named).
+    """Yield each class directory under ``root`` with its subset, or with "" if there are no subset directories.
 
-    Where it holds ``train`` and ``validation`` (or ``val``, ``test``) with class folders inside, those are the lists.
+    Subset directories are named ``train`` and ``validation`` (or ``val``, ``test``) and contain the class directories.
     """
     children = sorted(child for child in root.iterdir() if child.is_dir() and not is_hidden(child.name))
-    lists = [
+    subset_dirs = [
         child for child in children if child.name.lower() in LIST_NAMES and any(c.is_dir() for c in child.iterdir())
     ]
-    for parent, subset in [(child, LIST_NAMES[child.name.lower()]) for child in lists] or [(root, "")]:
+    for parent, subset in [(child, LIST_NAMES[child.name.lower()]) for child in subset_dirs] or [(root, "")]:
         for folder in sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name)):
             yield folder, subset
 
 
 def read_folder(dataset: Dataset) -> Listing:
-    """List ``class/video.ext`` below each video folder.
+    """List the ``class/video.ext`` files under each video root.
 
-    Where a video folder holds ``train`` and ``validation`` (or ``val``, ``test``) with the class folders inside, those
-    are the lists; otherwise a share of each class becomes validation. Other files are counted as skipped: videos in
-    deeper folders or beside the class folders, and unknown endings.
+    If a root has ``train`` and ``validation`` (or ``val``, ``test``) directories, they define the subsets. Otherwise a
+    fraction of each class is held out. Files at other depths or with unknown suffixes are counted as skipped.
 
     Raises:
-        UserError: no class folder with a video is found.
+        UserError: If no class directory contains a video.
     """
     videos: list[ListedVideo] = []
-    undivided: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
     names: dict[str, str] = {}
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
@@ -174,25 +163,25 @@ def read_folder(dataset: Dataset) -> Listing:
                     continue
                 name = str(file.relative_to(root))
                 id = stem = split_ending(name)[0]
-                lists_of = (subset,) * dataset.num_splits
+                membership = (subset,) * dataset.num_splits
                 group = group_of(id, dataset.group_pattern)
                 if names.setdefault(stem, name) != name:
-                    # Two cameras number alike (IMG_0001.MOV, IMG_0001.mp4). One film twice stays in one list.
+                    # Same stem (IMG_0001.MOV, IMG_0001.mp4): group them in case they are the same video.
                     id, group = name, group or stem
-                video = ListedVideo(id, (folder.name,), lists_of, (name,), group=group)
-                (videos if subset else undivided).append(video)
-    if not videos and not undivided:
+                video = ListedVideo(id, (folder.name,), membership, (name,), group=group)
+                (videos if subset else unassigned).append(video)
+    if not videos and not unassigned:
         raise UserError(
             f"no class folder with a video lies in {', '.join(dataset.videos)}; looked for class/video with the "
             f"endings {' '.join(sorted(VIDEO_ENDINGS))}. docs/manifests.md shows the layout."
         )
-    chosen = {name for video in (*videos, *undivided) for name in video.names}
-    skipped = _skipped(dataset.videos, chosen)
-    return Listing(videos + divide(undivided, dataset.validation_fraction), {}, skipped=skipped)
+    included = {name for video in (*videos, *unassigned) for name in video.names}
+    skipped = _skipped(dataset.videos, included)
+    return Listing(videos + divide(unassigned, dataset.validation_fraction), {}, skipped=skipped)
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
-    """How many files below some folders are none of the chosen ones (names relative to their folder), and why."""
+    """Count the files under ``roots`` whose relative paths are not in ``chosen``, by reason."""
     counts: Counter[str] = Counter()
     for root in roots:
         for folder, folders, files in os.walk(root):
@@ -201,9 +190,9 @@ def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
                 name = os.path.relpath(f"{folder}/{file}", root)
                 if is_hidden(file) or name in chosen:
                     continue
-                ending = printable(split_ending(file)[1])
-                if ending in VIDEO_ENDINGS:
+                suffix = printable(split_ending(file)[1])
+                if suffix in VIDEO_ENDINGS:
                     counts["not directly in a class folder"] += 1
                 else:
-                    counts[f"ending {ending}" if ending else "no ending"] += 1
+                    counts[f"ending {suffix}" if suffix else "no ending"] += 1
     return dict(sorted(counts.items()))

@@ -1,11 +1,11 @@
-"""Text lists as editors and spreadsheets leave them: byte order marks, UTF-16, any line end, either Unicode form."""
+"""Text file reading that tolerates byte order marks, UTF-16/32, any line ending and any Unicode normal form."""
 
 import codecs
 import unicodedata
 from collections.abc import Iterator
 from pathlib import Path
 
-# UTF-32's little-endian mark begins with that of UTF-16.
+# Order matters: the UTF-32 LE mark starts with the UTF-16 LE mark.
 _MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
@@ -21,36 +21,21 @@ def _encoding(path: Path) -> str:
 
 
 def composed(text: str) -> str:
-    """Text with each accented letter as one character (Unicode's form NFC); macOS stores names in the other form."""
+    """Normalize text to Unicode NFC. macOS stores file names decomposed."""
     return text if text.isascii() else unicodedata.normalize("NFC", text)
 
 
 def read_text(path: Path) -> str:
-    r"""A whole text file, composed, with ``\n`` at each line's end.
-
-    Raises:
-        OSError: it cannot be read.
-        UnicodeDecodeError: it is not UTF-8, and has no mark of UTF-16 or UTF-32.
-    """
+    r"""Read a text file as NFC with ``\n`` line endings. It must be UTF-8, or UTF-16/32 with a byte order mark."""
     return composed(path.read_text(encoding=_encoding(path)))
 
 
 def csv_lines(path: Path) -> Iterator[str]:
-    """The lines of a text file, composed, with their ends as they are, as :mod:`csv` wants them.
-
-    Raises:
-        OSError: it cannot be read.
-        UnicodeDecodeError: it is not UTF-8, and has no mark of UTF-16 or UTF-32.
-    """
+    """Yield the lines of a text file as NFC, with the line endings untranslated as :mod:`csv` requires."""
     with open(path, encoding=_encoding(path), newline="") as file:
         yield from map(composed, file)
 
 
 def read_lines(path: Path) -> list[str]:
-    """The lines of a text file that hold anything, composed, without blanks around them.
-
-    Raises:
-        OSError: it cannot be read.
-        UnicodeDecodeError: it is not UTF-8, and has no mark of UTF-16 or UTF-32.
-    """
+    """Return the stripped, non-empty lines of a text file as NFC."""
     return [line.strip() for line in read_text(path).splitlines() if line.strip()]
