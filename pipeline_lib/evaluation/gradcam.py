@@ -1,11 +1,11 @@
-"""Grad-CAM: where in a clip a network sees what speaks for a class.
+"""Grad-CAM for video classifiers.
 
 Selvaraju et al., "Grad-CAM: Visual Explanations from Deep Networks via Gradient-based Localization" (ICCV 2017),
-equations 1 and 2: an activation's channels are summed, each weighted by the mean gradient of the class's logit, and
-negative sums are set to 0. MoDist (section 4.6, Figure 3) uses it on video, as PySlowFast does in
-``slowfast/visualization/gradcam_utils.py``: the mean is over space alone, so that each time step has its own weights.
-``over="space_time"`` takes it over time too, as captum and pytorch-grad-cam do. Where the classifier is a mean over the
-activation and a linear layer, the two are equal.
+equations 1 and 2: the map is the ReLU of the sum of a layer's channels, each weighted by the mean gradient of the class
+logit. By default gradients are averaged over space only, giving each time step its own weights, as in MoDist (section
+4.6, Figure 3) and PySlowFast's ``slowfast/visualization/gradcam_utils.py``. ``over="space_time"`` also averages over
+time, as Captum and pytorch-grad-cam do. The two are equal if the layer is followed only by global average pooling and a
+linear classifier.
 """
 
 from collections.abc import Sequence
@@ -32,44 +32,45 @@ from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.outputs import video_outputs
 
 LEAST_SIDE = 4
-"""The endpoint that is taken by default has at least so many positions along height and width, if one has."""
+"""Minimum feature map height and width of the default layer, if any layer is that large."""
 
 
 def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, label: int, over: Over) -> Tensor | None:
-    """The map of a class at an endpoint, in the endpoint's resolution.
+    """Compute the Grad-CAM map of a class at the resolution of a layer.
 
     Args:
-        network: in evaluation mode; its weights may be frozen. Nothing is computed backwards before the endpoint.
-        clip_BCTHW: float clips.
-        endpoint: an endpoint with time and space.
-        label: number of the class.
-        over: what gradients are averaged over.
+        network: Model in eval mode. Its weights may be frozen, and backpropagation stops at ``endpoint``.
+        clip_BCTHW: Float clips of shape (B, C, T, H, W).
+        endpoint: Name of a layer with a spatiotemporal output.
+        label: Class index.
+        over: Dimensions over which gradients are averaged.
 
     Returns:
-        (B, T', H', W'), at least 0; None if the logit does not depend on the endpoint.
+        Non-negative float32 maps of shape (B, T', H', W'), or None if the logit does not depend on the layer.
     """
     leaves: list[Tensor] = []
 
     def start_here(_module: nn.Module, _inputs: Any, output: Any) -> Any:
-        # MViT's blocks give their tokens and the shape of their grid.
-        value, *others = output if isinstance(output, tuple) else (output,)
+        # MViT blocks return (tokens, grid shape).
+        value, *extras = output if isinstance(output, tuple) else (output,)
         leaves.append(value.detach().requires_grad_())
-        # The network goes on with a copy, because a later layer may write into its input.
+        # Pass on a clone, because a later layer may modify its input in place.
         copied = leaves[-1].clone()
-        return (copied, *others) if isinstance(output, tuple) else copied
+        return (copied, *extras) if isinstance(output, tuple) else copied
 
     handle = _module_of(network, endpoint).register_forward_hook(start_here)
     try:
         with torch.enable_grad():
-            found = network.forward_features(clip_BCTHW, [endpoint, LOGITS])
-            (leaf,), activation = leaves, found[endpoint]
-            # The clips of a batch do not see each other, so that the sum's gradient holds that of each.
-            (gradient,) = torch.autograd.grad(found[LOGITS][:, label].sum(), leaf, retain_graph=True, allow_unused=True)
+            features = network.forward_features(clip_BCTHW, [endpoint, LOGITS])
+            (leaf,), activation = leaves, features[endpoint]
+            # Clips in a batch are independent, so the gradient of the sum gives the per-clip gradients.
+            (gradient,) = torch.autograd.grad(
+                features[LOGITS][:, label].sum(), leaf, retain_graph=True, allow_unused=True
+            )
             if gradient is None:
                 return None
-            # An endpoint rearranges what its module gives (tokens become a grid) and may leave out a part (the class
-            # token). The same is done to the gradient: the rearrangement is linear, so it is the derivative of its own
-            # transpose.
+            # An endpoint may rearrange its module's output (tokens to a grid) and drop the class token. Apply the same
+            # linear map to the gradient, as a Jacobian-vector product computed by double backward.
             direction = torch.zeros_like(activation, requires_grad=True)
             (transposed,) = torch.autograd.grad(activation, leaf, direction, create_graph=True)
             (gradient,) = torch.autograd.grad(transposed, direction, gradient)
@@ -82,7 +83,7 @@ def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, l
 
 
 def _module_of(network: VideoNetwork, endpoint: str) -> nn.Module:
-    """The module whose output an endpoint is."""
+    """Return the module that produces ``endpoint``."""
     if isinstance(network, StagedNetwork):
         return network.stages[endpoint]
     assert isinstance(network, HookedNetwork)
@@ -90,17 +91,13 @@ def _module_of(network: VideoNetwork, endpoint: str) -> nn.Module:
 
 
 def endpoints_with_space(network: VideoNetwork, num_frames: int, side: int) -> dict[str, tuple[int, int]]:
-    """Endpoints with more than one position for clips of this size, from the pixels up, and their height and width."""
+    """Return the (height, width) of each layer whose feature map exceeds 1×1 for this clip size, shallowest first."""
     shapes = network.endpoint_shapes(None, num_frames, side)
     return {name: shape[2:] for name, shape in shapes.items() if len(shape) == 4 and max(shape[2:]) > 1}  # type: ignore[misc]
 
 
 def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side: int) -> list[str]:
-    """The endpoint that is wanted, or those that are tried in turn.
-
-    Raises:
-        UserError: it has no extent in space.
-    """
+    """Return the layers to try in order: ``wanted`` if given and valid, otherwise the deepest first."""
     spatial = endpoints_with_space(network, num_frames, side)
     if not spatial:
         raise UserError(f"no endpoint of this network has an extent in space for clips of {side}×{side} pixels.")
@@ -109,20 +106,16 @@ def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side
         return [name for name in deepest_first if min(spatial[name]) >= LEAST_SIDE] or deepest_first
     network.check_names([wanted])
     if wanted not in spatial:
-        why = "is one number per class" if wanted == LOGITS else "has one position"
+        reason = "is one number per class" if wanted == LOGITS else "has one position"
         raise UserError(
-            f"endpoint {wanted} {why} for clips of {side}×{side} pixels, so that it cannot say where the network "
+            f"endpoint {wanted} {reason} for clips of {side}×{side} pixels, so that it cannot say where the network "
             f"looks; take one of {', '.join(spatial)}."
         )
     return [wanted]
 
 
 def _label(trained: TrainedNetwork, class_name: str | None, probabilities: np.ndarray) -> int:
-    """Number of the wanted class, or of the most probable one.
-
-    Raises:
-        UserError: there is no such class.
-    """
+    """Return the index of ``class_name``, or of the top-1 class if it is None."""
     if class_name is None:
         return int(np.argmax(probabilities))
     if class_name not in trained.classes:
@@ -141,21 +134,21 @@ def grad_cam(
     over: Over = "space",
     row: int = 0,
 ) -> GradCam:
-    """Grad-CAM of one video of an index, in float32.
+    """Compute Grad-CAM for one video, in float32.
 
     Args:
-        trained: a network that was trained to tell classes.
-        index: with the video's frames, and its motion if the network sees flow.
-        protocol: which clips.
-        class_name: the class; None is the one that the network predicts.
-        endpoint: one with an extent in space; None is the deepest with at least ``LEAST_SIDE`` positions along height
-            and width on which the class depends.
-        over: what gradients are averaged over.
-        row: of the video in the index.
+        trained: A trained classifier.
+        index: Clip index with the video's frames, and its flow if the model takes flow.
+        protocol: Evaluation protocol that defines the clips.
+        class_name: Class to explain. Defaults to the top-1 prediction.
+        endpoint: Target layer. Defaults to the deepest layer that affects the logit and whose feature map has a height
+            and width of at least ``LEAST_SIDE``.
+        over: Dimensions over which gradients are averaged.
+        row: Position of the video in ``index``.
 
     Raises:
-        UserError: the network was not trained to tell classes, knows no such class or endpoint, or the endpoint has no
-            extent in space or no influence on the class.
+        UserError: If the model is not a single-stream classifier, the class or layer is unknown, or the layer has no
+            spatial extent or no effect on the logit.
     """
     specification = trained.specification
     if specification.objective.task != TASK.name:
@@ -171,7 +164,7 @@ def grad_cam(
         )
     assert isinstance(network, VideoNetwork)
     modality = specification.modality
-    # One clip at a time: with what is kept for the gradients, a batch would need much more memory than an evaluation.
+    # One clip per pass: activations saved for backward need much more memory than plain evaluation.
     clips = ProtocolClips(index, protocol, specification.recipe.sampling, [modality], [row], clips_per_pass=1)
     requests = clips.of(row)
     first = requests[0]
@@ -183,19 +176,19 @@ def grad_cam(
     def maps_at(name: str) -> Sequence[Tensor | None]:
         def forward(batch: dict[str, Tensor]) -> list[Tensor | None]:
             clip_BCTHW = batch[modality]
-            found = class_activation(network, clip_BCTHW, name, label, over)
-            if found is None:
+            cams = class_activation(network, clip_BCTHW, name, label, over)
+            if cams is None:
                 return [None] * len(clip_BCTHW)
-            # Trilinear, as PySlowFast does.
-            fine = F.interpolate(found[:, None], tuple(clip_BCTHW.shape[2:]), mode="trilinear", align_corners=False)
-            return list(fine[:, 0].cpu())
+            # Trilinear, as in PySlowFast.
+            upsampled = F.interpolate(cams[:, None], tuple(clip_BCTHW.shape[2:]), mode="trilinear", align_corners=False)
+            return list(upsampled[:, 0].cpu())
 
-        (found,) = video_outputs(clips, forward, trained.device)
-        return found.outputs
+        (cams,) = video_outputs(clips, forward, trained.device)
+        return cams.outputs
 
     for name in candidates:
         maps = maps_at(name)
-        if any(one is not None for one in maps):
+        if any(cam is not None for cam in maps):
             break
     else:
         raise UserError(
@@ -206,18 +199,18 @@ def grad_cam(
     reader = ClipReader(index, ["rgb"])
     frames = np.concatenate([reader.read([request])["rgb"].numpy() for request in requests])
     stored = index.video(row)
-    rate = stored.fps or DEFAULT_RATE
-    numbers = np.stack([request.indices(stored.num_frames) for request in requests])
+    fps = stored.fps or DEFAULT_RATE
+    frame_indices = np.stack([request.indices(stored.num_frames) for request in requests])
     if protocol.reverse:
-        numbers = numbers[:, ::-1]
+        frame_indices = frame_indices[:, ::-1]
     return GradCam(
         experiment=specification.experiment,
         endpoint=name,
         class_name=trained.classes[label],
         probability=float(probabilities[label]),
-        maps=np.stack([np.zeros(frames.shape[1:4], np.float32) if one is None else one.numpy() for one in maps]),
+        maps=np.stack([np.zeros(frames.shape[1:4], np.float32) if cam is None else cam.numpy() for cam in maps]),
         frames=frames,
-        seconds=np.where(numbers == PADDING, np.nan, numbers / rate),
-        fps=rate,
+        seconds=np.where(frame_indices == PADDING, np.nan, frame_indices / fps),
+        fps=fps,
         over=over,
     )

@@ -1,4 +1,4 @@
-"""What Grad-CAM gives, and the file in which a report finds that of a few videos. Imports no torch."""
+"""Grad-CAM results and their serialization for reports. This module does not import torch."""
 
 import base64
 from collections.abc import Mapping, Sequence
@@ -12,24 +12,24 @@ import numpy as np
 from pipeline_lib.artifacts.sealing import damage_named, read_sealed_json, write_sealed_json
 
 Over: TypeAlias = Literal["space", "space_time"]
-"""What gradients are averaged over: space gives each time step weights of its own."""
+"""Dimensions over which gradients are averaged. ``space`` gives each time step its own channel weights."""
 
 
 @dataclass(frozen=True)
 class GradCam:
-    """What speaks for a class in the clips of a video, with the frames that the network saw.
+    """Grad-CAM maps for the clips of one video, with the corresponding frames.
 
     Attributes:
-        experiment: the network's name.
-        endpoint: whose activation is weighted.
-        class_name: the class.
-        probability: of the class, the mean of the clips' softmax, in [0, 1].
-        maps: float32 (clips, T, H, W), at least 0, in the frames' resolution. Their unit is that of the logit over the
-            number of the endpoint's positions; only ratios within one network have a meaning.
-        frames: uint8 (clips, T, H, W, 3), RGB: the crop that the network saw; if it sees flow, the frames of that flow.
-        seconds: float64 (clips, T), times of the frames; NaN where the video has ended and the clip holds nothing.
-        fps: rate of the video.
-        over: what gradients were averaged over.
+        experiment: Name of the experiment.
+        endpoint: Target layer.
+        class_name: Explained class.
+        probability: Softmax probability of the class, averaged over clips.
+        maps: Non-negative float32 (clips, T, H, W) at frame resolution, in logit units divided by the number of
+            positions in the layer. Only relative values within one model are meaningful.
+        frames: uint8 (clips, T, H, W, 3) RGB input crops. For a flow model, the frames that correspond to the flow.
+        seconds: float64 (clips, T) frame timestamps, NaN for padding.
+        fps: Frame rate of the video.
+        over: Dimensions over which gradients were averaged.
     """
 
     experiment: str
@@ -44,26 +44,26 @@ class GradCam:
 
     @property
     def shares(self) -> np.ndarray:
-        """The maps as shares of their largest value, float32 in [0, 1]; all 0 if nothing speaks for the class."""
+        """The maps normalized to [0, 1] by their maximum, as float32. All-zero maps stay zero."""
         largest = float(self.maps.max())
         return self.maps / largest if largest > 0 else self.maps
 
     def moments(self, count: int) -> list[tuple[int, int]]:
-        """At most ``count`` frames (clip, frame), spread evenly over those that the clips hold."""
+        """Return up to ``count`` evenly spaced (clip, frame) indices, skipping padding."""
         present = np.argwhere(np.isfinite(self.seconds))
-        chosen = np.linspace(0, len(present) - 1, min(count, len(present))).round().astype(int)
-        return [(int(clip), int(frame)) for clip, frame in present[chosen]]
+        indices = np.linspace(0, len(present) - 1, min(count, len(present))).round().astype(int)
+        return [(int(clip), int(frame)) for clip, frame in present[indices]]
 
     def only(self, count: int) -> "GradCam":
-        """The same of ``count`` moments alone, as one clip."""
+        """Return a copy with a single clip made of up to ``count`` evenly spaced frames."""
         clips, frames = np.array(self.moments(count)).T
-        kept = {name: getattr(self, name)[clips, frames][None] for name in ("maps", "frames", "seconds")}
-        return replace(self, **kept)
+        arrays = {name: getattr(self, name)[clips, frames][None] for name in ("maps", "frames", "seconds")}
+        return replace(self, **arrays)
 
 
 @dataclass(frozen=True)
 class Explained:
-    """A video of a dataset, with its classes and where a network looks in it."""
+    """A dataset video with its ground-truth labels and Grad-CAM maps."""
 
     id: str
     labels: tuple[str, ...]
@@ -82,57 +82,54 @@ def _decoded(text: str, flags: int) -> np.ndarray:
 
 
 def write_explained(path: Path, videos: Sequence[Explained], record: Mapping[str, Any]) -> None:
-    """Write ``gradcam.json``: frames as JPEG, maps as shares of the largest value in 256 steps.
+    """Write ``gradcam.json``, with frames as JPEG and normalized maps as 8-bit PNG.
 
-    Args:
-        path: of the file.
-        videos: each with maps of one clip.
-        record: what else it holds.
+    Only the first clip of each video is written. The fields of ``record`` are added at the top level.
     """
-    told = [
+    entries = [
         {
-            "id": one.id,
-            "labels": list(one.labels),
-            "class": one.cam.class_name,
-            "probability": one.cam.probability,
-            "endpoint": one.cam.endpoint,
-            "fps": one.cam.fps,
-            "over": one.cam.over,
-            "seconds": one.cam.seconds[0].tolist(),
-            "frames": [_encoded(np.ascontiguousarray(frame[..., ::-1]), ".jpg") for frame in one.cam.frames[0]],
-            "maps": [_encoded(np.rint(255 * share).astype(np.uint8), ".png") for share in one.cam.shares[0]],
+            "id": video.id,
+            "labels": list(video.labels),
+            "class": video.cam.class_name,
+            "probability": video.cam.probability,
+            "endpoint": video.cam.endpoint,
+            "fps": video.cam.fps,
+            "over": video.cam.over,
+            "seconds": video.cam.seconds[0].tolist(),
+            "frames": [_encoded(np.ascontiguousarray(frame[..., ::-1]), ".jpg") for frame in video.cam.frames[0]],
+            "maps": [_encoded(np.rint(255 * heatmap).astype(np.uint8), ".png") for heatmap in video.cam.shares[0]],
         }
-        for one in videos
+        for video in videos
     ]
-    write_sealed_json(path, {**record, "videos": told})
+    write_sealed_json(path, {**record, "videos": entries})
 
 
 def read_explained(path: Path) -> list[Explained]:
-    """What ``write_explained`` wrote; the largest value of each map is 1.
+    """Read a file written by ``write_explained``. Each video's maps are normalized to a maximum of 1.
 
     Raises:
-        UserError: the file is missing.
-        DamageError: it is not as it was written.
+        UserError: If the file is missing.
+        DamageError: If the file is corrupt.
     """
-    maker = "the rule explain makes it"
-    told = read_sealed_json(path, maker)
-    with damage_named(path, maker):
+    hint = "the rule explain makes it"
+    content = read_sealed_json(path, hint)
+    with damage_named(path, hint):
         return [
             Explained(
-                one["id"],
-                tuple(one["labels"]),
+                entry["id"],
+                tuple(entry["labels"]),
                 GradCam(
-                    experiment=told["experiment"],
-                    endpoint=one["endpoint"],
-                    class_name=one["class"],
-                    probability=one["probability"],
-                    maps=np.stack([_decoded(text, cv2.IMREAD_GRAYSCALE) for text in one["maps"]])[None]
+                    experiment=content["experiment"],
+                    endpoint=entry["endpoint"],
+                    class_name=entry["class"],
+                    probability=entry["probability"],
+                    maps=np.stack([_decoded(text, cv2.IMREAD_GRAYSCALE) for text in entry["maps"]])[None]
                     / np.float32(255),
-                    frames=np.stack([_decoded(text, cv2.IMREAD_COLOR)[..., ::-1] for text in one["frames"]])[None],
-                    seconds=np.array([one["seconds"]]),
-                    fps=one["fps"],
-                    over=one["over"],
+                    frames=np.stack([_decoded(text, cv2.IMREAD_COLOR)[..., ::-1] for text in entry["frames"]])[None],
+                    seconds=np.array([entry["seconds"]]),
+                    fps=entry["fps"],
+                    over=entry["over"],
                 ),
             )
-            for one in told["videos"]
+            for entry in content["videos"]
         ]

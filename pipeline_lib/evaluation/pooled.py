@@ -1,4 +1,4 @@
-"""Features of a clip: activations of a network's endpoints, averaged over time and space."""
+"""Clip features from global average pooling of a model's layers."""
 
 from collections.abc import Sequence
 
@@ -12,23 +12,22 @@ from pipeline_lib.tasks.outputs import Forward
 
 
 def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()) -> Forward:
-    """What gives the features of each clip of a batch, one endpoint's after the other: (C,) float64, on the CPU.
+    """Return a function that maps a batch to its pooled features, a float64 CPU tensor of shape (B, C).
 
     Args:
-        network: in evaluation mode.
-        seen: the modality that it sees.
-        endpoints: which; without any, the last one before the logits.
+        network: Model in eval mode.
+        seen: Input modality of the model.
+        endpoints: Layers whose features are concatenated. Defaults to the last layer before the logits.
 
     Raises:
-        UserError: the network has no such endpoint; from the function, too: a feature is not finite, so that no video
-            could be nearer than another.
+        UserError: If a layer does not exist. The returned function raises it if a feature is not finite.
     """
     last: str = network.endpoints[-2]  # type: ignore[index, assignment]
     names: list[str] = network.check_names(list(dict.fromkeys(endpoints or [last])))  # type: ignore[operator]
 
     def features(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        found: dict[str, torch.Tensor] = network.forward_features(seen_clip(batch, seen), names)  # type: ignore[operator]
-        rows = torch.cat([pooled(found[name].float()) for name in names], dim=1).cpu().double()
+        outputs: dict[str, torch.Tensor] = network.forward_features(seen_clip(batch, seen), names)  # type: ignore[operator]
+        rows = torch.cat([pooled(outputs[name].float()) for name in names], dim=1).cpu().double()
         if not rows.isfinite().all():
             raise UserError(
                 "the network's features are not finite numbers: its activations overflow. Train it with a lower "

@@ -1,4 +1,4 @@
-"""``metrics.json``: the figures of some predictions, with the counts and the manifest's digest."""
+"""Reading and writing of ``metrics.json``: evaluation metrics, sample counts and the manifest's digest."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -7,9 +7,9 @@ from typing import Any
 from pipeline_lib.artifacts.sealing import damage_named, read_sealed_json, write_sealed_json
 
 MAP = "tsne/"
-"""Before the name of an endpoint: the column of ``features.parquet`` with the places of the videos on its map."""
+"""Prefix of the ``features.parquet`` columns with t-SNE coordinates. The layer name follows."""
 NUM_NEIGHBORS = 20
-"""Neighbors that vote in the k-NN classification."""
+"""Number of neighbors (k) in k-NN classification."""
 
 
 def write_metrics(path: Path, record: Mapping[str, Any]) -> None:
@@ -18,16 +18,16 @@ def write_metrics(path: Path, record: Mapping[str, Any]) -> None:
 
 
 def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
-    """Read ``metrics.json`` or ``retrieval.json``; ``figure`` is a figure that it must hold.
+    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given.
 
     Raises:
-        UserError: the file is missing.
-        DamageError: it is not as it was written.
+        UserError: If the file is missing.
+        DamageError: If the file is corrupt or lacks the metric.
     """
-    maker = "run the target evaluate first"
-    record = read_sealed_json(path, maker)
-    with damage_named(path, maker):
+    hint = "run the target evaluate first"
+    content = read_sealed_json(path, hint)
+    with damage_named(path, hint):
         if figure is not None:
-            record["metrics"][figure]
-        dict(record["metrics"])
-    return record
+            content["metrics"][figure]
+        dict(content["metrics"])
+    return content

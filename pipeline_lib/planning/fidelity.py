@@ -1,8 +1,7 @@
-"""What an experiment of a paper differs in from the paper's, as the user has configured it.
+"""Comparison of a configured experiment with the paper's setup.
 
-The pipeline brings the papers' experiments (``workflow/``, config.yaml). A user may change any value of them, and then
-a number of ours no longer stands for the paper's. So the experiment is compared, key by key, with the one that the
-pipeline brings, and so is everything that it starts from, learns from or combines.
+Users can override any value of the built-in experiments, after which results are no longer comparable with the paper's.
+Each experiment and its dependencies are therefore diffed key by key against the built-in configuration.
 """
 
 from collections.abc import Iterator, Mapping
@@ -13,14 +12,14 @@ from pipeline_lib.configuration.root import Configuration
 from pipeline_lib.planning.run import Run, with_sources
 
 MOST_KEYS = 6
-"""So many differing keys of one experiment are named; the others are counted."""
+"""Maximum number of differing keys listed per experiment. The rest are only counted."""
 
-# Keys of a recipe that shape no weights, or only how often something is written.
+# Recipe keys that only control logging, checkpointing and validation.
 _UNSHAPING = (
     *("source", "log_steps", "checkpoint_steps", "checkpoint_minutes", "keep_checkpoints"),
     *("validation_steps", "validation_videos", "max_skipped_steps"),
 )
-# Keys of a dataset that say where it lies and how it is checked, not which videos it has.
+# Dataset keys for file locations and validation rather than for the choice of videos.
 _PLACES = (
     *(
         "annotations",
@@ -40,7 +39,7 @@ _START = "start"
 
 
 def as_published(configuration: Configuration) -> Configuration:
-    """The configuration without a trial and with the papers' starts."""
+    """Return a copy of the configuration at full scale and with the papers' ImageNet initialization."""
     return configuration.model_copy(update={"trial": 1.0, "start": IMAGENET})
 
 
@@ -53,32 +52,34 @@ def _flat(values: Any, key: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def settings(run: Run) -> dict[str, Any]:
-    """Everything that decides what a training or its evaluation gives, by key."""
+    """Return the settings that determine a run's results, flattened to dotted keys."""
     configuration = run.configuration
-    found: dict[str, Any] = {
+    values: dict[str, Any] = {
         f"protocols.{name}": configuration.protocols[name].model_dump(mode="json") for name in run.entry.protocols
     }
     if not isinstance(run.entry, Experiment):
-        return dict(_flat(found | {"members": list(run.entry.members), "average": run.entry.average}))
-    one, training = run.trained, run.training
+        return dict(_flat(values | {"members": list(run.entry.members), "average": run.entry.average}))
+    experiment, training = run.trained, run.training
     recipe = training.recipe.model_dump(mode="json", exclude=set(_UNSHAPING))
-    found |= {
-        "dataset": one.dataset,
-        "splits": one.splits,
-        "datasets": {one.dataset: configuration.datasets[one.dataset].model_dump(mode="json", exclude=set(_PLACES))},
-        "frame_format": configuration.frame_formats[one.frame_format].model_dump(mode="json"),
+    values |= {
+        "dataset": experiment.dataset,
+        "splits": experiment.splits,
+        "datasets": {
+            experiment.dataset: configuration.datasets[experiment.dataset].model_dump(mode="json", exclude=set(_PLACES))
+        },
+        "frame_format": configuration.frame_formats[experiment.frame_format].model_dump(mode="json"),
         "motion": None if training.motion_kind is None else training.motion_kind.model_dump(mode="json"),
-        "modality": one.modality,
+        "modality": experiment.modality,
         "model": training.model.model_dump(mode="json"),
         "objective": training.objective.model_dump(mode="json"),
         "recipe": recipe,
-        "train_fraction": one.train_fraction,
-        "teacher": one.teacher,
-        "flow_start": one.flow_start,
+        "train_fraction": experiment.train_fraction,
+        "teacher": experiment.teacher,
+        "flow_start": experiment.flow_start,
     }
-    # The run that it starts from is compared on its own.
-    found[_START] = one.start if run.start is not None else run.first_weights
-    return dict(_flat(found))
+    # An upstream run is compared separately, so only its name matters here.
+    values[_START] = experiment.start if run.start is not None else run.first_weights
+    return dict(_flat(values))
 
 
 def _text(key: str, ours: Any, published: Any) -> str:
@@ -96,42 +97,42 @@ def _short(value: Any) -> str:
 
 
 def own_differences(run: Run, published: Configuration) -> list[str]:
-    """What one run differs in, apart from what it starts from, learns from or combines."""
-    ours = settings(Run(run.experiment, run.split, run.seed, run.configuration.model_copy(update={"trial": 1.0})))
+    """Describe how ``run`` differs from its published configuration, ignoring its dependencies."""
+    actual = settings(Run(run.experiment, run.split, run.seed, run.configuration.model_copy(update={"trial": 1.0})))
     if run.experiment not in published.experiments:
         return []
-    theirs = settings(Run(run.experiment, run.split, run.seed, published))
-    differing = [key for key in dict.fromkeys([*ours, *theirs]) if ours.get(key) != theirs.get(key)]
+    expected = settings(Run(run.experiment, run.split, run.seed, published))
+    differing = [key for key in dict.fromkeys([*actual, *expected]) if actual.get(key) != expected.get(key)]
     if isinstance(run.entry, Experiment) and run.imagenet is None:
-        # What the paper's first weights need of a network differs only with them.
+        # Model options that only the pretrained weights require are not a separate difference.
         start = Run(run.experiment, run.split, run.seed, published).imagenet
-        needed = () if start is None else tuple(f"model.options.{name}" for name in start.options)
-        differing = [key for key in differing if key not in needed]
-    texts = [_text(key, ours.get(key), theirs.get(key)) for key in differing]
+        implied = () if start is None else tuple(f"model.options.{name}" for name in start.options)
+        differing = [key for key in differing if key not in implied]
+    texts = [_text(key, actual.get(key), expected.get(key)) for key in differing]
     if len(texts) > MOST_KEYS:
         texts = [*texts[:MOST_KEYS], f"{len(texts) - MOST_KEYS} more keys"]
     return texts
 
 
 def differences(run: Run, published: Configuration) -> list[str]:
-    """What a run differs in from the paper's experiment, inherited differences included.
+    """Describe how ``run`` and its dependencies differ from the paper's experiments.
 
     Args:
-        run: of an experiment or an ensemble.
-        published: the configuration that the pipeline brings, as ``as_published`` gives it.
+        run: A run of an experiment or ensemble.
+        published: The built-in configuration, as returned by ``as_published``.
 
     Returns:
-        Sentences without an end, such as ``sampling.crop 56 instead of 224`` or ``global_batch 6 instead of 384 (in
-        teacher_k400)``; empty if nothing differs, or if the pipeline brings no such experiment.
+        Phrases such as ``sampling.crop 56 instead of 224`` or ``global_batch 6 instead of 384 (in teacher_k400)``.
+            Empty if nothing differs or the experiment is not built in.
     """
     if run.experiment not in published.experiments:
         return []
-    trial = run.configuration.trial
-    places: dict[str, list[str]] = {}
-    for one in with_sources([run]):
-        for text in own_differences(one, published):
-            places.setdefault(text, []).append(one.experiment)
-    found = [] if trial == 1.0 else [f"a trial of {trial:g} of the recipe's steps and batch"]
-    for text, names in places.items():
-        found.append(text if run.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
-    return found
+    scale = run.configuration.trial
+    experiments_by_text: dict[str, list[str]] = {}
+    for dependency in with_sources([run]):
+        for text in own_differences(dependency, published):
+            experiments_by_text.setdefault(text, []).append(dependency.experiment)
+    texts = [] if scale == 1.0 else [f"a trial of {scale:g} of the recipe's steps and batch"]
+    for text, names in experiments_by_text.items():
+        texts.append(text if run.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
+    return texts

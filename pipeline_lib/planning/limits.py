@@ -1,4 +1,4 @@
-"""How many cores and GPUs can work on a stage at a time, on a machine or with a profile."""
+"""Parallelism available to each stage, on the local machine or under a Snakemake profile."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -17,20 +17,20 @@ from pipeline_lib.planning.workload import StageCost
 _SHARE_CORES = frozenset(
     {"manifest", "extract_frames", "extract_motion", "extract_motion_later", "extract_motion_on_cpu"}
 )
-"""Rules whose jobs share one machine's cores, each with half of them at most (``cpu_threads`` in rules/common.smk)."""
+"""Rules whose jobs share the machine's cores, each using at most half (``cpu_threads`` in rules/common.smk)."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """What works at a time.
+    """Resource limits for concurrent jobs.
 
     Attributes:
-        jobs: jobs at a time; None if only the cores limit.
-        cores: cores of one machine; None on a cluster.
-        threads: cores per job of each rule, as far as it is set.
-        gpus: GPUs per job of each rule.
-        cards: GPUs of one machine, which its jobs share; 0 where there is none, or on a cluster.
-        about: the same in words.
+        jobs: Maximum number of concurrent jobs, or None if only the cores limit it.
+        cores: Cores of the local machine, or None on a cluster.
+        threads: Cores per job, for the rules that set it.
+        gpus: GPUs per job, by rule.
+        cards: GPUs of the local machine. 0 if it has none, and on a cluster.
+        about: Human-readable description of the limits.
     """
 
     jobs: int | None
@@ -42,20 +42,18 @@ class Limits:
 
     @classmethod
     def of_machine(cls, cores: int | None, hardware: Hardware) -> Self:
-        """This machine, whose GPUs are shared out among the jobs; without any the plan is for one GPU."""
-        count, num_cards = cores or cores_here(), len(cards())
-        trainings = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
-        threads = dict.fromkeys(trainings, hardware.num_threads)
-        about = f"one machine of {count} cores" + (f" and {num_cards} GPUs" if num_cards > 1 else "")
-        return cls(None, count, threads, dict.fromkeys(trainings, hardware.gpus_per_training), num_cards, about)
+        """Return the limits of the local machine. If it has no GPU, estimates assume one."""
+        num_cores, num_gpus = cores or cores_here(), len(cards())
+        training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
+        threads = dict.fromkeys(training_rules, hardware.num_threads)
+        description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")
+        return cls(
+            None, num_cores, threads, dict.fromkeys(training_rules, hardware.gpus_per_training), num_gpus, description
+        )
 
     @classmethod
     def of_profile(cls, folder: Path) -> Self:
-        """A Snakemake profile.
-
-        Raises:
-            UserError: it cannot be read.
-        """
+        """Read the limits from a Snakemake profile. Raise ``UserError`` if it is unreadable."""
         path = folder / "config.yaml" if folder.is_dir() else folder
         try:
             content: dict[str, Any] = parse_yaml(path.read_text(encoding="utf-8")) or {}
@@ -74,7 +72,7 @@ class Limits:
         )
 
     def days(self, stage: StageCost) -> float | None:
-        """Days that a stage takes; None if its hours are not known."""
+        """Estimate the wall-clock days of a stage, or return None if its hours are unknown."""
         if stage.cpu_hours is None or stage.gpu_hours is None:
             return None
         is_shared = self.cores is not None and stage.rule in _SHARE_CORES
@@ -84,19 +82,19 @@ class Limits:
             parallel = min(parallel, max(1, self.cores // threads))
         if self.jobs is not None:
             parallel = min(parallel, self.jobs)
-        # In a job on GPUs the cores prepare the GPUs' data, so the slower of the two counts.
+        # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
         cpu = stage.cpu_hours / (parallel * threads)
         gpus = max(1, self.gpus.get(stage.rule, 1))
-        on_gpus = parallel if self.jobs is not None else min(stage.jobs, max(1, self.cards // gpus))
-        gpu = stage.gpu_hours / (gpus * on_gpus)
+        gpu_jobs = parallel if self.jobs is not None else min(stage.jobs, max(1, self.cards // gpus))
+        gpu = stage.gpu_hours / (gpus * gpu_jobs)
         return max(cpu, gpu) / 24
 
 
 def _gpus(resources: Mapping[str, Any]) -> int:
-    """GPUs of one job: ``gpu``, or ``gres: gpu[:TYPE][:N]`` on each of its nodes."""
+    """Return the GPUs per job, from ``gpu`` or from ``gres: gpu[:TYPE][:N]`` times the number of nodes."""
     if "gpu" in resources:
         return int(resources["gpu"])
-    kind, *rest = str(resources.get("gres", "")).split(":")
-    # Only the last word is a number of GPUs: `gpu:4090:8` has a type of digits.
-    on_a_node = int(rest[-1]) if rest and rest[-1].isdecimal() else 1
-    return on_a_node * int(resources.get("nodes", 1)) if kind == "gpu" else 0
+    resource, *rest = str(resources.get("gres", "")).split(":")
+    # Only the last field is the count: the type can be numeric too, as in `gpu:4090:8`.
+    per_node = int(rest[-1]) if rest and rest[-1].isdecimal() else 1
+    return per_node * int(resources.get("nodes", 1)) if resource == "gpu" else 0

@@ -1,4 +1,4 @@
-"""What lies in a user's folder: the classes, the sources, and how large, long and fast a sample of the videos is."""
+"""Scanning of a user's video directory for its classes, source groups and video statistics."""
 
 import hashlib
 import itertools
@@ -28,27 +28,27 @@ from pipeline_lib.manifests.source_groups import recognized, sources_of
 from pipeline_lib.media.decoder import DecodingError, DecodingOptions, decode_video
 
 SAMPLE = 32
-"""Videos that are measured, at most."""
+"""Maximum number of videos to measure."""
 DECODED_SECONDS = 300.0
-"""The longest file that is decoded whole to measure it; of a longer one the header says enough."""
+"""Longer videos are measured from their headers instead of being decoded."""
 SECONDS_PER_VIDEO, SECONDS = 20.0, 60.0
-"""Limits of the measurement: for one video, and for all."""
+"""Measurement timeouts: per video and in total."""
 MOTION_VIDEOS, MOTION_FRAMES = 8, 6
-"""Videos whose flow is measured, and consecutive frames of each."""
+"""Number of videos, and of consecutive frames per video, used to estimate the flow magnitude."""
 VALIDATION_FRACTION = 0.2
 LISTS = SUBSET_NAMES | {"test": "validation", "testing": "validation"}
 
 
 @dataclass(frozen=True)
 class OwnVideos:
-    """A user's videos, listed.
+    """A user's dataset, as found by ``look``.
 
     Attributes:
-        dataset: how they are read: format, lists, folder, sources and share of the validation list.
-        videos: as they are listed, each with its list and its source.
-        grouping: what counts as a source, as the end of a sentence; empty if each video is one.
-        is_divided: whether the folder or the list names training and validation itself.
-        skipped: files that are no video of it, by what is unusual about them.
+        dataset: Inferred dataset configuration.
+        videos: The videos, with their subsets and groups.
+        grouping: Description of what a source is, phrased to complete a sentence. Empty if videos are not grouped.
+        is_divided: Whether the directory layout or the CSV defines the train/validation split.
+        skipped: Number of ignored files, by reason.
     """
 
     dataset: Dataset
@@ -59,28 +59,28 @@ class OwnVideos:
 
     @property
     def classes(self) -> list[str]:
-        """The names of the classes, sorted."""
+        """The sorted class names."""
         return sorted({label for video in self.videos for label in video.labels})
 
     @property
     def num_sources(self) -> int:
-        """Sources; a video without a group is one."""
+        """Number of distinct sources. An ungrouped video is its own source."""
         return len({video.group or video.id for video in self.videos})
 
     def count(self, subset: str) -> int:
-        """Videos of a list, ``train`` or ``validation``."""
+        """Count the videos in a subset (``train`` or ``validation``)."""
         return sum(video.subsets[0] == subset for video in self.videos)
 
 
 @dataclass(frozen=True)
 class Measured:
-    """What a sample of the videos is like; each array has one entry per measured video.
+    """Statistics of a sample of videos. Each array has one entry per video.
 
     Attributes:
-        short_sides: int, pixels.
-        rates: float, frames per second.
-        num_frames: int.
-        problems: reason → how many videos of the sample cannot be used for it.
+        short_sides: Short sides in pixels (int).
+        rates: Frame rates in fps (float).
+        num_frames: Frame counts (int).
+        problems: Number of unusable videos in the sample, by reason.
     """
 
     short_sides: np.ndarray
@@ -90,29 +90,27 @@ class Measured:
 
     @property
     def seconds(self) -> np.ndarray:
-        """Lengths, seconds."""
+        """Durations in seconds."""
         return np.asarray(self.num_frames / self.rates)
 
 
 def _is_list(path: Path) -> bool:
-    """Whether a file begins as a list of videos does, in whatever encoding."""
+    """Return whether a file's header has the columns ``path`` and ``label``, in any encoding."""
     try:
         with open(path, "rb") as file:
             header = file.readline(1000)
     except OSError:
         return False
-    # As UTF-16 has zeros between the letters, and a mark before them.
+    # Strip UTF-16's zero bytes and any byte order mark.
     columns = re.split(rb"[,;\t]", header.replace(b"\0", b"").lower())
     return {b"path", b"label"} <= {column.strip(b'\xef\xbb\xbf\xff\xfe "\r\n') for column in columns}
 
 
 def _names_videos(path: Path, folder: Path) -> bool:
-    """Whether a CSV lists videos of a folder: it has the columns, and of its first paths some lead to files.
+    """Return whether the CSV ``path`` annotates the videos in ``folder``, based on its first rows.
 
-    In the folder, or called like it, a single one is enough; elsewhere it takes more than half.
-
-    Raises:
-        UserError: it has the columns, belongs to the folder by its place or name, and cannot be used.
+    A CSV inside the directory or named after it needs one matching path, and raises ``UserError`` if it is unusable.
+    Any other CSV needs a majority.
     """
     if not _is_list(path):
         return False
@@ -120,22 +118,22 @@ def _names_videos(path: Path, folder: Path) -> bool:
     try:
         rows = [row["path"] for _, row in itertools.islice(sniff_rows(path, ("path", "label")), 20)]
     except UserError:
-        # Without it the classes would be the folders' names, and nobody would notice.
+        # Otherwise we would silently fall back to directory names as labels.
         if belongs:
             raise
         return False
     files = FileIndex([str(folder)])
-    absent = [row for row in rows if not files.find(row)]
-    if belongs and rows and len(absent) == len(rows):
+    missing = [row for row in rows if not files.find(row)]
+    if belongs and rows and len(missing) == len(rows):
         raise UserError(
-            f"{path} lists videos that do not lie in {folder}, such as {absent[0]}. Correct its paths, which count "
+            f"{path} lists videos that do not lie in {folder}, such as {missing[0]}. Correct its paths, which count "
             "from this folder, or move the list elsewhere: then each folder is a class."
         )
-    return (1 if belongs else 2) * len(absent) < len(rows)
+    return (1 if belongs else 2) * len(missing) < len(rows)
 
 
 def _has_classes(folder: Path) -> bool:
-    """Whether a folder has class folders with videos."""
+    """Return whether ``folder`` has class directories with videos."""
     try:
         return bool(read_listing(Dataset(format="folder", videos=[str(folder)])).videos)
     except UserError:
@@ -143,46 +141,39 @@ def _has_classes(folder: Path) -> bool:
 
 
 def _lists_of(folder: Path) -> dict[str, str]:
-    """The CSVs that list a folder's videos, in it or beside it, by the name of their list.
+    """Find the annotation CSVs in or next to ``folder``, keyed by subset. Raise ``UserError`` if ambiguous.
 
-    Beside a folder with classes of its own only the CSV with the folder's name counts: others may be of other folders
-    whose files have the same names.
-
-    Raises:
-        UserError: several do, and their names do not say which list each is.
+    If the directory has class directories, a sibling CSV must be named after it. Other siblings may describe different
+    directories with the same file names.
     """
-    for place in (folder, folder.parent):
-        candidates = sorted(path for path in place.glob("*.csv") if path.is_file() and not is_hidden(path.name))
-        if place != folder and _has_classes(folder):
+    for directory in (folder, folder.parent):
+        candidates = sorted(path for path in directory.glob("*.csv") if path.is_file() and not is_hidden(path.name))
+        if directory != folder and _has_classes(folder):
             candidates = [path for path in candidates if path.stem == folder.name]
-        found = [path for path in candidates[:20] if _names_videos(path, folder)]
-        if len(found) == 1:
-            return {"train": str(found[0])}
-        if found:
-            named = {LISTS[path.stem.lower()]: str(path) for path in found if path.stem.lower() in LISTS}
-            if len(named) < len(found):
-                names = ", ".join(str(path) for path in found)
+        matches = [path for path in candidates[:20] if _names_videos(path, folder)]
+        if len(matches) == 1:
+            return {"train": str(matches[0])}
+        if matches:
+            by_subset = {LISTS[path.stem.lower()]: str(path) for path in matches if path.stem.lower() in LISTS}
+            if len(by_subset) < len(matches):
+                names = ", ".join(str(path) for path in matches)
                 raise UserError(
                     f"{folder}: several CSVs list its videos ({names}). Call them train.csv and validation.csv, or say "
                     "which one counts: --list FILE."
                 )
-            return named
+            return by_subset
     return {}
 
 
 def _whole_listing(folder: Path, lists: dict[str, str]) -> tuple[Dataset, Listing]:
-    """The dataset that a folder is, and its listing.
-
-    Raises:
-        UserError: there is no class folder with a video.
-    """
+    """Infer the dataset configuration of ``folder`` and read its listing."""
     if lists:
         dataset = Dataset(format="table", annotations=dict(lists), videos=[str(folder)])
         return dataset, read_listing(dataset)
-    inner = sorted(child for child in folder.iterdir() if child.is_dir() and not is_hidden(child.name))
-    # An archive often unpacks to one folder more, beside a README.
-    for place in (folder, *(inner if len(inner) == 1 else [])):
-        dataset = Dataset(format="folder", videos=[str(place)])
+    subdirs = sorted(child for child in folder.iterdir() if child.is_dir() and not is_hidden(child.name))
+    # Archives often unpack into an extra directory level, next to a README.
+    for root in (folder, *(subdirs if len(subdirs) == 1 else [])):
+        dataset = Dataset(format="folder", videos=[str(root)])
         try:
             return dataset, read_listing(dataset)
         except UserError:
@@ -190,10 +181,10 @@ def _whole_listing(folder: Path, lists: dict[str, str]) -> tuple[Dataset, Listin
     files = [path for path in folder.rglob("*") if path.suffix.lower() in VIDEO_ENDINGS]
     if files:
         table = next(iter(sorted(folder.glob("*.csv"))), None)
-        more = f" {table.name} does not list them; --list {shlex.quote(str(table))} says why." if table else ""
+        hint = f" {table.name} does not list them; --list {shlex.quote(str(table))} says why." if table else ""
         raise UserError(
             f"{folder}: {len(files)} videos lie in it, but in no folder per class. Put each into a folder that is "
-            f"called like its class (walk/one.mp4), or write a CSV with the columns path,label into the folder.{more}"
+            f"called like its class (walk/one.mp4), or write a CSV with the columns path,label into the folder.{hint}"
         )
     raise UserError(
         f"{folder}: there is no video in it. Looked for files that end in {' '.join(sorted(VIDEO_ENDINGS))}, in a "
@@ -202,38 +193,38 @@ def _whole_listing(folder: Path, lists: dict[str, str]) -> tuple[Dataset, Listin
 
 
 def look(folder: Path, chosen: Path | None = None) -> OwnVideos:
-    """List the videos of a folder and divide them.
+    """Scan a directory for labeled videos and split them into train and validation.
 
     Args:
-        folder: with a folder per class, or with a CSV (path,label[,group][,subset]) in it or beside it.
-        chosen: the CSV to take.
+        folder: Directory with one subdirectory per class, or with a CSV (path,label[,group][,subset]) in or next to it.
+        chosen: CSV to use instead of searching for one.
 
     Raises:
-        UserError: there are no videos, or all are of one class.
+        UserError: If there are no videos, fewer than two classes, or an empty subset.
     """
     if not folder.exists():
         raise UserError(f"{folder}: there is no such folder.")
     if not folder.is_dir():
         raise UserError(f"{folder} is a file. Give the folder that holds the videos.")
-    # A link stays in the name, because a list may have it too.
+    # Do not resolve symlinks, because the CSV's paths may go through them.
     folder = folder.absolute()
     if chosen is not None and not chosen.is_file():
         raise UserError(f"--list {chosen}: there is no such file.")
-    lists = {"train": str(chosen.absolute())} if chosen is not None else _lists_of(folder)
-    dataset, listing = _whole_listing(folder, lists)
+    csvs = {"train": str(chosen.absolute())} if chosen is not None else _lists_of(folder)
+    dataset, listing = _whole_listing(folder, csvs)
     videos = listing.videos
     if not videos:
-        raise UserError(f"{', '.join(lists.values())}: there is no video in this list.")
+        raise UserError(f"{', '.join(csvs.values())}: there is no video in this list.")
     labels = {label for video in videos for label in video.labels}
     if len(labels) < 2:
         raise UserError(
             f"{folder}: all {len(videos)} videos are of one class ({', '.join(sorted(labels)) or 'no name'}). A "
             "network learns to tell classes apart: give at least two."
         )
-    # A whole table is divided here only if nothing in it, and no second list, names the lists.
-    undivided = read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos
-    is_divided = any(video.subsets[0] == "validation" for video in undivided)
-    has_groups = bool(lists) and any(video.group for video in videos)
+    # With the fraction set to 0, any validation video must come from the user's own split.
+    presplit = read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos
+    is_divided = any(video.subsets[0] == "validation" for video in presplit)
+    has_groups = bool(csvs) and any(video.group for video in videos)
     rule = None if has_groups or is_divided else recognized(videos)
     grouping = _given_groups(videos) if has_groups else rule.about if rule is not None else ""
     changes: dict[str, object] = {"group_pattern": None if rule is None else rule.pattern}
@@ -241,84 +232,80 @@ def look(folder: Path, chosen: Path | None = None) -> OwnVideos:
         changes["validation_fraction"] = _share(videos, rule.pattern if rule is not None else None)
     dataset = dataset.model_copy(update=changes)
     listing = read_listing(dataset)
-    own = OwnVideos(dataset, tuple(listing.videos), grouping, is_divided, listing.skipped)
+    scan = OwnVideos(dataset, tuple(listing.videos), grouping, is_divided, listing.skipped)
     for subset in ("train", "validation"):
-        if not own.count(subset):
-            where = ", ".join(lists.values()) or str(folder)
+        if not scan.count(subset):
+            where = ", ".join(csvs.values()) or str(folder)
             raise UserError(
-                f"{where}: no video is for {subset}. Where videos are divided by hand, both lists need some; without a "
-                "column `subset`, or with one folder per class, they are divided here. A class needs two sources."
+                f"{where}: no video is for {subset}. Where videos are divided by hand, both lists need some; "
+                "without a column `subset`, or with one folder per class, they are divided here. A class needs two sources."
             )
-    return own
+    return scan
 
 
 def _given_groups(videos: Sequence[ListedVideo]) -> str:
-    """What the groups are that a list gives its videos, as the end of a sentence."""
+    """Describe the groups defined by the CSV, phrased to complete a sentence."""
     if all(video.trim and video.group == split_ending(video.names[0])[0] for video in videos if video.group):
         return "the file that they are parts of (of a film in several files the CSV's column `group` tells it)"
     return "the CSV's column `group`"
 
 
 def _share(videos: Sequence[ListedVideo], pattern: str | None) -> float:
-    """A fifth; more where a class has so few sources that a fifth is a single one, but at most a third."""
+    """Return the validation fraction: 0.2, raised up to 1/3 to hold out two sources of the smallest class."""
     if pattern is not None:
         sources = sources_of(videos, pattern)
     else:
         sources = {}
         for video in videos:
             sources.setdefault(video.group or video.id, set()).add(video.labels)
-    counted = Counter(labels for held in sources.values() for labels in held)
-    return round(max(VALIDATION_FRACTION, min(1 / 3, 2 / min(counted.values()))), 2)
+    sources_per_class = Counter(labels for source_classes in sources.values() for labels in source_classes)
+    return round(max(VALIDATION_FRACTION, min(1 / 3, 2 / min(sources_per_class.values()))), 2)
 
 
 def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
-    """``SAMPLE`` videos, always the same ones, whatever their order."""
+    """Select up to ``SAMPLE`` videos deterministically, independent of their order."""
     ranked = sorted(videos, key=lambda video: hashlib.sha256(video.id.encode("utf-8", "backslashreplace")).digest())
     return ranked[:SAMPLE]
 
 
 def _extent(video: ListedVideo, probe: Probe) -> tuple[float, int]:
-    """Where a video begins in its file, seconds, and how many frames it has."""
-    rate = probe.fps or 0.0
+    """Return a video's start time within its file (seconds) and its frame count."""
+    fps = probe.fps or 0.0
     if not video.trim or video.start is None or video.end is None:
-        return 0.0, probe.num_frames or round((probe.seconds or 0.0) * rate)
+        return 0.0, probe.num_frames or round((probe.seconds or 0.0) * fps)
     end = video.end if probe.seconds is None else min(video.end, probe.seconds)
-    return video.start, round((end - video.start) * rate)
+    return video.start, round((end - video.start) * fps)
 
 
 def measure(own: OwnVideos, num_workers: int) -> tuple[Measured, list[tuple[Path, float]]]:
-    """Look at a sample of the videos.
+    """Measure the size, frame rate and length of a sample of the videos.
 
-    Short files are decoded. Of films, and of those that several videos are parts of, only the headers are read.
-
-    Args:
-        own: the videos.
-        num_workers: decoding processes.
+    Short files are decoded in ``num_workers`` processes. For long files and segments, only the headers are used.
 
     Returns:
-        What was measured, and of each of these videos its file and where it begins in it, seconds.
+        The statistics, and the file and start time in seconds of each measured video.
 
     Raises:
-        UserError: none can be used; the message counts the reasons.
+        UserError: If no sampled video is usable.
     """
     sample = _sample(own.videos)
     paths = match(sample, FileIndex(own.dataset.videos))
     problems = Counter({"missing": paths.count("")} if "" in paths else {})
     probes = dict(probe_each(sorted({path for path in paths if path}), num_workers, False, SECONDS_PER_VIDEO))
-    films = {path for path, video in zip(paths, sample, strict=True) if video.trim}
-    films |= {path for path, probe in probes.items() if probe.problem or (probe.seconds or 0.0) > DECODED_SECONDS}
+    header_only = {path for path, video in zip(paths, sample, strict=True) if video.trim}
+    header_only |= {path for path, probe in probes.items() if probe.problem or (probe.seconds or 0.0) > DECODED_SECONDS}
     deadline = time.monotonic() + SECONDS
     decoding = probe_each(
-        sorted(probes.keys() - films), num_workers, True, SECONDS_PER_VIDEO, longest=SECONDS_PER_VIDEO
+        sorted(probes.keys() - header_only), num_workers, True, SECONDS_PER_VIDEO, longest=SECONDS_PER_VIDEO
     )
     with closing(decoding):  # type: ignore[type-var]
         for path, probe in decoding:
-            # Large pictures may need longer than there is time here. Then their header says enough, too.
+            # High-resolution videos may time out. Keep the result from the header in that case.
             if not probe.problem.startswith(TIMED_OUT):
                 probes[path] = probe
             if time.monotonic() > deadline:
                 break
-    found = []
+    rows = []
     for path, video in zip(paths, sample, strict=True):
         if not path:
             continue
@@ -327,17 +314,17 @@ def measure(own: OwnVideos, num_workers: int) -> tuple[Measured, list[tuple[Path
         if probe.problem or not probe.fps or num_frames < 1:
             problems[reason_code(probe.problem) or ("too short" if probe.fps else "no rate")] += 1
         else:
-            short = min(probe.height or 0, probe.width or 0)
-            found.append((path, start, short, probe.fps, num_frames))
-    if not found:
+            short_side = min(probe.height or 0, probe.width or 0)
+            rows.append((path, start, short_side, probe.fps, num_frames))
+    if not rows:
         reasons = ", ".join(f"{count} × {reason}" for reason, count in problems.most_common())
         raise UserError(
             f"{', '.join(own.dataset.videos)}: none of the {len(sample)} videos that were tried can be used "
             f"({reasons}). docs/manifests.md explains the reasons."
         )
-    found.sort()
-    files, starts, sides, rates, frames = zip(*found, strict=True)
-    measured = Measured(np.array(sides), np.array(rates, float), np.array(frames), dict(problems))
+    rows.sort()
+    files, starts, sides, frame_rates, frames = zip(*rows, strict=True)
+    measured = Measured(np.array(sides), np.array(frame_rates, float), np.array(frames), dict(problems))
     return measured, list(zip(map(Path, files), starts, strict=True))
 
 
@@ -348,18 +335,18 @@ def motion_quantile(
     num_threads: int,
     quantile: float = 0.995,
 ) -> float:
-    """How far the pixels of some videos move from one stored frame to the next, at most: a quantile, pixels.
+    """Estimate a quantile of the TV-L1 flow between consecutive stored frames, in pixels.
 
     Args:
-        places: of videos, a file and where the video begins in it, seconds. Some frames of the first four seconds of
-            ``MOTION_VIDEOS`` of them are taken.
-        short_side: of the stored frames, pixels.
-        fps: of the stored frames; None is the native rate.
-        num_threads: of the flow.
-        quantile: of |u| and |v| over all pixels.
+        places: File and start time in seconds of each video. Up to ``MOTION_VIDEOS`` are used, each with
+            ``MOTION_FRAMES`` frames from its first four seconds.
+        short_side: Short side of the stored frames in pixels.
+        fps: Frame rate of the stored frames, or None for the native one.
+        num_threads: Threads for the flow computation.
+        quantile: Quantile of |u| and |v| over all pixels.
     """
     method = create_method(Motion(method="tvl1"), torch.device("cpu"), num_threads)
-    values = []
+    magnitudes = []
     for file, start in places[:: max(1, len(places) // MOTION_VIDEOS)][:MOTION_VIDEOS]:
         options = DecodingOptions(short_side, fps, keep_damaged=True, stall_seconds=SECONDS_PER_VIDEO)
         frames: list[np.ndarray] = []
@@ -369,7 +356,7 @@ def motion_quantile(
         except DecodingError:
             pass
         first = max(0, (len(frames) - MOTION_FRAMES) // 2)
-        chosen = frames[first : first + MOTION_FRAMES]
-        if len(chosen) > 1:
-            values.append(method.motion(np.stack(chosen), 1).abs().flatten())
-    return float(np.quantile(torch.cat(values).numpy(), quantile)) if values else 0.0
+        window = frames[first : first + MOTION_FRAMES]
+        if len(window) > 1:
+            magnitudes.append(method.motion(np.stack(window), 1).abs().flatten())
+    return float(np.quantile(torch.cat(magnitudes).numpy(), quantile)) if magnitudes else 0.0

@@ -1,4 +1,4 @@
-"""The papers' tables as lists for people: what each needs to be run, and the document that shows them."""
+"""Summaries of the papers' tables: their prerequisites and their generated documentation."""
 
 from collections.abc import Iterator
 
@@ -9,41 +9,41 @@ from pipeline_lib.planning.plan import Plan
 from pipeline_lib.planning.run import with_sources
 
 BEGIN, END = "<!-- tables: written by `python -m pipeline_lib tables --write` -->", "<!-- end of tables -->"
-"""The part of docs/experiments.md between these lines is generated."""
+"""Markers around the generated part of docs/experiments.md."""
 
 
 def missing(plan: Plan, name: str) -> list[str]:
-    """What a user has to give, or to fetch, before a table can be run."""
+    """Describe the datasets and pretrained weights that are still needed to run a table."""
     table = plan.configuration.tables[name]
     try:
         runs = with_sources(plan.runs(*table.experiments))
     except UserError as error:
         return [str(error)]
-    found = [
+    problems = [
         f"dataset {dataset}: {missing_data(dataset, plan.configuration.datasets[dataset])[0]}"
         for dataset in dict.fromkeys(run.dataset for run in runs)
         if missing_data(dataset, plan.configuration.datasets[dataset])
     ]
-    starts = dict.fromkeys(path for run in runs if not run.members for path in run.source_weights)
-    found += [
+    weight_paths = dict.fromkeys(path for run in runs if not run.members for path in run.source_weights)
+    problems += [
         f"weights {plan.layout.key(path)}, which are fetched"
-        for path in starts
+        for path in weight_paths
         if not path.is_file() and plan.layout.root / "imported" in path.parents
     ]
-    return found
+    return problems
 
 
 def lacking(plan: Plan, name: str) -> str:
-    """Names of the datasets that are not configured and of the weights that are not there, behind a table."""
+    """Return the comma-separated names of the datasets and weights that a table still needs."""
     words = [problem.partition(":")[0].partition(",")[0].split()[-1] for problem in missing(plan, name)]
     return ", ".join(word.rpartition("/")[2].removesuffix(".safetensors") for word in words)
 
 
 def counted(table: PaperTable) -> str:
-    """How many of its rows stand here: ``6 of 9 rows``."""
-    ours = sum(bool(row.ours or row.command) for row in table.rows)
+    """Summarize how many of a table's rows can be reproduced, e.g. ``6 of 9 rows``."""
+    reproduced = sum(bool(row.ours or row.command) for row in table.rows)
     quoted = sum(row.quoted is not None for row in table.rows)
-    return f"{ours} of {len(table.rows) - quoted} rows" + (f", {quoted} quoted" if quoted else "")
+    return f"{reproduced} of {len(table.rows) - quoted} rows" + (f", {quoted} quoted" if quoted else "")
 
 
 def _standing(row: TableRow) -> str:
@@ -56,9 +56,9 @@ def _markdown(name: str, table: PaperTable) -> Iterator[str]:
     yield ""
     yield f"{table.description}."
     yield ""
-    heads = [column.label for column in table.columns.values()]
-    yield "| " + " | ".join(["", *heads, "ours"]) + " |"
-    yield "| " + " | ".join(["---"] * (len(heads) + 2)) + " |"
+    headers = [column.label for column in table.columns.values()]
+    yield "| " + " | ".join(["", *headers, "ours"]) + " |"
+    yield "| " + " | ".join(["---"] * (len(headers) + 2)) + " |"
     for row in table.rows:
         numbers = [f"{row.printed[column]:g}" if column in row.printed else "" for column in table.columns]
         yield "| " + " | ".join([row.label, *numbers, _standing(row)]) + " |"
@@ -69,7 +69,7 @@ def _markdown(name: str, table: PaperTable) -> Iterator[str]:
 
 
 def document(plan: Plan) -> str:
-    """The generated part of docs/experiments.md, with the lines around it."""
+    """Render the generated part of docs/experiments.md, including its markers."""
     lines = [BEGIN, ""]
     paper = ""
     for name, table in plan.configuration.tables.items():
@@ -81,11 +81,7 @@ def document(plan: Plan) -> str:
 
 
 def with_tables(text: str, plan: Plan) -> str:
-    """A document whose generated part is up to date.
-
-    Raises:
-        UserError: it lacks the lines around that part.
-    """
+    """Return ``text`` with its generated part updated. Raise ``UserError`` unless each marker occurs once."""
     if text.count(BEGIN) != 1 or text.count(END) != 1:
         raise UserError(
             f"docs/experiments.md needs the lines {BEGIN!r} and {END!r} once each, the tables between them."
@@ -95,5 +91,5 @@ def with_tables(text: str, plan: Plan) -> str:
 
 
 def figure_names(table: PaperTable) -> str:
-    """What its columns print, each once: ``top-1 over videos, parameters``."""
+    """Return the distinct metrics of a table's columns, e.g. ``top-1 over videos, parameters``."""
     return ", ".join(dict.fromkeys(FIGURES[column.figure][1] for column in table.columns.values()))

@@ -1,4 +1,4 @@
-"""The file that ``init`` writes: a proposal as one commented overlay of config.yaml."""
+"""Rendering of a suggested configuration as the commented overlay that ``init`` writes."""
 
 import os
 import re
@@ -15,37 +15,32 @@ from pipeline_lib.planning.proposal import Machine, Proposal
 from pipeline_lib.templates import templates
 
 _GENERAL = frozenset({"videos", "video", "data", "dataset", "train", "clips", "files"})
-"""Names of folders that say nothing about what lies in them."""
+"""Directory names too generic to name a dataset after."""
 SCHEMA = Path("workflow") / "schemas" / "config.json"
 DATA_FILES = ("own_videos.yaml.j2",)
 
 
 def name_for(folder: Path, taken: Collection[str]) -> str:
-    """A name for a dataset by its folder: letters, digits and underscores, as the configuration wants it.
-
-    Args:
-        folder: with the videos.
-        taken: names that the configuration has already.
-    """
+    """Derive a valid dataset name from ``folder`` such that no generated name collides with ``taken``."""
     folder = folder.resolve()
     stem = folder.parent.name if folder.name.lower() in _GENERAL and folder.parent.name else folder.name
-    # An accented letter keeps its base: ü is u.
-    letters = "".join(one for one in unicodedata.normalize("NFKD", stem) if not unicodedata.combining(one))
-    plain = re.sub(r"[^a-z0-9]+", "_", letters.lower()).strip("_") or "own"
-    plain = plain if is_text(plain) else f"own_{plain}"
-    name, number = plain, 2
-    while any(one in taken for one in names_of(name)):
-        name, number = f"{plain}_{number}", number + 1
+    # Strip accents: ü becomes u.
+    letters = "".join(char for char in unicodedata.normalize("NFKD", stem) if not unicodedata.combining(char))
+    slug = re.sub(r"[^a-z0-9]+", "_", letters.lower()).strip("_") or "own"
+    slug = slug if is_text(slug) else f"own_{slug}"
+    name, number = slug, 2
+    while any(key in taken for key in names_of(name)):
+        name, number = f"{slug}_{number}", number + 1
     return name
 
 
 def is_text(name: str) -> bool:
-    """Whether a configuration takes a name for a text, and not for a number (``1e3``), a date or yes and no."""
+    """Return whether YAML parses ``name`` as a string instead of a number (``1e3``), date or boolean."""
     return name[:1].isalpha() and _flow(name) == name
 
 
 def names_of(name: str) -> dict[str, str]:
-    """Everything that the file names: name → what it is."""
+    """Return every name that the overlay defines for the dataset ``name``, with what it names."""
     return {
         name: "dataset, recipe, target",
         f"{name}_frames": "frame format",
@@ -58,7 +53,7 @@ def names_of(name: str) -> dict[str, str]:
 
 
 def _flow(value: Any) -> str:
-    """A value as YAML on one line."""
+    """Format a value as single-line YAML."""
     text = yaml.safe_dump(value, default_flow_style=True, allow_unicode=True, width=10_000, sort_keys=False)
     return text.removesuffix("...\n").strip()
 
@@ -71,16 +66,16 @@ def _spread(values: np.ndarray) -> str:
 def overlay_text(
     name: str, own: OwnVideos, measured: Measured, proposal: Proposal, machine: Machine, out: Path, project: Path
 ) -> str:
-    """The file's text.
+    """Render the overlay as YAML.
 
     Args:
-        name: of the dataset, the recipe and the target.
-        own: the videos.
-        measured: what a sample of them is like.
-        proposal: the settings.
-        machine: for which they are meant.
-        out: where the file will lie.
-        project: folder of config.yaml.
+        name: Name of the dataset, the recipe and the target.
+        own: The scanned dataset.
+        measured: Statistics of a sample of its videos.
+        proposal: The suggested configuration.
+        machine: The hardware that it was suggested for.
+        out: Path at which the overlay will be written.
+        project: Directory of config.yaml.
     """
     environment = templates(__package__, DATA_FILES)
     environment.filters["flow"] = _flow

@@ -1,8 +1,8 @@
-"""What a target will cost: jobs, disk, processor and GPU hours per stage.
+"""Cost estimates for a target: jobs, disk space, CPU hours and GPU hours per stage.
 
-Work is counted from the configuration and, if they exist, from manifests. Rates come from the sidecars in this output
-root (``*.run.json``: the same machine, the same videos), or else from the figures below. The hours of a training are
-its multiply-adds divided by the speed of the GPU or the cores.
+The amount of work comes from the configuration and any existing manifests. Throughput comes from the ``*.run.json``
+sidecars in the output root if there are any, and from the constants below otherwise. Training time is estimated from
+the model's MACs and the speed of the GPU or CPU.
 """
 
 import math
@@ -30,26 +30,26 @@ from pipeline_lib.planning.run import Run, sources_first
 from pipeline_lib.planning.sharding import listed_videos
 
 PROBED_PER_CORE = 600.0
-"""Frames of 340×256 per second that one core decodes while it probes a video, measured on a server processor."""
+"""Probing throughput in 340×256 frames per second per core, measured on a server CPU."""
 OPENED_PER_CORE = 250.0
-"""Videos per second of which one core reads the header and the first frame, measured on that processor."""
+"""Header-only probing throughput in videos per second per core, on the same CPU."""
 FRAMES_PER_CORE = 250.0
-"""Frames of 340×256 per second that one core decodes, scales and encodes as JPEG, measured on that processor."""
+"""Extraction throughput (decode, resize, JPEG encode) in 340×256 frames per second per core, on the same CPU."""
 BYTES_PER_FRAME = 0.16
-"""Bytes per pixel of a JPEG frame of quality 75, and of a gray flow frame of quality 95 over its two halves."""
+"""Bytes per pixel of an RGB JPEG at quality 75, and per pixel and channel of a flow JPEG at quality 95."""
 ASPECT = 4 / 3
 FPS = 25.0
 
 
 @dataclass
 class Speeds:
-    """Speeds of a GPU and of a core; None if they were not measured here.
+    """Hardware throughput. None means not measured.
 
     Attributes:
-        gpu_teraflops: operations per second (multiply and add are two) that a training reaches on one GPU, in 10¹².
-        gpu_pairs: pairs of 340×256 per second of flow on one GPU.
-        core_gigaflops: operations per second of one core in training, in 10⁹; 20 is what the narrow networks of small
-            datasets reach (EgoGestAR, two trainings on two cores at 2.4 GHz).
+        gpu_teraflops: Achieved training TFLOP/s of one GPU (1 MAC = 2 FLOPs).
+        gpu_pairs: Flow throughput of one GPU, in 340×256 frame pairs per second.
+        core_gigaflops: Achieved training GFLOP/s of one core. The default was measured with narrow models (EgoGestAR,
+            two runs on two 2.4 GHz cores).
     """
 
     gpu_teraflops: float | None = None
@@ -59,7 +59,7 @@ class Speeds:
 
 @dataclass
 class StageCost:
-    """One line of the table; hours are of one core or one GPU."""
+    """Estimated cost of one stage. Hours are core-hours and GPU-hours."""
 
     stage: str
     what: str
@@ -79,18 +79,18 @@ def _count_rows(path: Path) -> int:
 
 @lru_cache(maxsize=8)
 def _listed(section: str, whole: str | None) -> tuple[int, int] | None:
-    """Videos in all and on the training list of a dataset without a manifest; None if they are not known yet."""
+    """Count all videos and training videos from the annotations, or return None if they are unavailable."""
     parse = Dataset.model_validate_json
     videos = listed_videos(parse(section), None if whole is None else parse(whole))
     return None if videos is None else (len(videos), sum(video.subsets[0] == "train" for video in videos))
 
 
 class ListedParts(NamedTuple):
-    """Parts of films, by the ``start`` and ``end`` of a table.
+    """Durations of the segments defined by a CSV's ``start`` and ``end`` columns.
 
     Attributes:
-        mean_seconds: of an average part.
-        film_seconds: of all films together, each up to the end of its last part.
+        mean_seconds: Mean segment duration.
+        film_seconds: Total duration of the source videos, each up to the end of its last segment.
     """
 
     mean_seconds: float
@@ -99,22 +99,22 @@ class ListedParts(NamedTuple):
 
 @lru_cache(maxsize=8)
 def _listed_parts(section: str) -> ListedParts | None:
-    """The parts that a table lists; None where it lists whole files, or is not known yet."""
+    """Return the segment durations of a ``table`` dataset, or None if it has none or is unavailable."""
     dataset = Dataset.model_validate_json(section)
     videos = listed_videos(dataset) if dataset.format == "table" else None
-    lengths, ends = [], dict[str, float]()
+    durations, ends = [], dict[str, float]()
     for video in videos or ():
         if video.start is not None and video.end is not None:
-            lengths.append(video.end - video.start)
+            durations.append(video.end - video.start)
             ends[video.names[0]] = max(video.end, ends.get(video.names[0], 0.0))
-    return ListedParts(math.fsum(lengths) / len(lengths), math.fsum(ends.values())) if lengths else None
+    return ListedParts(math.fsum(durations) / len(durations), math.fsum(ends.values())) if durations else None
 
 
 def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
-    """Number of videos of a dataset: on all lists, on the training list, and where the numbers are from.
+    """Return a dataset's total number of videos, its number of training videos, and the source of the counts.
 
     Raises:
-        UserError: there is no manifest and no list to count.
+        UserError: If there is neither a manifest nor an annotation file.
     """
     section = plan.configuration.datasets[dataset]
     summary = plan.layout.summary(dataset)
@@ -124,62 +124,64 @@ def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
         train = content.subsets.get("subset_1", {}).get("train", {}).get("accepted", accepted)
         return accepted, train, "the manifest"
     if section.generated is not None:
-        generated = section.generated
-        return generated.num_train + generated.num_validation, generated.num_train, "the configuration"
+        synthetic = section.generated
+        return synthetic.num_train + synthetic.num_validation, synthetic.num_train, "the configuration"
     if section.has_boxes and any(section.annotations.values()):
-        # Their lists have a line per box.
+        # Detection annotations have one line per box, so lines cannot be counted.
         total, train, _ = _listed_keyframes(section.model_dump_json())
         return total, train, "the lists"
-    whole = None if section.subset_of is None else plan.configuration.datasets[section.subset_of]
-    is_reduced = any(one is not None and one.filter != Filter() for one in (section, whole))
-    lists = {name: path for name, path in annotation_lists(section).items() if path.is_file()}
-    # To read the lists of Kinetics takes seconds. To count their lines is enough if each list has a CSV of its own.
-    is_apart = {"train", "validation"} <= lists.keys() and all(path.suffix == ".csv" for path in lists.values())
+    parent = None if section.subset_of is None else plan.configuration.datasets[section.subset_of]
+    is_filtered = any(entry is not None and entry.filter != Filter() for entry in (section, parent))
+    paths = {name: path for name, path in annotation_lists(section).items() if path.is_file()}
+    # Parsing Kinetics annotations takes seconds. Counting lines suffices if each subset has its own CSV.
+    has_csv_per_subset = {"train", "validation"} <= paths.keys() and all(
+        path.suffix == ".csv" for path in paths.values()
+    )
     listed = None
-    if is_reduced or not is_apart:
-        listed = _listed(section.model_dump_json(), None if whole is None else whole.model_dump_json())
+    if is_filtered or not has_csv_per_subset:
+        listed = _listed(section.model_dump_json(), None if parent is None else parent.model_dump_json())
     if listed is not None:
-        return *listed, "the lists and the filter" if is_reduced else "the lists" if lists else "the folders"
-    if not lists:
+        return *listed, "the lists and the filter" if is_filtered else "the lists" if paths else "the folders"
+    if not paths:
         raise UserError(
             f"datasets.{dataset}.annotations: no list to count the videos of; docs/configuration.md (section “Your own "
             "data”) says what to set."
         )
-    counts = {name: _count_rows(path) for name, path in lists.items()}
+    counts = {name: _count_rows(path) for name, path in paths.items()}
     total = sum(counts.values())
     return total, counts.get("train", 0 if "validation" in counts else total), "the lists' lines"
 
 
 def _stored_rate(plan: Plan, dataset: str, frame_format: str) -> float:
-    """Stored frames per second."""
+    """Return the frame rate of the stored frames."""
     section = plan.configuration.datasets[dataset]
-    of_images = section.fps or FORMATS[section.format].fps
-    return plan.configuration.frame_formats[frame_format].fps or of_images or FPS
+    native_fps = section.fps or FORMATS[section.format].fps
+    return plan.configuration.frame_formats[frame_format].fps or native_fps or FPS
 
 
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
-    """Frames of an average video, as stored."""
+    """Estimate the mean number of stored frames per video."""
     section = plan.configuration.datasets[dataset]
     if section.generated is not None:
         return float(section.generated.num_frames)
-    rate = _stored_rate(plan, dataset, frame_format)
+    fps = _stored_rate(plan, dataset, frame_format)
     summary = plan.layout.summary(dataset)
-    known = read_summary(summary).mean_seconds if summary.exists() else None
-    parts = None if known else _listed_parts(section.model_dump_json())
-    usual = FORMATS[section.format].seconds_per_video if parts is None else parts.mean_seconds
-    return (known or min(usual, section.max_seconds or math.inf)) * rate
+    mean_seconds = read_summary(summary).mean_seconds if summary.exists() else None
+    segments = None if mean_seconds else _listed_parts(section.model_dump_json())
+    typical_seconds = FORMATS[section.format].seconds_per_video if segments is None else segments.mean_seconds
+    return (mean_seconds or min(typical_seconds, section.max_seconds or math.inf)) * fps
 
 
 @lru_cache(maxsize=8)
 def _listed_keyframes(section: str) -> tuple[int, int, int]:
-    """Videos in all, on the training list, and keyframes of a detection dataset without a manifest."""
+    """Count all videos, training videos and keyframes from the annotations of a detection dataset."""
     listing = read_listing(Dataset.model_validate_json(section))
-    on_training = sum(video.subsets[0] == "train" for video in listing.videos)
-    return len(listing.videos), on_training, len(all_keyframes(listing))
+    num_train = sum(video.subsets[0] == "train" for video in listing.videos)
+    return len(listing.videos), num_train, len(all_keyframes(listing))
 
 
 def keyframes_per_video(plan: Plan, dataset: str) -> float:
-    """Keyframes of an average video of a detection dataset."""
+    """Estimate the mean number of keyframes per video in a detection dataset."""
     section, summary = plan.configuration.datasets[dataset], plan.layout.summary(dataset)
     if summary.exists():
         content = read_summary(summary)
@@ -191,7 +193,7 @@ def keyframes_per_video(plan: Plan, dataset: str) -> float:
 
 
 class UnitCost(NamedTuple):
-    """What finished shards took for a frame or a pair of frames: hours of a core, or of the named GPU, and bytes."""
+    """Cost per frame or frame pair: bytes, and hours on one core or on the named GPU."""
 
     hours: float
     bytes: float
@@ -199,36 +201,40 @@ class UnitCost(NamedTuple):
 
     @property
     def basis(self) -> str:
-        """Where the figures are from."""
+        """The source of the estimate."""
         return f"measured here on {self.gpu}" if self.gpu else "measured here"
 
 
 def measured(folder: Path, unit: str) -> UnitCost | None:
-    """What the finished shards below a folder took for each ``unit`` of their sidecars' figures; None without any."""
+    """Return the cost per ``unit`` (``frames`` or ``pairs``) of the finished shards in ``folder``, or None."""
     shards = [
         read_sidecar(path.with_name(path.name.removesuffix(".run.json")))
         for path in sorted(folder.glob("*.h5.run.json"))
     ]
-    # After an interruption a sidecar has the time and the frames of the last job, and the bytes of all.
-    shards = [one for one in shards if one and one["figures"].get(unit) and not one["figures"].get("videos_resumed")]
-    # Those of one kind of card, if there are several: the cards differ in speed.
-    gpu = max((one.get("gpu", "") for one in shards), default="")
-    shards = [one for one in shards if one.get("gpu", "") == gpu]
-    units = sum(one["figures"][unit] for one in shards)
+    # Skip resumed shards: their time and frame count cover only the last job, but their bytes cover all jobs.
+    shards = [
+        sidecar
+        for sidecar in shards
+        if sidecar and sidecar["figures"].get(unit) and not sidecar["figures"].get("videos_resumed")
+    ]
+    # GPU models differ in speed, so use the shards of one model only.
+    gpu = max((sidecar.get("gpu", "") for sidecar in shards), default="")
+    shards = [sidecar for sidecar in shards if sidecar.get("gpu", "") == gpu]
+    units = sum(sidecar["figures"][unit] for sidecar in shards)
     if not units:
         return None
-    seconds = sum(one["seconds"] * (1 if gpu else _num_cores(one)) for one in shards)
-    return UnitCost(seconds / units / 3600, sum(one["figures"].get("bytes", 0) for one in shards) / units, gpu)
+    seconds = sum(sidecar["seconds"] * (1 if gpu else _num_cores(sidecar)) for sidecar in shards)
+    return UnitCost(seconds / units / 3600, sum(sidecar["figures"].get("bytes", 0) for sidecar in shards) / units, gpu)
 
 
 def _num_cores(sidecar: Mapping[str, Any]) -> int:
-    """The cores of the job that wrote a sidecar, which its rule has told it."""
+    """Return the job's core count, from the ``--threads`` argument in its sidecar."""
     command = sidecar.get("command", [])
     return int(command[command.index("--threads") + 1]) if "--threads" in command else 1
 
 
 def trainings_behind(runs: Iterable[Run]) -> list[Run]:
-    """Every training that some runs need, each once, sources first."""
+    """Return the training runs that ``runs`` need, including themselves, in dependency order."""
     return [run for run in sources_first(runs) if isinstance(run.entry, Experiment)]
 
 
@@ -240,109 +246,104 @@ def _gmacs(run: Run) -> float:
     model, image = specification.model, specification.objective.frame_network
     clip = (sampling.num_frames, sampling.crop)
     gmacs = sum(
-        count(model.name, *clip, in_channels=2 if seen == "flow" else 3, options=model.options).gmacs
-        for seen in streams(specification.modality)
+        count(model.name, *clip, in_channels=2 if modality == "flow" else 3, options=model.options).gmacs
+        for modality in streams(specification.modality)
     )
     return gmacs + (0.0 if image is None else count(image.name, 1, sampling.crop, options=image.options).gmacs)
 
 
 def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
-    """The stages of a target.
-
-    Args:
-        plan: the jobs of a configuration.
-        target: a target of ``workflow/targets.yaml``.
-        speeds: of a GPU and of a core.
+    """Estimate the cost of each stage of ``target``.
 
     Raises:
-        UserError: there is no such target, or no list or manifest to count a dataset's videos.
+        UserError: If the target does not exist, or a dataset has neither a manifest nor annotations.
     """
     names = plan.experiments_of(target)
     runs = trainings_behind(plan.runs(*names))
     stages: list[StageCost] = []
-    places: dict[tuple[str, str], set[str]] = {}
+    motions_by_input: dict[tuple[str, str], set[str]] = {}
     for run in runs:
-        motions = places.setdefault((run.shards_below, run.trained.frame_format), set())
+        motions = motions_by_input.setdefault((run.shards_below, run.trained.frame_format), set())
         if run.motion is not None and run.reads_motion:
             motions.add(run.motion)
     datasets = plan.configuration.datasets
-    # The manifest of a part takes the rows of the whole's.
-    wholes = {place: datasets[place[0]].subset_of or place[0] for place in places}
-    for dataset in dict.fromkeys(wholes.values()):
+    # A dataset with `subset_of` reuses the rows of its parent's manifest.
+    parents = {key: datasets[key[0]].subset_of or key[0] for key in motions_by_input}
+    for dataset in dict.fromkeys(parents.values()):
         total, _, source = num_videos(plan, dataset)
-        frames = total * max(frames_per_video(plan, *place) for place, whole in wholes.items() if whole == dataset)
-        # Whoever looks for damage decodes the films, and not their parts alone.
-        if parts := _listed_parts(datasets[dataset].model_dump_json()):
-            frames = parts.film_seconds * FPS
+        frames = total * max(frames_per_video(plan, *key) for key, parent in parents.items() if parent == dataset)
+        # Probing decodes the whole source videos, not only the segments.
+        if segments := _listed_parts(datasets[dataset].model_dump_json()):
+            frames = segments.film_seconds * FPS
         seconds = {"decode": frames / PROBED_PER_CORE, "headers": total / OPENED_PER_CORE, "none": 0.0}
         hours = seconds[datasets[dataset].probe] / 3600
-        about = f"{total:,} videos by {source}"
-        stages.append(StageCost("manifest", dataset, 1, cpu_hours=hours, basis=about, rule="manifest"))
-    for (dataset, frame_format), motions in places.items():
+        basis = f"{total:,} videos by {source}"
+        stages.append(StageCost("manifest", dataset, 1, cpu_hours=hours, basis=basis, rule="manifest"))
+    for (dataset, frame_format), motions in motions_by_input.items():
         stages += _data_stages(plan, dataset, frame_format, sorted(motions), speeds)
     gpu = plan.configuration.hardware.device != "cpu" and speeds.gpu_teraflops is not None
-    for place in dict.fromkeys(
+    for key in dict.fromkeys(
         (run.shards_below, run.trained.frame_format, name) for run in runs for name in _proposals(plan, run)
     ):
-        stages.append(_person_detection(plan, *place, speeds, gpu))
-    # The runs of an experiment differ in seed and split alone, and cost the same.
-    first_of = {run.experiment: run for run in reversed(runs)}
-    for experiment, number in Counter(run.experiment for run in runs).items():
-        stages.append(_training(first_of[experiment], number, speeds, gpu))
-    for experiment, number in Counter(run.experiment for run in runs if run.experiment in names).items():
-        run = first_of[experiment]
+        stages.append(_person_detection(plan, *key, speeds, gpu))
+    # Runs of one experiment differ only in seed and split, so they cost the same.
+    first_runs = {run.experiment: run for run in reversed(runs)}
+    for experiment, num_runs in Counter(run.experiment for run in runs).items():
+        stages.append(_training(first_runs[experiment], num_runs, speeds, gpu))
+    for experiment, num_runs in Counter(run.experiment for run in runs if run.experiment in names).items():
+        run = first_runs[experiment]
         if run.trained.protocols or run.trained.retrieval:
-            stages.append(_evaluation(plan, run, number, speeds, gpu))
+            stages.append(_evaluation(plan, run, num_runs, speeds, gpu))
     return stages
 
 
 def _data_stages(plan: Plan, dataset: str, frame_format: str, motions: list[str], speeds: Speeds) -> list[StageCost]:
-    """Frames and every motion kind of one frame format."""
+    """Estimate frame extraction and each motion extraction for one frame format."""
     shards = plan.configuration.datasets[dataset].shards
     total, train, _ = num_videos(plan, dataset)
     frames = total * frames_per_video(plan, dataset, frame_format)
-    short = plan.configuration.frame_formats[frame_format].short_side
-    pixels = short * short * ASPECT
+    short_side = plan.configuration.frame_formats[frame_format].short_side
+    pixels = short_side * short_side * ASPECT
     scale = pixels / (340 * 256)
     folder = plan.layout.frames(dataset, frame_format, "000").parent
-    found = measured(folder, "frames")
-    cost = found or UnitCost(scale / FRAMES_PER_CORE / 3600, BYTES_PER_FRAME * pixels)
-    basis = found.basis if found else "this program's figure"
-    where = f"{dataset}/{frame_format}"
+    observed = measured(folder, "frames")
+    cost = observed or UnitCost(scale / FRAMES_PER_CORE / 3600, BYTES_PER_FRAME * pixels)
+    basis = observed.basis if observed else "this program's figure"
+    label = f"{dataset}/{frame_format}"
     stages = [
-        StageCost("frames", where, shards, frames * cost.bytes / 1e9, frames * cost.hours, 0.0, basis, "extract_frames")
+        StageCost("frames", label, shards, frames * cost.bytes / 1e9, frames * cost.hours, 0.0, basis, "extract_frames")
     ]
     computed: dict[str, str] = {}
-    of_all = frames
+    total_frames = frames
     for motion in motions:
-        kind = plan.configuration.motions[motion]
-        frames = of_all * train / max(1, total) if kind.training_videos_only else of_all
-        with_same_flow = motion if kind.flow is None else computed.setdefault(str(kind.flow), motion)
-        found = measured(plan.layout.motion(dataset, frame_format, motion, "000").parent, "pairs")
-        stored = (found.bytes if found else 0.0) or len(kind.channels) * BYTES_PER_FRAME * pixels
-        stage = StageCost("motion", f"{where}/{motion}", shards, frames * stored / 1e9)
-        stage.rule = "extract_motion" if kind.uses_gpu else "extract_motion_on_cpu"
+        settings = plan.configuration.motions[motion]
+        frames = total_frames * train / max(1, total) if settings.training_videos_only else total_frames
+        computed_with = motion if settings.flow is None else computed.setdefault(str(settings.flow), motion)
+        observed = measured(plan.layout.motion(dataset, frame_format, motion, "000").parent, "pairs")
+        stored = (observed.bytes if observed else 0.0) or len(settings.channels) * BYTES_PER_FRAME * pixels
+        stage = StageCost("motion", f"{label}/{motion}", shards, frames * stored / 1e9)
+        stage.rule = "extract_motion" if settings.uses_gpu else "extract_motion_on_cpu"
         on_gpu = plan.configuration.hardware.device != "cpu" and speeds.gpu_pairs is not None
-        if with_same_flow != motion:
+        if computed_with != motion:
             stage.cpu_hours = stage.gpu_hours = 0.0
-            stage.basis = f"in one pass with {with_same_flow}"
-        elif found:
-            hours = frames * found.hours
-            stage.cpu_hours, stage.gpu_hours = (0.0, hours) if found.gpu else (hours, 0.0)
-            stage.basis = found.basis
-        elif on_gpu and kind.uses_gpu:
+            stage.basis = f"in one pass with {computed_with}"
+        elif observed:
+            hours = frames * observed.hours
+            stage.cpu_hours, stage.gpu_hours = (0.0, hours) if observed.gpu else (hours, 0.0)
+            stage.basis = observed.basis
+        elif on_gpu and settings.uses_gpu:
             assert speeds.gpu_pairs is not None
             stage.cpu_hours, stage.gpu_hours = 0.0, frames * scale / speeds.gpu_pairs / 3600
             stage.basis = "--gpu-pairs"
         else:
-            stage.cpu_hours = frames * scale / min(method.pairs_per_core for method in kind.methods) / 3600
+            stage.cpu_hours = frames * scale / min(method.pairs_per_core for method in settings.methods) / 3600
             stage.basis = "this program's figure, on the CPU"
         stages.append(stage)
     return stages
 
 
 def _compute(stage: StageCost, operations: float, speeds: Speeds, gpu: bool) -> StageCost:
-    """Fill in the hours of so many operations."""
+    """Set the stage's CPU or GPU hours from its FLOP count ``operations``."""
     if gpu:
         assert speeds.gpu_teraflops is not None
         stage.cpu_hours, stage.gpu_hours = 0.0, operations / (speeds.gpu_teraflops * 1e12) / 3600
@@ -354,14 +355,14 @@ def _compute(stage: StageCost, operations: float, speeds: Speeds, gpu: bool) -> 
 
 
 def _proposals(plan: Plan, run: Run) -> list[str]:
-    """The proposals that a run learns or is judged in, and that a person detector makes."""
+    """Return the proposals used by ``run`` that require running a person detector."""
     protocols = plan.configuration.protocols
     names = [
         run.trained.objective.learned_boxes.proposals,
-        *(protocols[one].proposals for one in run.trained.protocols),
+        *(protocols[protocol].proposals for protocol in run.trained.protocols),
     ]
-    known = plan.configuration.proposals
-    return [name for name in names if name is not None and isinstance(known[name], PersonDetector)]
+    proposals = plan.configuration.proposals
+    return [name for name in names if name is not None and isinstance(proposals[name], PersonDetector)]
 
 
 def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, speeds: Speeds, gpu: bool) -> StageCost:
@@ -375,7 +376,7 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
         return stage
     from torchvision.models import get_model_weights
 
-    # torchvision counts multiply-adds, at its own size of the pictures.
+    # torchvision's "_ops" is in GMACs at the model's default image size.
     gmacs = get_model_weights(settings.model)["COCO_V1"].meta["_ops"]
     stage.basis = f"{keyframes:,.0f} keyframes × {gmacs:.1f} G multiply-adds"
     return _compute(stage, 2e9 * gmacs * keyframes, speeds, gpu)
@@ -384,13 +385,13 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
 def _training(run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:
     specification = run.training
     recipe = specification.recipe
-    passes = specification.objective.passes * _gmacs(run)
+    gmacs = specification.objective.passes * _gmacs(run)
     if run.teacher is not None:
-        passes += _gmacs(run.teacher)
+        gmacs += _gmacs(run.teacher)
     clips = num_runs * recipe.steps * recipe.global_batch
     stage = StageCost("training", run.experiment, num_runs, rule=specification.stage)
-    stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch} clips × {passes:.1f} G multiply-adds"
-    return _compute(stage, 2e9 * passes * clips, speeds, gpu)
+    stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch} clips × {gmacs:.1f} G multiply-adds"
+    return _compute(stage, 2e9 * gmacs * clips, speeds, gpu)
 
 
 def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:
@@ -400,28 +401,28 @@ def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) 
     total, train, _ = num_videos(plan, specification.dataset)
     sampling = specification.recipe.sampling
     operations, basis = 0.0, f"{total - train:,} videos"
-    judged = [(name, total - train) for name in run.trained.protocols]
+    evaluations = [(name, total - train) for name in run.trained.protocols]
     if run.trained.retrieval is not None:
-        judged.append((run.trained.retrieval, total))
-    for name, number in judged:
+        evaluations.append((run.trained.retrieval, total))
+    for name, count in evaluations:
         protocol = plan.configuration.protocols[name]
         area = ((protocol.crop or sampling.crop) / sampling.crop) ** 2
         if specification.objective.needs_keyframes:
             clips = keyframes_per_video(plan, specification.dataset)
             if protocol.num_clips != "all_frames":
                 clips = min(clips, protocol.num_clips)
-            basis = f"{clips * number:,.0f} keyframes of {number:,} videos"
+            basis = f"{clips * count:,.0f} keyframes of {count:,} videos"
             height, width = sampling.resize or ((sampling.short_side or (sampling.crop,))[0],) * 2
             area = height * width * (1.0 if sampling.resize else ASPECT) / sampling.crop**2
         elif protocol.num_clips == "all_frames":
             frames = round(frames_per_video(plan, specification.dataset, specification.frame_format))
             stride = float(sampling.stride)
             if sampling.fps is not None:
-                rate = _stored_rate(plan, specification.dataset, specification.frame_format)
-                stride *= rate / sampling.fps
+                fps = _stored_rate(plan, specification.dataset, specification.frame_format)
+                stride *= fps / sampling.fps
             clips = whole_length(protocol, sampling.num_frames, stride, frames) / sampling.num_frames
         else:
             clips = float(protocol.num_clips)
-        operations += 2e9 * _gmacs(run) * clips * protocol.num_crops * area * number
-    stage = StageCost("evaluation", run.experiment, num_runs * len(judged), rule="evaluate_run", basis=basis)
+        operations += 2e9 * _gmacs(run) * clips * protocol.num_crops * area * count
+    stage = StageCost("evaluation", run.experiment, num_runs * len(evaluations), rule="evaluate_run", basis=basis)
     return _compute(stage, num_runs * operations, speeds, gpu)
