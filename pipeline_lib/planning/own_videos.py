@@ -237,8 +237,8 @@ def look(folder: Path, chosen: Path | None = None) -> OwnVideos:
         if not scan.count(subset):
             where = ", ".join(csvs.values()) or str(folder)
             raise UserError(
-                f"{where}: no video is for {subset}. Where videos are divided by hand, both lists need some; "
-                "without a column `subset`, or with one folder per class, they are divided here. A class needs two sources."
+                f"{where}: no video is for {subset}. Where videos are divided by hand, both lists need some; without a "
+                "column `subset`, or with one folder per class, they are divided here. A class needs two sources."
             )
     return scan
 
