@@ -71,8 +71,8 @@ def _copy(source: int, source_offset: int, target: int, target_offset: int, leng
     while length:
         try:
             count = os.copy_file_range(source, target, length, source_offset, target_offset)
-        except OSError:
-            # The kernel cannot copy between these file systems (EXDEV, EINVAL, ENOSYS), so this process does.
+        except (AttributeError, OSError):
+            # conda-forge's Python lacks copy_file_range, and some file systems reject it (EXDEV, EINVAL, ENOSYS).
             piece = os.pread(source, min(length, _COPY_BYTES), source_offset)
             count = os.pwrite(target, piece, target_offset)
         if count == 0:
