@@ -16,6 +16,7 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.records import beside_digests, content_digest, contents_digest
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.objectives import Classification, Distillation, Objective
 from pipeline_lib.configuration.root import Hardware
@@ -173,12 +174,13 @@ def make_run(layout: Layout, specification: TrainingSpecification, classes: Sequ
     lines = [{"step": step, "total": 2.0 / step, "rate": 0.1} for step in range(1, 9)]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    config = InferenceConfig.from_training(specification, classes, {"short_side": HEIGHT})
     save_weights(
         folder / "weights.safetensors",
         network.state_dict(),
         {
             "specification": specification.model_dump(mode="json"),
-            "classes": list(classes),
+            "config": config.model_dump(mode="json"),
             "provenance": {
                 "stage": specification.stage,
                 "digest": "t" * 64,

@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_fingerprint
 from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed, unreadable, unsealed
+from pipeline_lib.errors import UserError
 from pipeline_lib.plain_data import parse_json
 
 SHAPES_NO_ARTIFACT = True
@@ -25,6 +26,9 @@ LIBRARY_VERSION = "0.1.0"
 
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
 MAX_HEADER_BYTES = 100_000_000
+
+FORMAT_VERSION = 1
+"""Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 SEAL = "checksums"
 """The entry of a ``.safetensors`` file's metadata with the SHA-256 of its header and of its data."""
@@ -151,8 +155,16 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
 
     Raises:
         DamageError: it did, and the header is not as it was written.
+        UserError: the file has a newer format version.
     """
     texts = dict(header.get("__metadata__", {}))
+    # This comes first because a newer format may also compute its checksums differently.
+    version = _plain(texts.get("format_version", "0"))
+    if isinstance(version, int) and version > FORMAT_VERSION:
+        raise UserError(
+            f"{path} has format version {version}, but this version of pipeline_lib reads only up to "
+            f"{FORMAT_VERSION}. Upgrade pipeline_lib to load it."
+        )
     seal = texts.pop(SEAL, None)
     if seal is not None:
         told = parse_json(seal)

@@ -11,7 +11,7 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.plain_data import parse_json
 
 if TYPE_CHECKING:
-    from pipeline_lib.configuration.data import FrameFormat
+    from pipeline_lib.configuration.inference import InferenceConfig
 
 HELP = "export a trained network: safetensors with a card, and ONNX checked with onnxruntime"
 # Largest difference between torch's and onnxruntime's logits, relative to the largest logit, in float32.
@@ -31,8 +31,7 @@ def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.artifacts.records import read_metadata
-    from pipeline_lib.configuration.data import FrameFormat
-    from pipeline_lib.evaluation.prediction import find_weights, stored_frame_format
+    from pipeline_lib.evaluation.prediction import find_weights
     from pipeline_lib.evaluation.trained import load_trained
     from pipeline_lib.training.weights import save_weights
 
@@ -40,7 +39,7 @@ def run(options: argparse.Namespace) -> int:
     place = (options.experiment, options.split, options.seed)
     weights = find_weights(layout, options.experiment, options.split, options.seed)
     trained, metadata = load_trained(weights, "cpu"), read_metadata(weights)
-    network, specification = trained.network, trained.specification
+    network, sampling = trained.network, trained.sampling
     out: Path = options.out or layout.export(*place)
     if (out / "README.md").exists() and not (out / "model.safetensors").exists():
         raise UserError(f"{out / 'README.md'} is there, and not from an export. Name a folder for the export: --out …")
@@ -48,28 +47,20 @@ def run(options: argparse.Namespace) -> int:
     written = "model.safetensors, README.md"
     fixed: dict[str, str] | None = None
     if not options.no_onnx:
-        difference, fixed = _export_onnx(network, metadata, out / "model.onnx")
+        difference, fixed = _export_onnx(network, sampling.num_frames, sampling.crop, out / "model.onnx")
         written += f", model.onnx (largest difference from torch {difference:.1e} of the largest logit)"
-    frames = trained.frame_format or stored_frame_format(layout, specification)
-    frames = frames or FrameFormat(short_side=_short_side(metadata["input"]))
-    write_bytes(out / "README.md", _card(options, metadata, fixed, frames, specification.objective.task).encode())
+    write_bytes(out / "README.md", _card(options, trained.config, metadata, fixed).encode())
     print(f"{out}: {written}")
     for axis, reason in (fixed or {}).items():
         print(f"model.onnx: fixed {axis}: {reason}")
     return 0
 
 
-def _short_side(described: Mapping[str, Any]) -> int:
-    """The least short side, pixels, of frames from which a clip can be taken without enlarging them."""
-    resize, short_side = described.get("resize"), described.get("short_side")
-    return int(min(resize) if resize is not None else short_side[0] if short_side else described["crop"])
-
-
 AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
 """The axes of a clip that may be free, and their names in the ONNX file."""
 
 
-def _export_onnx(network: Any, metadata: dict[str, Any], path: Path) -> tuple[float, dict[str, str]]:
+def _export_onnx(network: Any, frames: int, side: int, path: Path) -> tuple[float, dict[str, str]]:
     """Write ONNX with as many free axes as the network allows, checked at three shapes.
 
     Returns:
@@ -87,8 +78,6 @@ def _export_onnx(network: Any, metadata: dict[str, Any], path: Path) -> tuple[fl
         ) from error
     from pipeline_lib.artifacts.atomic import atomic_path
 
-    described = metadata["input"]
-    frames, side = int(described["num_frames"]), int(described["crop"])
     taken = network.input
     fixed: dict[str, str] = {}
     if taken.num_frames is not None:
@@ -170,51 +159,51 @@ def _tried(network: Any, frames: int, side: int, axes: Sequence[int], path: Path
 
 def _card(
     options: argparse.Namespace,
+    config: "InferenceConfig",
     metadata: dict[str, Any],
     fixed: Mapping[str, str] | None,
-    frames: "FrameFormat",
-    task: str | None,
 ) -> str:
     """The card in Markdown: what the network is, how to load it, what it takes, how it was trained, what it reached.
 
     Args:
         options: of the command.
-        metadata: of the weights.
+        config: of the weights.
+        metadata: of the weights. Its training specification may come from another version, so any key may be missing.
         fixed: axes of the ONNX file that are fixed, with the reasons; None without ONNX.
-        frames: how the training's were scaled and stored.
-        task: by which the network is judged; None for a pre-training.
     """
     import json
 
     from pipeline_lib.configuration.tasks import streams
 
-    specification, described = metadata["specification"], metadata["input"]
+    specification, frames = metadata.get("specification", {}), config.frame_format
+    recipe = specification.get("recipe", {})
+    described = metadata["config"]["sampling"] | {"modality": config.modality}
     channels = {
         "rgb": "R, G and B; value = pixel / 127.5 − 1",
         "flow": "u and v of the flow; value = displacement in pixels, clipped to "
-        f"±{described.get('motion_bound')}, divided by that bound",
+        f"±{config.motion and config.motion.bound}, divided by that bound",
     }
     seen = streams(described["modality"])
     lines = [
         f"# {options.experiment}",
         "",
-        f"- Network: `{specification['model']['name']}`, options `{json.dumps(specification['model']['options'])}`",
-        f"- Data: {_data(specification, metadata)}",
-        f"- Training: split {options.split}, seed {options.seed}, stage `{specification['stage']}`, objective "
-        f"`{specification['objective']['name']}`, started from `{specification['start']}`",
+        f"- Network: `{config.model.name}`, options `{json.dumps(config.model.options)}`",
+        f"- Data: {_data(specification, metadata['provenance'], config.num_classes)}",
+        f"- Training: split {options.split}, seed {options.seed}, stage `{specification.get('stage')}`, objective "
+        f"`{specification.get('objective', {}).get('name')}`, started from `{specification.get('start')}`",
         f"- Teacher: {_teacher(specification)}",
         f"- Library {metadata['provenance'].get('library')}, code `{str(metadata['provenance'].get('code'))[:16]}`",
         "",
         "## Use",
         "",
-        *_use(metadata, fixed, frames, task),
+        *_use(described, fixed, config.task),
         "",
         "## Input",
         "",
         f"Tensor (B, {_num_channels(described)}, {described['num_frames']}, {described['crop']}, {described['crop']}), "
         f"float32 in [-1, 1]: {'; then '.join(channels[one] for one in seen)}.",
-        *([] if frames.fps is None else [f"The video at {frames.fps:g} frames a second."]),
-        f"{_frames_taken(described)}; {_resized(described, specification['recipe']['sampling'].get('area'))}",
+        *([] if frames is None or frames.fps is None else [f"The video at {frames.fps:g} frames a second."]),
+        f"{_frames_taken(described)}; {_resized(described, recipe.get('sampling', {}).get('area'))}",
         "",
         "## Metrics",
         "",
@@ -222,12 +211,12 @@ def _card(
         "",
         "## Classes",
         "",
-        *(f"{index}. {name}" for index, name in enumerate(metadata["classes"])),
+        *(f"{index}. {name}" for index, name in enumerate(config.classes or ())),
         "",
         "## Recipe",
         "",
         "```json",
-        json.dumps(specification["recipe"], indent=2, sort_keys=True),
+        json.dumps(recipe, indent=2, sort_keys=True),
         "```",
         "",
     ]
@@ -242,14 +231,14 @@ def _num_channels(described: Mapping[str, Any]) -> int:
     return sum(CHANNELS[one] for one in streams(described["modality"]))
 
 
-def _data(specification: Mapping[str, Any], metadata: Mapping[str, Any]) -> str:
+def _data(specification: Mapping[str, Any], provenance: Mapping[str, Any], num_classes: int | None) -> str:
     """What the network was trained on, in words, with the digest of the manifest."""
     share = float(specification.get("train_fraction", 1.0))
     part = "" if share == 1.0 else f", {100 * share:g} % of each class's training videos"
-    beside = metadata["provenance"].get("beside") or {}
+    beside = provenance.get("beside") or {}
     manifest = next((value for key, value in beside.items() if key.startswith("manifests/")), None)
     digest = "" if manifest is None else f", manifest `{manifest[:16]}`"
-    return f"`{specification['dataset']}`, {len(metadata['classes'])} classes{part}{digest}"
+    return f"`{specification.get('dataset')}`, {num_classes} classes{part}{digest}"
 
 
 def _teacher(specification: Mapping[str, Any]) -> str:
@@ -257,12 +246,11 @@ def _teacher(specification: Mapping[str, Any]) -> str:
     teacher = specification.get("teacher")
     if not teacher:
         return "none"
-    sees = f"{teacher['modality']}" + (f" of `{teacher['motion']}`" if teacher.get("motion") else "")
-    weight = specification["objective"].get("weight")
+    sees = f"{teacher.get('modality')}" + (f" of `{teacher['motion']}`" if teacher.get("motion") else "")
+    weight = specification.get("objective", {}).get("weight")
     by = "" if weight is None else f", its loss weighted by {weight:g}"
-    return (
-        f"`{teacher['experiment']}` (`{teacher['model']['name']}`, sees {sees}, trained on `{teacher['dataset']}`){by}"
-    )
+    model = teacher.get("model", {}).get("name")
+    return f"`{teacher.get('experiment')}` (`{model}`, sees {sees}, trained on `{teacher.get('dataset')}`){by}"
 
 
 CALLS = {
@@ -278,14 +266,8 @@ OUTPUTS = {
 }
 
 
-def _use(
-    metadata: Mapping[str, Any], fixed: Mapping[str, str] | None, frames: "FrameFormat", task: str | None
-) -> list[str]:
+def _use(described: Mapping[str, Any], fixed: Mapping[str, str] | None, task: str | None) -> list[str]:
     """Code that loads the files beside the card."""
-    described = metadata["input"]
-    rate = "" if frames.fps is None else f", fps={frames.fps:g}"
-    # A file that says how its training's frames were scaled needs no arguments.
-    scaled = "" if described.get("frame_format") else f", short_side={frames.short_side}{rate}"
     shape = (1, _num_channels(described), described["num_frames"], described["crop"], described["crop"])
     lines = [
         "With this library, from a video or its frames (uint8 (T, H, W, 3)); clips are made as in training:",
@@ -293,7 +275,7 @@ def _use(
         "```python",
         "from pipeline_lib import load",
         "",
-        f'network = load("model.safetensors"{scaled})',
+        'network = load("model.safetensors")',
         f"print({CALLS.get(task or '', FEATURES)})",
         "```",
     ]

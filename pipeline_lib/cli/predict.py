@@ -137,10 +137,6 @@ def _check(options: argparse.Namespace) -> None:
         raise UserError(f"--top {options.top}: give at least 1.")
     if not options.every > 0:
         raise UserError(f"--every {options.every:g}: give seconds, more than 0.")
-    if options.short_side is not None and options.short_side < 16:
-        raise UserError(f"--short-side {options.short_side}: give at least 16 pixels.")
-    if options.fps is not None and not options.fps > 0:
-        raise UserError(f"--fps {options.fps:g}: give more than 0.")
     forms = FORMS if options.boxes is None else (".mp4",)
     if options.out is not None and options.out.suffix not in forms:
         raise UserError(f"--out {options.out}: its name must end in {' or '.join(forms)}.")
@@ -240,7 +236,7 @@ def _of_stream(options: argparse.Namespace, experiment: "TrainedExperiment") -> 
         raise UserError("-: standard input is a terminal. Give it a video: predict - … < VIDEO")
     trained, frame_format = experiment.trained, experiment.frame_format
     with standard_input(frame_format) as (frames, rate):
-        window = window_length(trained.specification, rate, options.window)
+        window = window_length(trained, rate, options.window)
         every = max(1, round(options.every * rate))
         clips, threads = int(options.clips or "1"), experiment.num_threads
         for found in predict_stream(trained, frame_format, frames, rate, window, every, clips, threads):

@@ -51,7 +51,7 @@ class ObjectiveSettings(Section):
     def ending(self) -> str | None:
         """The module whose ``complete`` gives a network what its training adds and keeps; None: nothing is added.
 
-        ``complete(network, specification)`` sets ``network.ending``. The task's module imports it too: only so an edit
+        ``complete(network, config)`` sets ``network.ending``. The task's module imports it too: only so an edit
         to it judges the networks again.
         """
         return None

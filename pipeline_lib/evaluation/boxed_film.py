@@ -166,7 +166,7 @@ def judge_boxes(experiment: TrainedExperiment, index: ClipIndex, placed: Sequenc
         reads_proposals=np.array([True]),
     )
     trained = experiment.trained
-    sampling, modality = trained.specification.recipe.sampling, trained.specification.modality
+    sampling, modality = trained.sampling, trained.config.modality
     clips = TASK.clips(
         replace(index, keyframes=keyframes), Protocol(num_clips="all_frames"), sampling, streams(modality)
     )
@@ -290,15 +290,15 @@ def write_boxed_film(
     Raises:
         UserError: the experiment is no detector, the film cannot be read, or nobody is in it.
     """
-    specification = experiment.trained.specification
-    if specification.objective.task != TASK.name:
+    specification = experiment.trained
+    if specification.config.task != TASK.name:
         raise UserError(
-            f"{specification.experiment} judges whole videos, not boxes: leave --boxes out, or name an experiment "
+            f"{specification.name} judges whole videos, not boxes: leave --boxes out, or name an experiment "
             "whose objective is `detection` (docs/detection.md)."
         )
-    finds_boxes = specification.objective.finds_boxes
+    finds_boxes = bool((head := specification.config.head_settings) and head.finds_boxes)
     if finds_boxes and boxes != PERSONS:
-        raise UserError(f"{specification.experiment} finds its own boxes: write `--boxes` alone, without {boxes}.")
+        raise UserError(f"{specification.name} finds its own boxes: write `--boxes` alone, without {boxes}.")
     with indexed(film, specification, experiment.frame_format, experiment.num_threads) as index:
         rate, probe = float(index.fps[0]), probe_file(film, decode=False)
         if finds_boxes:

@@ -23,10 +23,9 @@ from pipeline_lib.evaluation.prediction import (
     clip_features,
     clip_probabilities,
     find_weights,
-    frame_format_of,
     indexed,
 )
-from pipeline_lib.evaluation.public import FRAMES, find_imported, holds_public, is_public, load_public
+from pipeline_lib.evaluation.public import find_imported, is_public
 from pipeline_lib.evaluation.stream import predict_stream, stored_frames, window_length
 from pipeline_lib.evaluation.trained import TrainedNetwork, load_trained
 from pipeline_lib.tasks.flow.picture import PredictedFlow
@@ -51,8 +50,7 @@ class TrainedExperiment:
 
     def __repr__(self) -> str:
         # A notebook shows it, and the network's layers are thousands of lines.
-        made = self.trained.specification
-        return f"<{made.experiment} {made.split}-{made.seed}: {made.model.name}, {len(self.classes)} classes>"
+        return f"<{self.trained.name}: {self.trained.config.model.name}, {len(self.classes)} classes>"
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -65,7 +63,7 @@ class TrainedExperiment:
         return tuple(self.trained.network.endpoints)  # type: ignore[arg-type]
 
     def _indexed(self, video: str | Path | np.ndarray, fps: float | None) -> AbstractContextManager[ClipIndex]:
-        return indexed(video, self.trained.specification, self.frame_format, self.num_threads, fps)
+        return indexed(video, self.trained, self.frame_format, self.num_threads, fps)
 
     def predict(
         self,
@@ -192,7 +190,7 @@ class TrainedExperiment:
             UserError: ``every`` or ``window`` is less than 1, a frame is no picture, or the training took frames from
                 all over a video and no window is given.
         """
-        specification, rate = self.trained.specification, self.frame_format.fps
+        specification, rate = self.trained, self.frame_format.fps
         given = array_rate(specification, self.frame_format, fps)
         stored_rate = rate or given
         wanted = None if window is None else round(window * stored_rate / given) if window > 0 else window
@@ -228,9 +226,7 @@ def load(
     split: int = 1,
     seed: int = 0,
     device: str = "auto",
-    short_side: int | None = None,
     num_threads: int = 1,
-    fps: float | None = None,
 ) -> TrainedExperiment:
     """Load a trained experiment by its name, weights by the path of their file, or a public network by its source.
 
@@ -241,11 +237,7 @@ def load(
         split: of the run, if a name is given.
         seed: of the run, if a name is given.
         device: ``auto``, ``cpu`` or ``cuda``.
-        short_side: of the frames, pixels; needed only if neither the weights nor the training's frames below ``root``
-            say it.
         num_threads: for decoding and flow.
-        fps: at which the training's frames were stored, if its frame format has a rate; None is each
-            video's own. Needed only where ``short_side`` is.
 
     Raises:
         UserError: it has not been trained, the file is damaged or cannot be fetched, or nothing says how frames were
@@ -263,8 +255,7 @@ def load(
         )
     else:
         weights = find_imported(layout, name) if is_public(name) else find_weights(layout, name, split, seed)
-    if holds_public(weights):
-        return TrainedExperiment(load_public(weights, device), FRAMES, num_threads)
     trained = load_trained(weights, device)
-    frame_format = trained.frame_format or frame_format_of(layout, trained.specification, short_side, fps)
-    return TrainedExperiment(trained, frame_format, num_threads)
+    if trained.config.frame_format is None:
+        raise UserError(f"{weights} does not record its frame format. Train the model again.")
+    return TrainedExperiment(trained, trained.config.frame_format, num_threads)

@@ -126,9 +126,7 @@ def _label(trained: TrainedNetwork, class_name: str | None, probabilities: np.nd
     if class_name is None:
         return int(np.argmax(probabilities))
     if class_name not in trained.classes:
-        raise UserError(
-            f"{trained.specification.experiment} knows no class `{class_name}`. {nearest(class_name, trained.classes)}"
-        )
+        raise UserError(f"{trained.name} knows no class `{class_name}`. {nearest(class_name, trained.classes)}")
     return trained.classes.index(class_name)
 
 
@@ -157,22 +155,19 @@ def grad_cam(
         UserError: the network was not trained to tell classes, knows no such class or endpoint, or the endpoint has no
             extent in space or no influence on the class.
     """
-    specification = trained.specification
-    if specification.objective.task != TASK.name:
+    if trained.config.task != TASK.name:
         raise UserError(
-            f"{specification.experiment} was not trained to tell classes (objective {specification.objective.name}), "
+            f"{trained.name} was not trained to tell classes, "
             "so that there is no class to explain: take an experiment that fine-tunes it or trains a classifier on it."
         )
     network = trained.network
     if isinstance(network, TwoStreams):
         raise UserError(
-            f"{specification.experiment} is two networks that look at different things: take the experiments that it "
-            "starts from."
+            f"{trained.name} is two networks that look at different things: take the experiments that it starts from."
         )
-    assert isinstance(network, VideoNetwork)
-    modality = specification.modality
+    modality = trained.config.modality
     # One clip at a time: with what is kept for the gradients, a batch would need much more memory than an evaluation.
-    clips = ProtocolClips(index, protocol, specification.recipe.sampling, [modality], [row], clips_per_pass=1)
+    clips = ProtocolClips(index, protocol, trained.sampling, [modality], [row], clips_per_pass=1)
     requests = clips.of(row)
     first = requests[0]
     candidates = _candidates(network, endpoint, first.num_frames, first.crop)
@@ -200,7 +195,7 @@ def grad_cam(
     else:
         raise UserError(
             f"the logit of `{trained.classes[label]}` does not depend on {', '.join(candidates)} of "
-            f"{specification.experiment}. A transformer that classifies by its class token does not read the other "
+            f"{trained.name}. A transformer that classifies by its class token does not read the other "
             "tokens of its last block: take an endpoint before it."
         )
     reader = ClipReader(index, ["rgb"])
@@ -211,7 +206,7 @@ def grad_cam(
     if protocol.reverse:
         numbers = numbers[:, ::-1]
     return GradCam(
-        experiment=specification.experiment,
+        experiment=trained.name,
         endpoint=name,
         class_name=trained.classes[label],
         probability=float(probabilities[label]),

@@ -29,22 +29,22 @@ def read_flow(trained: TrainedNetwork, index: ClipIndex, num_clips: Literal[1, "
     Raises:
         UserError: the network has no decoder.
     """
-    specification, network = trained.specification, trained.network
+    config, network = trained.config, trained.network
     assert isinstance(network, VideoNetwork)
     readout = getattr(network, "ending", None)
-    if not isinstance(readout, FlowReadout) or specification.motion_kind is None:
+    if not isinstance(readout, FlowReadout) or config.motion is None:
         raise UserError(
-            f"{specification.experiment} has no decoder of flow. Take a flow probe: an experiment with `objective: "
+            f"{trained.name} has no decoder of flow. Take a flow probe: an experiment with `objective: "
             "{name: flow_regression, action_weight: 0.0}` (docs/probes.md)."
         )
-    seen = specification.modality
+    seen = config.modality
 
     def forward(batch: dict[str, torch.Tensor]) -> torch.Tensor:
         polar = predicted_flow(network, batch[seen])
         return torch.stack(flow_on_grid(polar, batch["flow"] * readout.bound, batch["flow_scale"]), 1).cpu()
 
     protocol = Protocol(num_clips=num_clips)
-    clips = ProtocolClips(index, protocol, specification.recipe.sampling, list(dict.fromkeys((seen, "flow"))))
+    clips = ProtocolClips(index, protocol, trained.sampling, list(dict.fromkeys((seen, "flow"))))
     (found,) = video_outputs(clips, trained.computed(forward), trained.device)
     predicted, reference = found.outputs[0].movedim(2, 1).numpy()
     (request,), video = clips.of(0), index.video(0)
@@ -53,9 +53,9 @@ def read_flow(trained: TrainedNetwork, index: ClipIndex, num_clips: Literal[1, "
     # Times that rise, also where a clip is longer than its video and repeats it: pictures find their steps by them.
     numbers = request.indices(request.start + (1 << 30))[firsts]
     return PredictedFlow(
-        experiment=specification.experiment,
+        experiment=trained.name,
         endpoint=readout.endpoint,
-        method=specification.motion_kind.method,
+        method=config.motion.method,
         frames=frames[firsts],
         seconds=numbers / (video.fps or DEFAULT_RATE),
         predicted=predicted,

@@ -13,7 +13,6 @@ import numpy as np
 import torch
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.manifest_summary import shards_below
 from pipeline_lib.artifacts.progress import quiet
 from pipeline_lib.clips.batches import seen_clip
 from pipeline_lib.clips.columns import Labels, Texts
@@ -22,7 +21,7 @@ from pipeline_lib.clips.protocol_clips import ProtocolClips
 from pipeline_lib.clips.sampling import DEFAULT_RATE
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.experiments import Averaged, Protocol, refuse_imported
-from pipeline_lib.configuration.specification import FramesSpecification, MotionSpecification, TrainingSpecification
+from pipeline_lib.configuration.specification import FramesSpecification, MotionSpecification
 from pipeline_lib.configuration.tasks import judged_modalities, streams
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.results import read_metrics
@@ -90,43 +89,6 @@ def mean_prediction(predictions: Sequence[Prediction], average: Averaged = "scor
     return Prediction(first.classes, probabilities, last.num_clips, last.num_frames, last.last_frame)
 
 
-def stored_frame_format(layout: Layout, specification: TrainingSpecification) -> FrameFormat | None:
-    """The frame format that a training saw, as its frames shards record it; None if they have been deleted.
-
-    Raises:
-        UserError: a shard is unreadable.
-    """
-    folder = layout.frames(shards_below(layout, specification.dataset), specification.frame_format, "000").parent
-    for path in sorted(folder.glob("*.h5")):
-        shard = Shard(path)
-        parameters = shard.record.get("parameters", {})
-        shard.close()
-        return FrameFormat.model_validate(parameters["frames"], strict=False) if "frames" in parameters else None
-    return None
-
-
-def frame_format_of(
-    layout: Layout,
-    specification: TrainingSpecification,
-    short_side: int | None,
-    fps: float | None = None,
-) -> FrameFormat:
-    """The frame format that a training saw; without its frames shards, one of this short side (pixels) and rate.
-
-    Raises:
-        UserError: neither is there.
-    """
-    stored = stored_frame_format(layout, specification)
-    if stored is None and short_side is None:
-        raise UserError(
-            f"{specification.experiment} was trained on frames that no longer lie below {layout.root / 'frames'}, "
-            "which would say how they were scaled: give --short-side, in Python short_side=… (256 for the papers' "
-            f"networks). If the frame format {specification.frame_format} has a rate of its own, give that too: "
-            "--fps, fps=…"
-        )
-    return stored or FrameFormat(short_side=short_side, fps=fps)
-
-
 def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path:
     """The weights of a run.
 
@@ -171,7 +133,7 @@ def _probe(video: Path) -> Probe:
 
 
 def _extract(
-    video: Path, specification: TrainingSpecification, frames: FrameFormat, folder: Path, num_threads: int
+    video: Path, specification: TrainedNetwork, frames: FrameFormat, folder: Path, num_threads: int
 ) -> ClipIndex:
     """Make a video's frames, and its motion if the network sees it; returns an index of one row."""
     probe = _probe(video)
@@ -182,7 +144,7 @@ def _extract(
     frames_path = folder / "frames.h5"
     frames_specification = FramesSpecification(
         dataset="predict",
-        frame_format=specification.frame_format,
+        frame_format="predict",
         frames=frames,
         # Use the frames that decode, even if the video is damaged.
         on_decode_error="keep",
@@ -199,24 +161,24 @@ def _extract(
     return _index(frames_path, specification, str(video), num_threads)
 
 
-def _index(frames_path: Path, specification: TrainingSpecification, name: str, num_threads: int) -> ClipIndex:
+def _index(frames_path: Path, specification: TrainedNetwork, name: str, num_threads: int) -> ClipIndex:
     """An index of the one video in a shard; its motion is made beside the frames if the network sees or predicts it."""
     motion_path = frames_path.with_name("motion.h5")
     shard = Shard(frames_path)
     bound = 0.0
-    sees_flow = "flow" in judged_modalities(specification.objective.task or TASK.name, specification.modality)
+    sees_flow = "flow" in judged_modalities(specification.config.task or TASK.name, specification.config.modality)
     if sees_flow:
-        kind = specification.motion_kind
-        if kind is None or specification.motion is None:
+        kind = specification.config.motion
+        if kind is None:
             raise UserError(
-                f"{specification.experiment} sees flow, but its weights do not say of which kind; train it again."
+                f"{specification.name} sees flow, but its weights do not say of which kind; train it again."
             )
         motion_specification = MotionSpecification(
             dataset="predict",
-            frame_format=specification.frame_format,
-            motion=specification.motion,
+            frame_format="predict",
+            motion="predict",
             motion_kind=kind,
-            device=specification.hardware.device,
+            device=specification.device.type,
         )
         with quiet():
             extract_motion(motion_specification, frames_path, motion_path, num_threads)
@@ -262,7 +224,7 @@ def _write_frames(frames: np.ndarray, fps: float, path: Path) -> None:
         raise UserError(f"{command[0]} could not store the frames: {result.stderr.decode(errors='replace').strip()}")
 
 
-def array_rate(specification: TrainingSpecification, frames: FrameFormat, given: float | None) -> float:
+def array_rate(specification: TrainedNetwork, frames: FrameFormat, given: float | None) -> float:
     """Frames per second of an array: as given, else the rate that the network expects of frames.
 
     Raises:
@@ -270,14 +232,14 @@ def array_rate(specification: TrainingSpecification, frames: FrameFormat, given:
     """
     if given is not None and not given > 0:
         raise UserError(f"fps is {given}; give more than 0.")
-    wanted = (given, frames.fps, specification.recipe.sampling.fps)
+    wanted = (given, frames.fps, specification.sampling.fps)
     return next((rate for rate in wanted if rate is not None), DEFAULT_RATE)
 
 
 @contextmanager
 def indexed(
     video: str | Path | np.ndarray,
-    specification: TrainingSpecification,
+    specification: TrainedNetwork,
     frames: FrameFormat,
     num_threads: int,
     fps: float | None = None,
@@ -318,7 +280,7 @@ def indexed_frames(
     height: int,
     width: int,
     fps: float,
-    specification: TrainingSpecification,
+    specification: TrainedNetwork,
     frames: FrameFormat,
     num_threads: int,
 ) -> Iterator[ClipIndex]:
@@ -345,8 +307,8 @@ def indexed_frames(
 
 def clip_outputs(trained: TrainedNetwork, index: ClipIndex, protocol: Protocol, forward: Forward) -> torch.Tensor:
     """What ``forward`` gives for the clips of the first video of an index, (num_clips, …) on the CPU."""
-    specification = trained.specification
-    clips = ProtocolClips(index, protocol, specification.recipe.sampling, streams(specification.modality))
+    specification = trained
+    clips = ProtocolClips(index, protocol, specification.sampling, streams(specification.config.modality))
     (found,) = video_outputs(clips, trained.computed(forward), trained.device)
     return torch.stack(list(found.outputs))
 
@@ -355,7 +317,7 @@ def clip_features(trained: TrainedNetwork, index: ClipIndex, protocol: Protocol,
     """The activation at an endpoint for the clips of the first video of an index, float32 (num_clips, …)."""
 
     def forward(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        clip_BCTHW = seen_clip(batch, trained.specification.modality)
+        clip_BCTHW = seen_clip(batch, trained.config.modality)
         found: torch.Tensor = trained.network.forward_features(clip_BCTHW, [endpoint])[endpoint]  # type: ignore[operator]
         return found.float().cpu()
 
@@ -368,11 +330,11 @@ def clip_probabilities(trained: TrainedNetwork, index: ClipIndex, protocol: Prot
     Raises:
         UserError: the network was not trained to tell classes.
     """
-    objective = trained.specification.objective
+    objective = trained.config
     if objective.task != TASK.name:
         raise UserError(
-            f"{trained.specification.experiment} was not trained to tell classes (objective {objective.name}): take "
+            f"{trained.name} was not trained to tell classes: take "
             "the experiment that it starts from, or one that fine-tunes it."
         )
-    forward = TASK.forward(trained.network, trained.specification.modality)
+    forward = TASK.forward(trained.network, trained.config.modality)
     return softmax(clip_outputs(trained, index, protocol, forward).numpy())

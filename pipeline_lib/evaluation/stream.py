@@ -16,7 +16,6 @@ import simplejpeg
 from pipeline_lib.clips.sampling import DEFAULT_RATE, StoredVideo, clip_span, stored_stride
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.prediction import Prediction, clip_probabilities, indexed_frames
 from pipeline_lib.evaluation.trained import TrainedNetwork
@@ -138,20 +137,20 @@ def standard_input(frame_format: FrameFormat) -> Iterator[tuple[Iterator[Streame
         ) from None
 
 
-def window_length(specification: TrainingSpecification, stored_rate: float, wanted: int | None = None) -> int:
+def window_length(specification: TrainedNetwork, stored_rate: float, wanted: int | None = None) -> int:
     """How many stored frames a prediction sees: as many as a clip of the training spans, or ``wanted``.
 
     Raises:
         UserError: the training took frames of the whole video, so that only the user can say how long that is.
     """
-    sampling = specification.recipe.sampling
+    sampling = specification.sampling
     if wanted is not None:
         if wanted < 1:
             raise UserError(f"window is {wanted}; a window has at least 1 frame.")
         return wanted
     if sampling.spacing == "segments":
         raise UserError(
-            f"{specification.experiment} was trained on frames from all over a video (`spacing: segments`), and a "
+            f"{specification.name} was trained on frames from all over a video (`spacing: segments`), and a "
             "stream has no end: say how many frames a prediction shall see, window=…, on the command line --window."
         )
     stride = stored_stride(sampling.stride, sampling.fps, StoredVideo(0, 1, 1, 1, stored_rate))
@@ -189,9 +188,7 @@ def predict_stream(
     def predicted() -> Prediction:
         first = kept[0]
         jpegs = [frame.jpeg for frame in kept]
-        with indexed_frames(
-            jpegs, first.height, first.width, stored_rate, trained.specification, frame_format, num_threads
-        ) as index:
+        with indexed_frames(jpegs, first.height, first.width, stored_rate, trained, frame_format, num_threads) as index:
             probabilities = clip_probabilities(trained, index, protocol)
         found = Prediction(trained.classes, probabilities.mean(axis=0), len(probabilities), len(kept))
         return dataclasses.replace(found, last_frame=kept[-1].number)

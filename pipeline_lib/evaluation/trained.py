@@ -1,117 +1,99 @@
-"""A trained network from its weights file, ready to judge clips."""
+"""Load a model from its weights file for inference."""
 
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.configuration.data import FrameFormat
+from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.specification import TrainingSpecification
+from pipeline_lib.configuration.training import Sampling
 from pipeline_lib.device import choose_device
 from pipeline_lib.errors import UserError
+from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.tasks.outputs import Forward
 from pipeline_lib.training.networks import autocast, load_network, place
 
 
 @dataclass(frozen=True)
 class TrainedNetwork:
-    """A network in evaluation mode on its device, with the metadata of its weights file.
+    """A frozen model in eval mode on its device.
 
     Attributes:
-        network: frozen, ``channels_last_3d``.
-        classes: class names in the order of its logits.
-        specification: of the training that made it.
-        provenance: of the weights file.
-        device: where it lies.
-        frame_format: how its training's frames were scaled and stored; None if its file does not say it.
+        network: The model, in ``channels_last_3d`` memory format.
+        config: Its architecture, classes and preprocessing.
+        name: The experiment or pretrained source it came from, for messages and plots.
+        device: The device it is on.
     """
 
-    network: nn.Module
-    classes: tuple[str, ...]
-    specification: TrainingSpecification
-    provenance: dict[str, Any]
+    network: VideoNetwork
+    config: InferenceConfig
+    name: str
     device: torch.device
-    frame_format: FrameFormat | None = None
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """Class names in logit order. Classes without a name are numbered."""
+        return self.config.classes or tuple(f"class {label}" for label in range(self.network.num_classes))
+
+    @property
+    def sampling(self) -> Sampling:
+        """How clips are sampled and resized."""
+        assert self.config.sampling is not None
+        return self.config.sampling
 
     def computed(self, forward: Forward) -> Forward:
-        """``forward`` without gradients; on a GPU in the recipe's precision."""
+        """Wrap ``forward`` in inference mode and, on a GPU, in the autocast precision of the training."""
 
-        # Around each batch: a generator that kept these modes would leave them on in whoever it hands its videos to.
+        # Enter the modes per batch: a generator that held them would leak them to its caller.
         def run(batch: dict[str, torch.Tensor]) -> Any:
-            with torch.inference_mode(), autocast(self.device, self.specification.recipe.precision):
+            with torch.inference_mode(), autocast(self.device, self.config.precision):
                 return forward(batch)
 
         return run
 
 
-def load_trained(path: Path, wanted_device: str | None = None) -> TrainedNetwork:
-    """Build the network of a weights file from its metadata.
-
-    Args:
-        path: ``weights.safetensors`` of a run.
-        wanted_device: ``auto``, ``cpu`` or ``cuda``; None takes that of the training's specification.
+def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
+    """Load trained or imported weights onto a device (``auto``, ``cpu`` or ``cuda``).
 
     Raises:
-        UserError: the file is missing or damaged, or its tensors do not fit the network that it names.
+        UserError: If the file is missing, corrupt or incompatible, or does not say how to prepare the model's input.
     """
-    network, metadata = load_network(path)
-    specification = _specification(metadata, path)
-    frames = metadata.get("input", {}).get("frame_format")
-    try:
-        classes, provenance = tuple(metadata["classes"]), dict(metadata["provenance"])
-        frame_format = None if frames is None else FrameFormat.model_validate(frames, strict=False)
-    except (KeyError, ValueError) as error:
-        raise _not_ours(path, error) from error
-    device = choose_device(wanted_device or specification.hardware.device)
-    network = place(network, device)
-    network.eval().requires_grad_(False)
-    # Flow is made where the network runs.
-    hardware = specification.hardware.model_copy(update={"device": device.type})
-    specification = specification.model_copy(update={"hardware": hardware})
-    return TrainedNetwork(network, classes, specification, provenance, device, frame_format)
-
-
-def load_run(layout: Layout, wanted: TrainingSpecification) -> TrainedNetwork:
-    """The network of a run, set up so that equal inputs give equal bytes on the CPU.
-
-    Raises:
-        UserError: the weights are missing, damaged, or of another run.
-    """
-    path = layout.weights(wanted.experiment, str(wanted.split), str(wanted.seed))
-    trained = load_trained(path, wanted.hardware.device)
-    made = trained.specification
-    if (made.experiment, made.split, made.seed, made.model) != (
-        wanted.experiment,
-        wanted.split,
-        wanted.seed,
-        wanted.model,
-    ):
+    network, config = load_network(path)
+    metadata = read_metadata(path)
+    if config.sampling is None:
         raise UserError(
-            f"{path} holds {made.experiment} {made.split}-{made.seed} ({made.model.name}), not "
-            f"{wanted.experiment} {wanted.split}-{wanted.seed} ({wanted.model.name}): train it again."
+            f"{path}: its publisher does not document how clips are sampled, so it cannot predict. Fine-tune it by "
+            "naming it as the `start` of an experiment (docs/models.md)."
+        )
+    name = metadata.get("source") or metadata.get("specification", {}).get("experiment") or path.stem
+    torch_device = choose_device(device)
+    return TrainedNetwork(place(network, torch_device), config, name, torch_device)
+
+
+def load_run(layout: Layout, spec: TrainingSpecification) -> TrainedNetwork:
+    """Load the model of a run, and make CPU inference bitwise reproducible for this process.
+
+    Raises:
+        UserError: If the weights are missing, corrupt or belong to another run.
+    """
+    path = layout.weights(spec.experiment, str(spec.split), str(spec.seed))
+    trained = load_trained(path, spec.hardware.device)
+    expected = {"experiment": spec.experiment, "split": spec.split, "seed": spec.seed}
+    saved = expected | read_metadata(path).get("specification", {})
+    if trained.config.model != spec.model or any(saved[key] != value for key, value in expected.items()):
+        raise UserError(
+            f"{path} holds {saved['experiment']} {saved['split']}-{saved['seed']} ({trained.config.model.name}), not "
+            f"{spec.experiment} {spec.split}-{spec.seed} ({spec.model.name}): train it again."
         )
     if trained.device.type == "cpu":
-        # As in training, the order of float sums and so the last bits depend on the number of threads.
-        torch.set_num_threads(wanted.hardware.num_threads)
-        # What `use_deterministic_algorithms(True)` does, without the compiler, which takes seconds to import.
+        # The thread count determines the order of float sums, and so the last bits.
+        torch.set_num_threads(spec.hardware.num_threads)
+        # Equivalent to `use_deterministic_algorithms(True)`, but does not import the compiler, which takes seconds.
         torch.set_deterministic_debug_mode("error")
-        # By default deterministic mode fills every new tensor, which finds bugs but costs time.
+        # Deterministic mode fills every new tensor by default, which is slow.
         torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
     return trained
-
-
-def _specification(metadata: dict[str, Any], path: Path) -> TrainingSpecification:
-    try:
-        return TrainingSpecification.model_validate(metadata["specification"], strict=False)
-    except (KeyError, ValueError) as error:
-        raise _not_ours(path, error) from error
-
-
-def _not_ours(path: Path, error: Exception) -> UserError:
-    return UserError(
-        f"{path} does not say which network it holds (metadata specification, classes, provenance): it was not "
-        f"made by this pipeline's trainer, or by an incompatible version of it ({error})."
-    )

@@ -3,8 +3,8 @@
 import torch
 from torch import Tensor, nn
 
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.decoders import FlowDecoder
 from pipeline_lib.models.network import VideoNetwork
@@ -72,7 +72,8 @@ def predicted_flow(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
     return longer(readout(features).float(), readout.pixels)
 
 
-def complete(network: VideoNetwork, specification: TrainingSpecification) -> None:
-    """Give a network the readout that its training had; see ``ObjectiveSettings.ending``."""
-    assert isinstance(specification.objective, FlowRegression) and specification.motion_kind is not None
-    network.ending = FlowReadout(network, specification.objective, specification.motion_kind.bound)
+def complete(network: VideoNetwork, config: InferenceConfig) -> None:
+    """Attach the flow decoder that ``config`` describes."""
+    settings = config.head_settings
+    assert isinstance(settings, FlowRegression) and config.motion is not None
+    network.ending = FlowReadout(network, settings, config.motion.bound)

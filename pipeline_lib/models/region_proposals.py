@@ -22,7 +22,7 @@ from torchvision.models.detection.rpn import RegionProposalNetwork, RPNHead
 from torchvision.ops import Conv2dNormActivation, batched_nms, clip_boxes_to_image
 
 from pipeline_lib.configuration.detectors import JointDetection
-from pipeline_lib.configuration.specification import TrainingSpecification
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.models import slow_resnet
 from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.models.roi_head import RoIHead, box_scores, head_of
@@ -247,7 +247,8 @@ def detect(network: VideoNetwork, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[
     return head.detect(features, clip_BCTHW, boxes_N5)
 
 
-def complete(network: VideoNetwork, specification: TrainingSpecification) -> None:
-    """Give a network the head that its training had; see ``ObjectiveSettings.ending``."""
-    assert isinstance(specification.objective, JointDetection)
-    network.ending = JointHead(network, specification.objective, network.num_classes, specification.recipe.dropout)
+def complete(network: VideoNetwork, config: InferenceConfig) -> None:
+    """Attach the proposal network and RoI head that ``config`` describes."""
+    settings = config.head_settings
+    assert isinstance(settings, JointDetection)
+    network.ending = JointHead(network, settings, network.num_classes, dropout=0.0)

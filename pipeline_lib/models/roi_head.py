@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torchvision.ops import roi_align
 
 from pipeline_lib.configuration.detectors import Detection
-from pipeline_lib.configuration.specification import TrainingSpecification
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.models.network import VideoNetwork
 
 # Large enough that every endpoint has several positions.
@@ -106,7 +106,8 @@ def boxes_per_clip(boxes_N5: Tensor, num_clips: int) -> list[int]:
     return torch.bincount(boxes_N5[:, 0].long().cpu(), minlength=num_clips).tolist()
 
 
-def complete(network: VideoNetwork, specification: TrainingSpecification) -> None:
-    """Give a network the head that its training had; see ``ObjectiveSettings.ending``."""
-    assert isinstance(specification.objective, Detection)
-    network.ending = RoIHead(network, specification.objective, network.num_classes, specification.recipe.dropout)
+def complete(network: VideoNetwork, config: InferenceConfig) -> None:
+    """Attach the RoI head that ``config`` describes."""
+    settings = config.head_settings
+    assert isinstance(settings, Detection)
+    network.ending = RoIHead(network, settings, network.num_classes, dropout=0.0)

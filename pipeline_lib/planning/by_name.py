@@ -72,14 +72,6 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--root", type=Path, default=Path("output"), help="output root (default: output)")
     parser.add_argument("--split", type=int, default=1, help="split of the runs (default: 1)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the runs (default: 0)")
-    parser.add_argument(
-        "--short-side", type=int, help="of the frames, px; only if neither the weights nor the frames shards say it"
-    )
-    parser.add_argument(
-        "--fps",
-        type=float,
-        help="of the training's frames, if their format has a rate; only needed where --short-side is",
-    )
     parser.add_argument("--device", choices=("auto", "cpu", "cuda"), default="auto", help="(default: auto)")
     parser.add_argument("--threads", type=int, default=cores(), help="CPU threads (default: all)")
 
@@ -90,7 +82,7 @@ def load_named(options: argparse.Namespace, name: str) -> "TrainedExperiment":
     from pipeline_lib.evaluation.experiment import load
 
     place = (options.root, options.split, options.seed, options.device)
-    return load(name, *place, options.short_side, max(1, options.threads), options.fps)
+    return load(name, *place, max(1, options.threads))
 
 
 def add_picture_arguments(parser: argparse.ArgumentParser) -> None:

@@ -11,10 +11,10 @@ from typing import Any
 
 from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.experiments import IMAGENET, IMPORTED, Experiment
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.messages import one_message, parsed
 from pipeline_lib.configuration.networks import Start, image_misfits, misfits
 from pipeline_lib.configuration.tasks import streams
-from pipeline_lib.errors import UserError
 from pipeline_lib.models.catalog import NETWORKS
 from pipeline_lib.models.importing.availability import unfetchable
 from pipeline_lib.models.importing.sources import SOURCES, Source
@@ -95,24 +95,16 @@ def _misfits(run: Run) -> list[str]:
     path, source = run.layout.start(run.first_weights), _source(run.first_weights)
     if path.is_file():
         metadata = read_metadata(path)
-        model = metadata.get("model") or metadata.get("specification", {}).get("model")
-        modality = metadata.get("input", {}).get("modality", "rgb")
-        is_image = bool(metadata.get("two_dimensional"))
+        # Without a config, the training compares the tensors themselves.
+        if "config" not in metadata:
+            return []
+        config = InferenceConfig.from_metadata(metadata, path)
+        there, is_image = _start(config.model.name, config.model.options, config.modality), config.two_dimensional
     elif source is not None and (source.url or source.hub):
-        model, modality = {"name": source.model, "options": source.options}, "rgb"
-        is_image = source.two_dimensional
+        there, is_image = _start(source.model, dict(source.options or {}), "rgb"), source.two_dimensional
     else:
         # What is still to be made by hand may have other options.
         return []
-    # Without a model in the metadata, the training compares the tensors themselves.
-    if model is None:
-        return []
-    if model["name"] not in NETWORKS:
-        return [f"it holds {model['name']}, which is no network of this version"]
-    try:
-        there = _start(model["name"], model["options"] or {}, modality)
-    except UserError as error:
-        return [f"another version made it ({error}); import it again"]
     here = _start(run.model.name, run.model.options, streams(run.trained.modality)[0])
     return image_misfits(here, there) if is_image else misfits(here, there)
 

@@ -4,15 +4,15 @@ import importlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch
 from torch import nn
 
 from pipeline_lib.clips.batches import CHANNELS
 from pipeline_lib.clips.class_names import as_words
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.catalog import resolve
@@ -103,12 +103,13 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
     tensors, metadata = load_weights(path)
     # What another training added to its network belongs to that training alone.
     tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("ending.")}
-    is_image = bool(metadata.get("two_dimensional"))
+    config = InferenceConfig.from_metadata(metadata, path) if "config" in metadata else None
+    is_image = config is not None and config.two_dimensional
     if is_image:
         assert isinstance(network, VideoNetwork)
         tensors = inflate(tensors, network)
     own = network.state_dict()
-    known = metadata.get("classes")
+    known = config and config.classes
     if classes and known and not same_classes(known, classes):
         tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("head.")}
     differing = [name for name, tensor in tensors.items() if name in own and own[name].shape != tensor.shape]
@@ -148,24 +149,27 @@ def grouped(names: Sequence[str], most: int = 6) -> str:
     return ", ".join(f"{part} ({count})" for part, count in parts.items())
 
 
-def load_network(path: Path) -> tuple[nn.Module, dict[str, Any]]:
-    """A trained network in eval mode, and its file's metadata (specification, provenance, classes, input).
+def load_network(path: Path) -> tuple[VideoNetwork, InferenceConfig]:
+    """Load a frozen model in eval mode, and its config, from a weights file.
 
     Raises:
-        UserError: the file is missing, damaged, or not from this pipeline's training.
+        UserError: If the file is missing, corrupt or incompatible, or can only initialize a training.
     """
     tensors, metadata = load_weights(path)
-    if "specification" not in metadata or "classes" not in metadata:
-        raise UserError(f"{path} has no specification in its metadata; it was not made by the train command")
-    specification = TrainingSpecification.model_validate(metadata["specification"], strict=False)
-    network = build_network(specification.model, len(metadata["classes"]), specification.modality)
-    if not specification.objective.has_classifier:
+    config = InferenceConfig.from_metadata(metadata, path)
+    if not config.num_classes:
+        raise UserError(
+            f"{path} has no video classifier, so it cannot predict. Fine-tune it by naming it as the `start` of an "
+            "experiment (docs/models.md)."
+        )
+    network = build_network(config.model, config.num_classes, config.modality)
+    if not config.has_classifier:
         network.end_in_features()
-    if specification.objective.ending is not None:
-        importlib.import_module(specification.objective.ending).complete(network, specification)
+    if (head := config.head_settings) is not None:
+        importlib.import_module(str(head.ending)).complete(network, config)
     load_state(network, tensors, path)
     network.eval().requires_grad_(False)
-    return network, metadata
+    return network, config
 
 
 def load_state(network: nn.Module, tensors: Mapping[str, torch.Tensor], path: Path) -> None:

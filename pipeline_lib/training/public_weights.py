@@ -5,11 +5,16 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.configuration.data import FrameFormat
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing.checkpoint_files import read_checkpoint
 from pipeline_lib.models.importing.publishers import check_digest, classes, convert
 from pipeline_lib.models.importing.sources import find_source
 from pipeline_lib.training.weights import save_weights
+
+FRAME_FORMAT = FrameFormat(short_side=256, jpeg_quality=95)
+"""Frame format for imported models: at least as large as their crops, and nearly lossless."""
 
 
 def import_checkpoint(
@@ -49,12 +54,21 @@ def import_checkpoint(
             "network predicts nothing. Half precision has none beyond 65,504: if the file is in it, save it in float32."
         )
     labels = classes(source)
-    metadata: dict[str, Any] = about | {
+    config = InferenceConfig(
+        model=about["model"],
+        modality=modality,
+        two_dimensional=source.two_dimensional,
+        task="classification" if about["num_classes"] else None,
+        num_classes=about["num_classes"],
+        classes=labels if labels is not None and len(labels) == about["num_classes"] else None,
+        sampling=source.clip,
+        frame_format=FRAME_FORMAT,
+    )
+    metadata = {
+        "config": config.model_dump(mode="json"),
         "source": name,
         "source_digest": file_digest(file),
         "about": source.about,
-        "classes": labels if labels is not None and len(labels) == about["num_classes"] else None,
-        "input": {"range": [-1, 1], "modality": modality},
     }
     save_weights(out, state, metadata)
     return about | {"tensors": len(state)}, sum(tensor.numel() for tensor in state.values())

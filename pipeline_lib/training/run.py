@@ -17,6 +17,7 @@ from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.index import ClipIndex
 from pipeline_lib.clips.sampling import INITIALIZATION, generator
 from pipeline_lib.configuration.experiments import RANDOM
+from pipeline_lib.configuration.inference import InferenceConfig
 from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
@@ -367,34 +368,14 @@ def load_teacher(
     """
     path = teacher_path(specification, layout)
     assert path is not None and specification.teacher is not None
-    network, metadata = load_network(path)
-    if specification.objective.learns_logits and not same_classes(metadata["classes"], classes):
+    network, config = load_network(path)
+    if specification.objective.learns_logits and not same_classes(config.classes or (), classes):
         raise UserError(
             f"experiment {specification.experiment}: the logits of its teacher {specification.teacher.experiment} are "
-            f"of the {len(metadata['classes'])} classes of {specification.teacher.dataset}, not of the {len(classes)} "
+            f"of the {config.num_classes} classes of {specification.teacher.dataset}, not of the {len(classes)} "
             f"of {specification.dataset}. Set objective.endpoint to features, or name a teacher of the same classes."
         )
     return place(EndpointForward(network), device).eval().requires_grad_(False)
-
-
-def input_description(specification: TrainingSpecification, motion_bound: float) -> dict[str, Any]:
-    """What a trained network takes, for whoever reads its weights elsewhere: the entry ``input`` of their metadata.
-
-    Args:
-        specification: of the training.
-        motion_bound: of the motion shards, in the unit of the motion; used for a network that sees motion.
-    """
-    sampling = specification.recipe.sampling
-    clip = sampling.model_dump(mode="json", include={"num_frames", "stride", "fps", "spacing", "past_end", "crop"})
-    return {
-        "modality": specification.modality,
-        **clip,
-        "resize": None if sampling.resize is None else list(sampling.resize),
-        "short_side": None if sampling.short_side is None else list(sampling.short_side),
-        "range": [-1.0, 1.0],
-        "motion_bound": motion_bound if "flow" in streams(specification.modality) else None,
-        "layout": "B C T H W",
-    }
 
 
 def write_artifacts(
@@ -414,14 +395,14 @@ def write_artifacts(
     stage.output.unlink(missing_ok=True)
     write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
     write_bytes(output / TRAINING_LOG, log)
+    config = InferenceConfig.from_training(specification, index.classes, index.frame_format)
     save_weights(
         stage.output,
         network.state_dict(),
         {
             "specification": specification.model_dump(mode="json"),
             "provenance": stage.record | beside_digests([output / TRAINING_LOG, output / SPECIFICATION]),
-            "classes": list(index.classes),
-            "input": input_description(specification, index.motion_bound) | {"frame_format": index.frame_format},
+            "config": config.model_dump(mode="json"),
             **found,
         },
     )

@@ -12,7 +12,7 @@ import torch
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.digest import canonical_json
 from pipeline_lib.artifacts.digest import digest as value_digest
-from pipeline_lib.artifacts.records import SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
+from pipeline_lib.artifacts.records import FORMAT_VERSION, SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
 from pipeline_lib.artifacts.sealing import damage_named, sealed
 from pipeline_lib.plain_data import parse_json
 
@@ -24,20 +24,18 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
         path: the ``.safetensors`` file. Its header and its data get a checksum each.
         tensors: name → tensor, stored contiguous on the CPU.
         metadata: name → plain data, stored as JSON text each (safetensors keeps text only). A record under
-            ``provenance`` gets the digest of the file's content.
+            ``provenance`` gets the digest of the tensors and ``config``. ``format_version`` is added.
     """
     plain = {name: tensors[name].detach().cpu().contiguous() for name in sorted(tensors)}
     content = safetensors.torch.save(plain)
     # The library writes metadata in an order that differs between processes, so the header is written here.
     length = int.from_bytes(content[:8], "little")
     header, data = parse_json(content[8 : 8 + length]), memoryview(content)[8 + length :]
-    stored = dict(metadata)
+    stored = {**metadata, "format_version": FORMAT_VERSION}
     if "provenance" in stored:
-        # The content that later stages read: the tensors, and which network they belong to.
-        read = {name: value for name, value in stored.items() if name not in ("provenance", "specification")}
-        read["model"] = stored.get("specification", {}).get("model")
+        # Downstream jobs rerun when this digest changes, so it must not cover the training specification.
         digest = ContentDigest()
-        digest.add("header", canonical_json([header, read]).encode())
+        digest.add("header", canonical_json([header, stored.get("config")]).encode())
         digest.add("tensors", data)
         stored["provenance"] = sealed(stored["provenance"] | {"content": digest.hexdigest()})
     header["__metadata__"] = {name: json.dumps(stored[name], sort_keys=True) for name in sorted(stored)}

@@ -108,16 +108,17 @@ def test_the_content_of_weights_is_their_tensors_and_what_a_follower_reads(tmp_p
         save_weights(tmp_path / name, {"w": tensor}, {"provenance": record, **metadata})
         return content_digest(tmp_path / name)
 
-    first = content("a.safetensors", torch.zeros(2), classes=["x"], specification={"seed": 1, "model": {"name": "s"}})
+    config = {"model": {"name": "s"}, "classes": ["x"]}
+    first = content("a.safetensors", torch.zeros(2), config=config, specification={"seed": 1})
     # Another way to the same weights leaves what was made from them alone.
-    again = content("b.safetensors", torch.zeros(2), classes=["x"], specification={"seed": 2, "model": {"name": "s"}})
-    assert first == again
+    spec = {"seed": 2, "hardware": {"compile": True}, "recipe": {"log_steps": 5}}
+    assert first == content("b.safetensors", torch.zeros(2), config=config, specification=spec)
     assert file_digest(tmp_path / "a.safetensors") != file_digest(tmp_path / "b.safetensors")
     for name, tensor, metadata in (
-        ("c.safetensors", torch.ones(2), {"classes": ["x"], "specification": {"model": {"name": "s"}}}),
-        ("d.safetensors", torch.zeros(2), {"classes": ["y"], "specification": {"model": {"name": "s"}}}),
-        ("e.safetensors", torch.zeros(2), {"classes": ["x"], "specification": {"model": {"name": "t"}}}),
-        ("f.safetensors", torch.zeros(1, 2), {"classes": ["x"], "specification": {"model": {"name": "s"}}}),
+        ("c.safetensors", torch.ones(2), {"config": config}),
+        ("d.safetensors", torch.zeros(2), {"config": config | {"classes": ["y"]}}),
+        ("e.safetensors", torch.zeros(2), {"config": config | {"model": {"name": "t"}}}),
+        ("f.safetensors", torch.zeros(1, 2), {"config": config}),
     ):
         assert content(name, tensor, **metadata) != first, name
 

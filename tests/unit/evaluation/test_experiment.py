@@ -33,7 +33,7 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
         kind = Motion(method="farneback", bound=8.0)
         specification = specification.model_copy(update={"motion": "farneback", "motion_kind": kind})
     network = make_run(layout, specification)
-    return load(name, root, device="cpu", short_side=HEIGHT), network
+    return load(name, root, device="cpu"), network
 
 
 def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
@@ -42,8 +42,7 @@ def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
     assert len(code.splitlines()) <= 10
     trained(tmp_path / "output", "d3d_demo")
     _write_frames(FRAMES, 25.0, tmp_path / "my_video.mkv")
-    # This tree's shards do not record how their frames were scaled.
-    code = code.replace('load("d3d_demo")', f'load("d3d_demo", short_side={HEIGHT})').replace(".mp4", ".mkv")
+    code = code.replace(".mp4", ".mkv")
     outcome = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False,
         env={"PYTHONPATH": str(repository), "PATH": str(Path(sys.executable).parent)},
@@ -58,7 +57,7 @@ def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
     with pytest.raises(UserError, match="give 'auto', 'cpu' or 'cuda'"):
-        load("baseline", tmp_path / "output", device=device, short_side=HEIGHT)  # type: ignore[arg-type]
+        load("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
 
 
 def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
@@ -110,7 +109,7 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
 def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "teacher", "flow")
     # It is made on the device that the caller has chosen for the network.
-    assert experiment.trained.specification.hardware.device == experiment.trained.device.type == "cpu"
+    assert experiment.trained.device.type == "cpu"
     moving = experiment.features(FRAMES, "logits")
     still = experiment.features(np.repeat(FRAMES[:1], 20, axis=0), "logits")
     assert not torch.equal(moving, still)
@@ -180,10 +179,8 @@ def test_a_file_of_weights_is_enough(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
     alone = weights.rename(tmp_path / "mine.safetensors")
-    again = load(alone, short_side=HEIGHT)
+    again = load(alone)
     assert again.classes == experiment.classes
-    with pytest.raises(UserError, match="short_side="):
-        load(alone, root=tmp_path / "elsewhere")
     with pytest.raises(UserError, match=r"absent\.safetensors is missing"):
         load(tmp_path / "absent.safetensors")
     (tmp_path / "d3d.pt").touch()
@@ -195,19 +192,12 @@ def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path)
     trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
     _write_frames(FRAMES, 10.0, tmp_path / "x.mkv")
-    alone = weights.rename(tmp_path / "mine.safetensors")
-    with pytest.raises(UserError, match="fps="):
-        load(alone, root=tmp_path / "elsewhere")
-    # A training's file says it itself.
-    tensors, metadata = load_weights(alone)
-    stored = FrameFormat(short_side=HEIGHT, fps=5.0)
-    told = metadata | {"input": {"frame_format": stored.model_dump(mode="json")}}
-    save_weights(tmp_path / "told.safetensors", tensors, told)
-    assert load(tmp_path / "told.safetensors", tmp_path / "elsewhere", device="cpu").frame_format == stored
-    rates = {None: len(FRAMES), 5.0: len(FRAMES) // 2}
-    for rate, num_frames in rates.items():
-        found = load(alone, tmp_path / "elsewhere", device="cpu", short_side=HEIGHT, fps=rate)
-        assert found.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
+    tensors, metadata = load_weights(weights)
+    for fps, num_frames in {None: len(FRAMES), 5.0: len(FRAMES) // 2}.items():
+        metadata["config"]["frame_format"]["fps"] = fps
+        save_weights(tmp_path / "mine.safetensors", tensors, metadata)
+        predictor = load(tmp_path / "mine.safetensors", tmp_path / "elsewhere", device="cpu")
+        assert predictor.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
 
 
 def test_what_is_no_video_is_refused(tmp_path: Path) -> None:

@@ -139,7 +139,7 @@ def video(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.media
 def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, video: Path) -> None:
-    student = load("student", root, device="cpu", short_side=HEIGHT)
+    student = load("student", root, device="cpu")
     found = student.gradcam(video, "air drumming", "Mixed_3c", num_clips=2)
     assert found.maps.shape == (2, 8, CROP, CROP) and found.maps.dtype == np.float32
     assert found.frames.shape == (2, 8, CROP, CROP, 3) and found.maps.min() >= 0
@@ -162,12 +162,12 @@ def test_pictures_and_films_show_two_networks(
     root: Path, video: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["gradcam", str(video), "--experiment", "student", "--against", "teacher", "--root", str(root)]
-    command += ["--short-side", str(HEIGHT), "--device", "cpu", "--threads", "1"]
+    command += ["--device", "cpu", "--threads", "1"]
     command += ["--endpoint", "Mixed_3c", "--class", "air drumming", "--moments", "3"]
     assert main([*command, "--out", str(tmp_path / "cam.png")]) == 0
     said = capsys.readouterr().out
     assert "student at Mixed_3c: air drumming (" in said and "teacher at Mixed_3c: air drumming (" in said
-    networks = [load(name, root, device="cpu", short_side=HEIGHT) for name in ("student", "teacher")]
+    networks = [load(name, root, device="cpu") for name in ("student", "teacher")]
     cams = [network.gradcam(video, "air drumming", "Mixed_3c") for network in networks]
     # From Python the same picture, byte for byte.
     for name in ("again.png", "cam.svg", "cam.mp4"):
@@ -193,7 +193,7 @@ def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
 
 @pytest.mark.media
 def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: Path) -> None:
-    student = load("student", root, device="cpu", short_side=HEIGHT)
+    student = load("student", root, device="cpu")
     refused = {
         ("juggling", None): "student knows no class `juggling`",
         (None, "logits"): "endpoint logits is one number per class",
@@ -208,8 +208,8 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
             student.gradcam(video, name, endpoint)
     # The second has a classifier, which nothing trained.
     for objective in (MotionDistillation(), Distillation(endpoint="Mixed_4f", action_weight=0.0)):
-        specification = student.trained.specification.model_copy(update={"objective": objective})
-        pretrained = replace(student, trained=replace(student.trained, specification=specification))
+        config = student.trained.config.model_copy(update={"task": objective.task})
+        pretrained = replace(student, trained=replace(student.trained, config=config))
         with pytest.raises(UserError, match="student was not trained to tell classes"):
             pretrained.gradcam(video)
 

@@ -134,7 +134,7 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     make_run(layout, training_specification("baseline"))
     make_run(layout, flow_training())
     arguments = ["predict", str(clip), "--experiment", "baseline", "teacher", "--root", str(layout.root)]
-    arguments += ["--clips", "2", "--threads", "1", "--short-side", "48", "--device", "cpu"]
+    arguments += ["--clips", "2", "--threads", "1", "--device", "cpu"]
     assert main([*arguments, "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
     assert [entry["class"] for entry in record["classes"]] != []
@@ -186,9 +186,7 @@ def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_sai
     assert f"{damaged.name}: {probe_file(damaged, decode=True).problem}. The frames that decode are used." in said
 
 
-def test_the_frame_format_comes_from_the_shards_or_is_asked_for(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     layout = make_tree(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     video = tmp_path / "x.mp4"
@@ -196,9 +194,6 @@ def test_the_frame_format_comes_from_the_shards_or_is_asked_for(
     common = ["predict", str(video), "--root", str(layout.root)]
     assert main([*common, "--experiment", "absent"]) == 2
     assert "baseline/1-0" in capsys.readouterr().err
-    # This tree's shards do not record a frame format.
-    assert main([*common, "--experiment", "baseline"]) == 2
-    assert "--short-side" in capsys.readouterr().err
     assert main([*common, "--experiment", "baseline", "--clips", "many"]) == 2
     assert "--clips many" in capsys.readouterr().err
 
@@ -218,7 +213,7 @@ def videos(tmp_path: Path) -> Path:
 
 
 def common(root: Path) -> list[str]:
-    return ["--experiment", "baseline", "--root", str(root), "--short-side", str(HEIGHT), "--device", "cpu"]
+    return ["--experiment", "baseline", "--root", str(root), "--device", "cpu"]
 
 
 def test_a_name_that_is_not_utf8_costs_no_other_video(videos: Path, tmp_path: Path) -> None:
@@ -314,7 +309,6 @@ def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys:
         ([], "Which network?"),
         (["--experiment", "a", "--out", "x.txt"], "must end in .csv or .json"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
-        (["--experiment", "a", "--short-side", "2"], "at least 16 pixels"),
         (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
         (["--weights", "imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
         (["--weights", "torchvision/r2plus1d", "--root", str(tmp_path)], "no source of weights is called"),

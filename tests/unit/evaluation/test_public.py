@@ -87,7 +87,7 @@ def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) 
     torch.save(torchvision.models.resnet18(weights=None).state_dict(), tmp_path / "mine.pth")
     root = str(tmp_path / "output")
     assert main(["weights", "import", "torchvision/resnet18", str(tmp_path / "mine.pth"), "--root", root]) == 0
-    with pytest.raises(UserError, match="has no classifier of videos"):
+    with pytest.raises(UserError, match="has no video classifier"):
         load("torchvision/resnet18", root)
 
 

@@ -22,6 +22,7 @@ from pipeline_lib.evaluation import boxed_film
 from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.evaluation.runner import evaluate
 from pipeline_lib.training.run import train
+from pipeline_lib.training.weights import load_weights, save_weights
 
 RECIPE = {"steps": 36, "global_batch": 6, "schedule": {"lr": 0.1, "milestones": [30]}}
 SIDE, LEFT = 16, {"red": 4, "blue": 40}
@@ -114,7 +115,7 @@ def film(tmp_path: Path) -> Path:
 
 
 def predict(packed: PackedSet, film: Path, *more: str) -> int:
-    words = ["predict", str(film), "--experiment", "tiny", "--root", str(packed.root), "--short-side", "36"]
+    words = ["predict", str(film), "--experiment", "tiny", "--root", str(packed.root)]
     return main([*words, "--device", "cpu", "--threads", "1", *more])
 
 
@@ -164,7 +165,10 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: P
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     film, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
     boxes = ("--boxes", "facebook/detr-resnet-50", "--out", str(out), "--top", "1")
-    assert predict(packed, film, *boxes, "--short-side", "240") == 0
+    tensors, metadata = load_weights(packed.layout.weights("tiny", "1", "0"))
+    metadata["config"]["frame_format"]["short_side"] = 240
+    save_weights(tmp_path / "large.safetensors", tensors, metadata)
+    assert main(["predict", str(film), "--weights", str(tmp_path / "large.safetensors"), *boxes]) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         (found,) = csv.DictReader(file)
     annotated = np.array([[134 / 320, 94 / 240, 200 / 320, 239 / 240]])

@@ -22,7 +22,6 @@ from pipeline_lib.evaluation.experiment import load
 from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.models.exporting import window_weights
 from pipeline_lib.training.networks import build_network
-from pipeline_lib.training.run import input_description
 from pipeline_lib.training.weights import load_weights, save_weights
 
 
@@ -34,9 +33,6 @@ def trained(root: Path, **sampling: object) -> torch.nn.Module:
     recipe = recipe.model_copy(update={"sampling": recipe.sampling.model_copy(update=sampling)})
     specification = specification.model_copy(update={"recipe": recipe})
     network = make_run(layout, specification)
-    weights = layout.weights("d3d", "1", "0")
-    described = input_description(specification, 0.0)
-    save_weights(weights, load_weights(weights)[0], read_metadata(weights) | {"input": described})
     metrics = layout.metrics("d3d", "1", "0", "ten_clips")
     metrics.parent.mkdir(parents=True)
     metrics.write_text(json.dumps({"num_videos": 6, "metrics": {"video_top1": 0.75}}))
@@ -51,7 +47,7 @@ def test_an_export_holds_the_network_its_card_and_checked_onnx(
     assert "model.onnx" in capsys.readouterr().out
     out = tmp_path / "exports" / "d3d" / "1-0"
     tensors, metadata = load_weights(out / "model.safetensors")
-    assert metadata["classes"] == list(CLASSES)
+    assert metadata["config"]["classes"] == list(CLASSES)
     assert all(torch.equal(tensor, network.state_dict()[name]) for name, tensor in tensors.items())
     card = (out / "README.md").read_text()
     for words in ("s3dg_slim", "pixel / 127.5 − 1", "video_top1 0.75", '"lr": 0.1', *CLASSES):
@@ -104,9 +100,6 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     model = Model(name="r2d_18", options={"num_frames": 8, "width": 4})
     specification = specification.model_copy(update={"model": model})
     make_run(layout, specification)
-    weights = layout.weights("r2d", "1", "0")
-    described = input_description(specification, 0.0)
-    save_weights(weights, load_weights(weights)[0], read_metadata(weights) | {"input": described})
     assert main(["export", "r2d", "--root", str(tmp_path)]) == 0
     assert "fixed frames: the network takes clips of exactly 8 frames" in capsys.readouterr().out
     out = tmp_path / "exports" / "r2d" / "1-0"
@@ -121,8 +114,6 @@ def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
     specification = training_specification("student", stage="distill", teacher=teacher)
     make_run(layout, specification)
     weights = layout.weights("student", "1", "0")
-    described = input_description(specification, 0.0)
-    save_weights(weights, load_weights(weights)[0], read_metadata(weights) | {"input": described})
     assert main(["export", "student", "--root", str(tmp_path), "--no-onnx"]) == 0
     card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
     digest = read_metadata(weights)["provenance"]["beside"]["manifests/tiny/summary.json"]
@@ -140,28 +131,15 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
     network.end_in_features()
     make_run(layout, specification)
     weights = layout.weights("pretrained", "1", "0")
-    described = {"input": input_description(specification, 0.0)}
-    save_weights(weights, network.state_dict(), read_metadata(weights) | described)
+    save_weights(weights, network.state_dict(), read_metadata(weights))
     assert main(["export", "pretrained", "--root", str(tmp_path)]) == 0
     out = tmp_path / "exports" / "pretrained" / "1-0"
     card = (out / "README.md").read_text()
     assert "pooled features: the network has no classifier" in card
     (call,) = re.findall(r"^print\((network\..*)\)$", card, re.MULTILINE)
-    found = load(out / "model.safetensors", short_side=HEIGHT)
+    found = load(out / "model.safetensors")
     _write_frames(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
     assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"network": found})[0] == 1
-
-
-def test_the_card_says_at_which_rate_the_training_saw_videos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    trained(tmp_path)
-    frames = FrameFormat(short_side=HEIGHT, fps=8.0)
-    monkeypatch.setattr("pipeline_lib.evaluation.prediction.stored_frame_format", lambda *_: frames)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
-    card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
-    assert "The video at 8 frames a second." in card
-    (call,) = re.findall(r"load\(.*\)$", card, re.MULTILINE)
-    call = call.replace("model.safetensors", str(tmp_path / "exports/d3d/1-0/model.safetensors"))
-    assert eval(call, {"load": load}).frame_format.fps == 8.0
 
 
 def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_card(tmp_path: Path) -> None:
@@ -169,7 +147,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
     frames = FrameFormat(short_side=HEIGHT, fps=8.0)
-    metadata["input"]["frame_format"] = frames.model_dump(mode="json")
+    metadata["config"]["frame_format"] = frames.model_dump(mode="json")
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
     card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
@@ -223,6 +201,6 @@ def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_pat
     assert "8 frames, 8 apart in units of 1/30 second; where the video has ended: its last frame again" in resized
     assert "frames resized to 36 × 44 px (height × width, aspect not kept), then cropped." in resized
     assert "the middle ones of as many equal segments of the whole video" in card("s", spacing="segments")
-    described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["input"]
+    described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["config"]["sampling"]
     taken = {"stride": 8, "fps": 30.0, "past_end": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None

@@ -61,7 +61,11 @@ def imported(tmp_path_factory: pytest.TempPathFactory) -> Imported:
     def made(source: str) -> tuple[nn.Module, Path]:
         theirs = image_network(source)
         state, about = convert(SOURCES[f"torchvision/{source}"], theirs.state_dict())
-        save_weights(folder / f"{source}.safetensors", state, about)
+        save_weights(
+            folder / f"{source}.safetensors",
+            state,
+            {"config": {key: about[key] for key in ("model", "two_dimensional")}},
+        )
         return theirs, folder / f"{source}.safetensors"
 
     return made
@@ -80,8 +84,8 @@ def googlenet(imported: Imported) -> tuple[nn.Module, Path]:
 
 def test_an_import_of_an_image_network_is_one_file_of_its_2d_form(googlenet: tuple[nn.Module, Path]) -> None:
     tensors, metadata = load_weights(googlenet[1])
-    assert metadata["two_dimensional"] is True
-    assert metadata["model"] == {"name": "i2d", "options": {"norm_scale": True}}
+    assert metadata["config"]["two_dimensional"] is True
+    assert metadata["config"]["model"] == {"name": "i2d", "options": {"norm_scale": True}}
     network = built("i2d", norm_scale=True)
     missing, unexpected = network.load_state_dict(tensors, strict=False)
     assert not unexpected and all(name.startswith("head.") for name in missing)

@@ -88,7 +88,8 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
     assert main(command) == 0
     out = root / "imported" / "torchvision" / "mc3_18.safetensors"
     first = out.read_bytes()
-    metadata = read_metadata(out)
+    assert read_metadata(out)["format_version"] == 1
+    metadata = read_metadata(out)["config"]
     assert metadata["model"] == {"name": "torchvision/mc3_18", "options": {}}
     assert metadata["classes"][0] == "abseiling"
     assert len(metadata["classes"]) == metadata["num_classes"] == 400
@@ -106,7 +107,9 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
 def test_a_classifier_of_as_many_other_classes_stays_random(tmp_path: Path) -> None:
     source = built("modist_r18", 3, width=8)
     path = tmp_path / "weights.safetensors"
-    save_weights(path, source.state_dict(), {"classes": ["clap", "jump up", "run"]})
+    save_weights(
+        path, source.state_dict(), {"config": {"model": {"name": "modist_r18"}, "classes": ["clap", "jump up", "run"]}}
+    )
     head = ["head.fc.bias", "head.fc.weight"]
     assert initialize(built("modist_r18", 3, width=8), path, ("cook", "paint", "read")) == head
     assert initialize(built("modist_r18", 3, width=8), path, ("jump up", "clap", "run")) == head

@@ -32,9 +32,9 @@ def full(**options: Any) -> dict[str, Any]:
     return {"name": "s3dg_slim", "options": {"depth_multiplier": 1.0, **options}}
 
 
-def imported(plan: Plan, name: str, **metadata: Any) -> Path:
+def imported(plan: Plan, name: str, **config: Any) -> Path:
     path = plan.layout.imported(name)
-    save_weights(path, {"stages.conv1.conv.weight": torch.zeros(1)}, metadata)
+    save_weights(path, {"stages.conv1.conv.weight": torch.zeros(1)}, {"config": config} if config else {})
     return path
 
 
@@ -66,22 +66,22 @@ def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(pla
 
 def test_a_file_that_is_there_is_judged_by_its_header(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path / "output")})
-    image = {"two_dimensional": True, "input": {"modality": "rgb"}}
+    image = {"two_dimensional": True, "modality": "rgb"}
     for model, words in (
         ({"name": "i2d", "options": {"norm_scale": True}}, "norm_scale is True there and False here"),
         ({"name": "i2d", "options": {"depth_multiplier": 0.5}}, "depth_multiplier is 0.5 there and 1.0 here"),
         ({"name": "resnet_50", "options": {}}, "no relative of an image network of the kind ResNet"),
-        ({"name": "s3dg_old", "options": {}}, "s3dg_old, which is no network of this version"),
+        ({"name": "s3dg_old", "options": {}}, r"mine\.safetensors.*s3dg_old"),
     ):
         imported(plan, "mine", model=model, **image)
         with pytest.raises(UserError, match=words):
             plan.datasets_behind("baseline_demo")
     imported(plan, "mine", model={"name": "i2d", "options": {}}, **image)
     plan.datasets_behind("baseline_demo")
-    imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, input={"modality": "flow"})
+    imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="flow")
     with pytest.raises(UserError, match="it sees flow, not rgb"):
         plan.datasets_behind("baseline_demo")
-    path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, input={"modality": "rgb"})
+    path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb")
     plan.datasets_behind("baseline_demo")
     path.write_bytes(path.read_bytes()[:20])
     with pytest.raises(UserError, match=r"mine\.safetensors is damaged"):
@@ -160,7 +160,7 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
 def test_a_file_of_an_older_version_is_to_be_imported_again(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path)})
     imported(plan, "mine", model={"name": "s3dg_slim", "options": {"gating": True}})
-    with pytest.raises(UserError, match=r"another version made it .*import it again"):
+    with pytest.raises(UserError, match=r"mine\.safetensors .*gating"):
         plan.datasets_behind("baseline_demo")
 
 

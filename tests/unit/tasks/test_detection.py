@@ -121,8 +121,8 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
 def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
     from pipeline_lib.training.networks import load_network
 
-    network, metadata = load_network(packed.layout.weights("tiny", "1", "0"))
-    assert metadata["classes"] == ["blue", "green", "red"]
+    network, config = load_network(packed.layout.weights("tiny", "1", "0"))
+    assert config.classes == ("blue", "green", "red")
     assert not any(name.startswith("head.") for name in network.state_dict())
     assert isinstance(network.ending.fc, torch.nn.Linear)
 

@@ -130,7 +130,7 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     background = random.integers(0, 255, (36, 80, 3)).astype(np.uint8)
     frames = np.stack([background[:, 2 * t : 2 * t + 48] for t in range(10)])
     write_frames(frames, 25.0, video)
-    arguments = ["predict-flow", str(video), "--experiment", "probe", "--root", str(packed.root), "--short-side", "36"]
+    arguments = ["predict-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
     assert main([*arguments, "--out", str(picture), "--moments", "2"]) == 0
     assert "probe at MaxPool_3a_3x3: end-point error" in capsys.readouterr().out
     assert cv2.imread(str(picture)).std() > 10

@@ -139,7 +139,8 @@ def test_a_pretraining_leaves_the_visual_trunk(packed, tmp_path):
     assert (tmp_path / "a" / "weights.safetensors").read_bytes() == (tmp_path / "b/weights.safetensors").read_bytes()
     tensors, _ = load_weights(tmp_path / "a" / "weights.safetensors")
     assert not any(name.startswith(("head.", "motion.", "momentum.", "banks.")) for name in tensors)
-    network, metadata = load_network(tmp_path / "a" / "weights.safetensors")
+    network, _ = load_network(tmp_path / "a" / "weights.safetensors")
+    _, metadata = load_weights(tmp_path / "a" / "weights.safetensors")
     assert metadata["provenance"]["stage"] == "train"
     features = network(torch.rand(2, 3, 4, 32, 32))
     assert features.shape == (2, 64)

@@ -91,14 +91,14 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         recipe={"steps": 2, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": []}},
     )
     train(whole, packed.root, folders["whole"], 0)
-    network, metadata = load_network(folders["whole"] / "weights.safetensors")
+    network, config = load_network(folders["whole"] / "weights.safetensors")
     tensors = network.state_dict()
     for part in (f"{PREDICTOR}decoder.output.weight", f"{PREDICTOR}layers.Conv2d_1a_7x7.spatial.conv.weight"):
         assert not torch.equal(tensors[part], pretrained[part]), part
     assert not torch.equal(
         tensors["stages.Conv2d_1a_7x7.spatial.conv.weight"], teacher_tensors["stages.Conv2d_1a_7x7.spatial.conv.weight"]
     )
-    assert metadata["input"]["modality"] == "rgb"
+    assert config.modality == "rgb"
     assert network(torch.zeros(1, 3, 8, 32, 32)).shape == (1, 4)
 
 

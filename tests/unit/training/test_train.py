@@ -62,10 +62,11 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
     assert [line["step"] for line in log] == list(range(1, 41))
     # Chance is ln 4 = 1.39.
     assert sum(line["total"] for line in log[-10:]) / 10 < 1.2
-    network, metadata = load_network(folder / "weights.safetensors")
-    assert metadata["classes"] == ["down", "left", "right", "up"]
-    assert metadata["input"]["motion_bound"] == 4.0
-    assert metadata["input"]["frame_format"] == FRAME_FORMAT
+    network, config = load_network(folder / "weights.safetensors")
+    _, metadata = load_weights(folder / "weights.safetensors")
+    assert config.classes == ("down", "left", "right", "up")
+    assert config.motion.bound == 4.0
+    assert config.frame_format.model_dump() == FRAME_FORMAT
     assert TrainingSpecification.model_validate(metadata["specification"]) == teacher
     assert json.loads((folder / "specification.json").read_text()) == metadata["specification"]
     inputs = sorted(metadata["provenance"]["inputs"])
@@ -277,7 +278,7 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
     path = packed.layout.experiment("flow_other", "1", "0") / "weights.safetensors"
     path.parent.mkdir(parents=True)
     # As many classes, so that the shapes tell nothing.
-    save_weights(path, tensors, metadata | {"classes": ["jump", "run", "sit", "walk"]})
+    save_weights(path, tensors, metadata | {"config": metadata["config"] | {"classes": ["jump", "run", "sit", "walk"]}})
     with pytest.raises(UserError, match="logits of its teacher flow_other are of the 4 classes of squares"):
         train(student(packed, other), packed.root, tmp_path / "wrong", 0)
 
