@@ -1,6 +1,5 @@
 """What the people in some boxes do, learned from annotated boxes."""
 
-from collections.abc import Callable
 from typing import cast
 
 import torch
@@ -12,24 +11,20 @@ from pipeline_lib.configuration.detectors import Detection
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.models.network import LOGITS, VideoNetwork
-from pipeline_lib.models.roi_head import box_scores, complete, head_of, recognized
+from pipeline_lib.models.roi_head import RoIHead, box_scores, head_of, recognized
 from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
 from pipeline_lib.training.objectives.distillation import check_endpoint
 
 
-def with_head(
-    network: nn.Module,
-    specification: TrainingSpecification,
-    complete: Callable[[VideoNetwork, TrainingSpecification], None],
-) -> VideoNetwork:
-    """The network with a new head for boxes, which ``complete`` gives it, in the place of its classifier.
+def with_head(network: nn.Module, specification: TrainingSpecification, head: type[RoIHead]) -> VideoNetwork:
+    """Replace the network's classifier with a new box head.
 
     Raises:
         UserError: the network has no endpoint of the objective's name.
     """
     assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
     check_endpoint(network, specification.objective.endpoint, "network")
-    complete(network, specification)
+    network.ending = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
     # A classifier of whole clips would be saved untrained.
     network.end_in_features()
     return network
@@ -89,7 +84,7 @@ class DetectionObjective:
 
     def attach(self, network: nn.Module) -> EndpointForward:
         """See ``with_head``."""
-        return BoxForward(with_head(network, self.specification, complete))
+        return BoxForward(with_head(network, self.specification, RoIHead))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """``total``, and ``top1``: the share of boxes that are recognized."""

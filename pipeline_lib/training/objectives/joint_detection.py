@@ -17,7 +17,6 @@ from pipeline_lib.models.region_proposals import (
     IMAGE_ENDPOINT,
     JointHead,
     box_distance,
-    complete,
     sampled,
     with_clip,
 )
@@ -134,7 +133,7 @@ class JointDetectionObjective:
     def attach(self, network: nn.Module) -> EndpointForward:
         """See ``with_head``."""
         seed, modality = self.specification.seed, self.specification.modality
-        return JointForward(with_head(network, self.specification, complete), seed, modality)
+        return JointForward(with_head(network, self.specification, JointHead), seed, modality)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """``total`` and its terms.

@@ -62,7 +62,7 @@ def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: obje
 
 def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
-    assert re.fullmatch(r"<baseline 1-0: \w+, 3 classes>", repr(experiment))
+    assert re.fullmatch(r"<baseline: \w+, 3 classes>", repr(experiment))
     _write_frames(FRAMES, 25.0, tmp_path / "x.mkv")
     from_frames = experiment.predict(FRAMES, num_clips=2)
     from_file = experiment.predict(tmp_path / "x.mkv", num_clips=2)

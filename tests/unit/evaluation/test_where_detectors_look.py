@@ -119,6 +119,13 @@ def predict(packed: PackedSet, film: Path, *more: str) -> int:
     return main([*words, "--device", "cpu", "--threads", "1", *more])
 
 
+def predict_with_format(packed: PackedSet, video: Path, frame_format: dict[str, Any], *more: str) -> int:
+    tensors, metadata = load_weights(packed.layout.weights("tiny", "1", "0"))
+    metadata["config"]["frame_format"] |= frame_format
+    save_weights(packed.root / "changed.safetensors", tensors, metadata)
+    return main(["predict", str(video), "--weights", str(packed.root / "changed.safetensors"), *more])
+
+
 def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film: Path, tmp_path: Path) -> None:
     out = tmp_path / "shown.mp4"
     assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1") == 0
@@ -141,7 +148,7 @@ def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
 ) -> None:
     out = tmp_path / "shown.mp4"
     boxes = ("--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1")
-    assert predict(packed, film, *boxes, "--fps", "50") == 0
+    assert predict_with_format(packed, film, {"fps": 50.0}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         assert {row["second"] for row in csv.DictReader(file)} == {"0.120", "0.320"}
 
@@ -165,10 +172,7 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: P
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     film, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
     boxes = ("--boxes", "facebook/detr-resnet-50", "--out", str(out), "--top", "1")
-    tensors, metadata = load_weights(packed.layout.weights("tiny", "1", "0"))
-    metadata["config"]["frame_format"]["short_side"] = 240
-    save_weights(tmp_path / "large.safetensors", tensors, metadata)
-    assert main(["predict", str(film), "--weights", str(tmp_path / "large.safetensors"), *boxes]) == 0
+    assert predict_with_format(packed, film, {"short_side": 240}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         (found,) = csv.DictReader(file)
     annotated = np.array([[134 / 320, 94 / 240, 200 / 320, 239 / 240]])

@@ -132,4 +132,4 @@ def test_a_detector_does_not_name_whole_videos(packed, specification):
 
     path = packed.layout.weights("tiny", "1", "0")
     with pytest.raises(UserError, match="was not trained to tell classes"):
-        load(path, short_side=36).predict(np.zeros((12, 36, 64, 3), np.uint8))
+        load(path).predict(np.zeros((12, 36, 64, 3), np.uint8))

@@ -178,7 +178,7 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
     assert figures["num_boxes"] == len(own.corners) > 2
     # In a film it shows those of which it is sure.
     index = build_index(packed.layout, packed.name, specification.frame_format, None, 2, 1, "validation")
-    experiment = load(packed.layout.weights("tiny", "1", "0"), short_side=36)
+    experiment = load(packed.layout.weights("tiny", "1", "0"))
     monkeypatch.setattr(boxed_film, "SURE", float(np.median(own.proposal)))
     shown = boxed_film.judge_boxes(experiment, index, boxed_film.whole_frames(index, 0.08))
     assert [one.placed.frame for one in shown] == [1, 3, 5]

@@ -137,21 +137,21 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     assert main([*arguments, "--out", str(film), "--clips", "all_frames"]) == 0
     with av.open(str(film)) as container:
         assert sum(1 for _ in container.decode(video=0)) == 5
-    found = load("probe", packed.root, short_side=36).flow(frames)
+    found = load("probe", packed.root).flow(frames)
     assert found.predicted.shape == found.reference.shape == (4, 2, 4, 4)
     # The whole picture moves to the left by 2 pixels a frame.
     assert np.median(found.reference[:, 0]) == pytest.approx(-2.0, abs=0.3)
     # Of a video that is shorter than the clip each step of the decoder stands beside its own frame.
-    short = load("probe", packed.root, short_side=36).flow(frames[:3])
+    short = load("probe", packed.root).flow(frames[:3])
     steps = np.arange(len(short.seconds), dtype=np.float32).reshape(-1, 1, 1, 1)
     numbered = short._replace(predicted=np.broadcast_to(steps, short.predicted.shape))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pipeline_lib.reporting.drawings.predicted_flow.flow_to_rgb", lambda field, _: field[0, 0, 0])
         assert rows_of([numbered], 1.0)[2][1] == steps.ravel().tolist()
     with pytest.raises(UserError, match="not trained to tell classes"):
-        load("probe", packed.root, short_side=36).predict(frames)
+        load("probe", packed.root).predict(frames)
     with pytest.raises(UserError, match="no decoder of flow"):
-        load("tiny", packed.root, short_side=36).flow(frames)
+        load("tiny", packed.root).flow(frames)
 
 
 @pytest.mark.parametrize(("freeze", "trains"), [(True, 0), (False, 1)])
