@@ -45,7 +45,9 @@ def one_message():
 with one_message():
     PLAN = load_plan(PROJECT, changes=config)
     if {"{", "}"} & set(str(PLAN.layout.root)):
-        raise UserError(f"output: Snakemake takes the braces in {PLAN.layout.root} for a wildcard. Choose another folder.")
+        raise UserError(
+            f"output: Snakemake takes the braces in {PLAN.layout.root} for a wildcard. Choose another folder."
+        )
 CONFIG, LAYOUT, RERUNS = PLAN.configuration, PLAN.layout, Reruns(PLAN)
 
 

@@ -51,7 +51,7 @@ class ObjectiveSettings(Section):
     def ending(self) -> str | None:
         """Module of the auxiliary head that is trained and saved with the model, or None.
 
-        Its ``complete(network, specification)`` sets ``network.ending``. The task's module must import it too, so that
+        Its ``complete(network, config)`` sets ``network.ending``. The task's module must import it too, so that
         editing it invalidates the evaluations.
         """
         return None

@@ -43,19 +43,19 @@ def _is_folder(entry: "os.DirEntry[str]") -> bool:
         return False
 
 
-def _is_frame(entry: "os.DirEntry[str]") -> bool:
+def _is_no_frame(entry: "os.DirEntry[str]") -> bool:
     stem, ending = split_ending(entry.name)
-    return ending in (".jpg", ".jpeg", ".png") and stem[-1].isdecimal()
+    return ending not in (".jpg", ".jpeg", ".png") or not stem[-1].isdecimal()
 
 
 def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
-    """Paths of the videos (False) and folders (True) below a folder, sorted within each folder.
+    """Yield ``(path, is_folder)`` for the videos and folders below ``root``, sorted within each folder.
 
-    Links to folders are followed, except a link to a folder that contains it, which would never end.
-    ``skip_frames`` leaves a folder at its first image, so that millions of frames are not listed.
+    Links to folders are followed unless they form a cycle. ``skip_frames`` leaves a subfolder at its first numbered
+    image, so that millions of frames are not listed.
 
     Raises:
-        UserError: a folder cannot be read. Skipping it would count its videos as missing.
+        UserError: If a folder is unreadable. Skipping it would report its videos as missing.
     """
     stack = [root]
     while stack:
@@ -63,10 +63,9 @@ def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
         subfolders = []
         try:
             with os.scandir(folder) as entries:
+                listed = takewhile(_is_no_frame, entries) if skip_frames and folder != root else entries
                 children = sorted(
-                    (entry.name, _is_folder(entry), entry.is_symlink())
-                    for entry in takewhile(lambda entry: not (skip_frames and _is_frame(entry)), entries)
-                    if not is_hidden(entry.name)
+                    (entry.name, _is_folder(entry), entry.is_symlink()) for entry in listed if not is_hidden(entry.name)
                 )
         except OSError as error:
             raise UserError(f"{folder} cannot be searched for videos: {error.strerror}.") from error

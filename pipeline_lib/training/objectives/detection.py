@@ -1,6 +1,5 @@
 """Action detection on given person boxes."""
 
-from collections.abc import Callable
 from typing import cast
 
 import torch
@@ -12,24 +11,20 @@ from pipeline_lib.configuration.detectors import Detection
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.tasks import streams
 from pipeline_lib.models.network import LOGITS, VideoNetwork
-from pipeline_lib.models.roi_head import box_scores, complete, head_of, recognized
+from pipeline_lib.models.roi_head import RoIHead, box_scores, head_of, recognized
 from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
 from pipeline_lib.training.objectives.distillation import check_endpoint
 
 
-def with_head(
-    network: nn.Module,
-    specification: TrainingSpecification,
-    complete: Callable[[VideoNetwork, TrainingSpecification], None],
-) -> VideoNetwork:
-    """Replace the model's classifier with the detection head that ``complete`` attaches.
+def with_head(network: nn.Module, specification: TrainingSpecification, head: type[RoIHead]) -> VideoNetwork:
+    """Replace the network's classifier with a new box head.
 
     Raises:
         UserError: If the model lacks the objective's endpoint.
     """
     assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
     check_endpoint(network, specification.objective.endpoint, "network")
-    complete(network, specification)
+    network.ending = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
     # Otherwise an untrained clip classifier would be saved.
     network.end_in_features()
     return network
@@ -87,8 +82,8 @@ class DetectionObjective:
         self.modalities = streams(self.modality)
 
     def attach(self, network: nn.Module) -> EndpointForward:
-        """Attach a ``RoIHead`` and wrap the model. See ``with_head``."""
-        return BoxForward(with_head(network, self.specification, complete))
+        """See ``with_head``."""
+        return BoxForward(with_head(network, self.specification, RoIHead))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return the ``total`` loss and the per-box ``top1`` accuracy."""

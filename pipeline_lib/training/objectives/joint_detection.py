@@ -17,7 +17,6 @@ from pipeline_lib.models.region_proposals import (
     IMAGE_ENDPOINT,
     JointHead,
     box_distance,
-    complete,
     sampled,
     with_clip,
 )
@@ -135,7 +134,7 @@ class JointDetectionObjective:
     def attach(self, network: nn.Module) -> EndpointForward:
         """Attach a ``JointHead`` and wrap the model. See ``with_head``."""
         seed, modality = self.specification.seed, self.specification.modality
-        return JointForward(with_head(network, self.specification, complete), seed, modality)
+        return JointForward(with_head(network, self.specification, JointHead), seed, modality)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, its four terms and ``top1``.

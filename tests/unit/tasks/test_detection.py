@@ -121,8 +121,8 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
 def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
     from pipeline_lib.training.networks import load_network
 
-    network, metadata = load_network(packed.layout.weights("tiny", "1", "0"))
-    assert metadata["classes"] == ["blue", "green", "red"]
+    network, config = load_network(packed.layout.weights("tiny", "1", "0"))
+    assert config.classes == ("blue", "green", "red")
     assert not any(name.startswith("head.") for name in network.state_dict())
     assert isinstance(network.ending.fc, torch.nn.Linear)
 
@@ -132,4 +132,4 @@ def test_a_detector_does_not_name_whole_videos(packed, specification):
 
     path = packed.layout.weights("tiny", "1", "0")
     with pytest.raises(UserError, match="was not trained to tell classes"):
-        load(path, short_side=36).predict(np.zeros((12, 36, 64, 3), np.uint8))
+        load(path).predict(np.zeros((12, 36, 64, 3), np.uint8))
