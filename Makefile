@@ -34,6 +34,10 @@ format: $(STAMP) ## format Python and Snakemake files
 	$(BIN)/ruff check --fix .
 	$(BIN)/snakefmt Snakefile rules
 
+.PHONY: lock
+lock: $(STAMP) ## declare that the code gives the same results as before (docs/reruns.md); needed before a commit
+	$(BIN)/python -m pipeline_lib.artifacts.fingerprint
+
 .PHONY: lint
 lint: $(STAMP) ## format, lint, types, snakemake --lint, Dockerfile
 	$(BIN)/ruff format --check --quiet .

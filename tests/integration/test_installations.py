@@ -1,0 +1,105 @@
+"""The workflow under other installations: the oldest and newest Snakemake, other Pythons, and conda environments.
+
+These tests download packages. ``PIPELINE_TEST_CACHE`` names a folder in which they are kept between runs.
+"""
+
+import os
+import re
+import shutil
+import site
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from small_project import Outcome, Project
+
+pytestmark = pytest.mark.slow
+needs_micromamba = pytest.mark.skipif(
+    not shutil.which("micromamba"), reason="needs micromamba, to install from conda-forge"
+)
+
+BASELINE = "output/experiments/baseline_demo/1-0/weights.safetensors"
+
+
+@pytest.fixture(scope="session")
+def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return Path(os.environ.get("PIPELINE_TEST_CACHE") or tmp_path_factory.mktemp("installations"))
+
+
+def conda_environment(prefix: Path, package: str) -> Path:
+    if not (prefix / "bin/python").exists():
+        subprocess.run(["micromamba", "create", "-qy", "-p", prefix, "-c", "conda-forge", package], check=True)
+    return prefix / "bin"
+
+
+def run(python: Path | str, project: Project, *arguments: str) -> Outcome:
+    command = [
+        python,
+        "-m",
+        "snakemake",
+        "--cores",
+        "2",
+        "--configfile",
+        "small.yaml",
+        "--show-failed-logs",
+        *arguments,
+    ]
+    done = subprocess.run(command, cwd=project.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert done.returncode == 0, done.stdout[-5000:]
+    return Outcome(done.returncode, done.stdout)
+
+
+@pytest.mark.parametrize("release", ["oldest", "newest"])
+def test_every_declared_snakemake_reruns_the_same_jobs(
+    project: Project, repository: Path, cache: Path, release: str
+) -> None:
+    dependencies = tomllib.loads((repository / "pyproject.toml").read_text())["project"]["dependencies"]
+    (oldest,) = [match[1] for name in dependencies if (match := re.fullmatch(r"snakemake>=(.*)", name))]
+    # Only Snakemake and its plug-ins are installed anew; all other packages are those of this environment.
+    python = cache / f"snakemake-{release}" / "bin" / "python"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", python.parents[1]], check=True)
+    (packages,) = python.parents[1].glob("lib/*/site-packages")
+    (packages / "parent.pth").write_text("\n".join(site.getsitepackages()))
+    requirement = f"snakemake=={oldest}" if release == "oldest" else "snakemake"
+    subprocess.run([python, "-m", "pip", "install", "--quiet", "--upgrade", requirement], check=True)
+    shutil.rmtree(project.folder / ".snakemake")
+
+    assert not run(python, project, "--", "demo").jobs
+    train = project.folder / "data/train.csv"
+    original = train.read_text()
+    train.write_text(original + (project.folder / "data/left_out.csv").read_text())
+    assert run(python, project, "--", BASELINE).jobs == {"manifest": 1, "extract_frames": 1, "train_baseline": 1}
+    train.write_text(original)
+    assert run(python, project, "--", "demo").jobs == {"manifest": 1, "restore": 2, "demo": 1}
+    assert run(python, project, "--forcerun", "ensemble", "--", "demo").jobs == {"ensemble": 2}
+
+
+@needs_micromamba
+@pytest.mark.parametrize("version", ["3.12", "3.13"])
+def test_another_python_finds_no_edit(repository: Path, cache: Path, version: str) -> None:
+    python = conda_environment(cache / f"python-{version}", f"python={version}") / "python"
+    script = "from pipeline_lib.artifacts.fingerprint import *; print(sorted(package_hashes().items()))"
+    hashes = [
+        # Another folder for temporary files, so that neither reads what the other has cached.
+        subprocess.check_output([one, "-c", script], cwd=repository, env={"TMPDIR": str(folder)})
+        for one, folder in ((python, python.parent), (sys.executable, cache))
+    ]
+    assert hashes[0] == hashes[1]
+
+
+@needs_micromamba
+@pytest.mark.timeout(3600)
+def test_the_demo_runs_in_conda_environments(
+    sources: Project, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    project = sources.copy(tmp_path / "project")
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{conda_environment(cache / 'conda', 'conda')}")
+    monkeypatch.setenv("PIP_COMPILE", "0")
+    outcome = run(
+        sys.executable, project, "--sdm", "conda", "--conda-prefix", str(cache / "environments"), "--", "demo"
+    )
+    assert (project.output / "report/demo.html").is_file()
+    assert outcome.text.count("Activating conda environment") == outcome.jobs.total() - 1
+    assert not project.plan("demo").jobs
