@@ -13,7 +13,7 @@ RUN apt-get update \
 
 # The package is empty at first, so that an edit to its code does not fetch gigabytes of wheels again.
 COPY constraints.txt pyproject.toml README.md LICENSE /opt/pipeline/
-RUN mkdir /opt/pipeline/pipeline_lib && touch /opt/pipeline/pipeline_lib/__init__.py
+COPY pipeline_lib/__init__.py /opt/pipeline/pipeline_lib/__init__.py
 RUN python -m pip install --no-cache-dir --constraint /opt/pipeline/constraints.txt --editable '/opt/pipeline[download,export,hub]'
 
 COPY Snakefile config.yaml /opt/pipeline/

@@ -5,9 +5,6 @@ import sys
 
 from snakemake.utils import min_version
 
-# Snakemake looks beside the Snakefile first, so each clone runs its own library.
-import pipeline_lib
-
 min_version("9.0")
 
 # SLURM sends SIGUSR1 to every process of a job shortly before its time limit. The stage catches it and saves a checkpoint;

@@ -4,6 +4,7 @@ A rule's output is a token, never the result itself: `pipeline_lib/artifacts/led
 `pipeline_lib/planning/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
 """
 
+import inspect
 import os
 import re
 import shlex
@@ -13,6 +14,7 @@ from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
+# Snakemake looks beside the Snakefile first, so each clone runs its own library.
 from pipeline_lib.cards import CORES_PER_CARD, cards, cores, outdated_driver
 from pipeline_lib.configuration.messages import nearest
 from pipeline_lib.configuration.presence import check_data
@@ -23,7 +25,7 @@ from pipeline_lib.planning.plan import load_plan
 from pipeline_lib.planning.reruns import Reruns
 from pipeline_lib.planning.starts import check_fetchable
 
-PROJECT = Path(pipeline_lib.__file__).absolute().parent.parent
+PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 
 # Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.
 os.environ["PATH"] = os.pathsep.join(

@@ -44,6 +44,14 @@ def run(options: argparse.Namespace) -> int:
     else:
         plans = [plan, *(load_plan(options.project, [path], {"output": str(root)}) for path in options.keep)]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
+        unknown = [path for path in paths if store.VERSIONS not in path.parts]
+        if unknown and not options.configfile:
+            # One forgotten option must not delete everything that the user's own config file describes.
+            paths = [path for path in paths if path not in unknown]
+            print(
+                f"Keeping {len(unknown)} results that config.yaml has no job for, such as {unknown[0]}. To include "
+                "them, name your configuration with --configfile (config.yaml, if you have no other)."
+            )
     sizes: Counter[Path] = Counter()
     for path in paths:
         # One line for all shards of a folder.
@@ -57,8 +65,6 @@ def run(options: argparse.Namespace) -> int:
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     outcome = "removed" if options.yes else "can be removed with --yes"
     print(f"{sizes.total() / 1e6:12,.1f} MB  {outcome}" if paths else "Nothing to remove.")
-    if paths and not options.yes and not options.intermediates:
-        print(f"Kept: what {', '.join(map(str, ['config.yaml', *options.configfile, *options.keep]))} refer to.")
     return 0
 
 
@@ -67,8 +73,8 @@ def unreferenced(layout: Layout, plans: Sequence["Reruns"]) -> Iterator[Path]:
     folders = _FOLDERS | dict.fromkeys(_SHARDS, "000.h5")
     for pattern, file in folders.items():
         for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
-            artifact = min(folder.glob("[0-9]*.h5"), default=folder / file)
-            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans):
+            artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
+            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
                 yield folder
                 continue
             for version in sorted(folder.glob(f"{store.VERSIONS}/*/*")):

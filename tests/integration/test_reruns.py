@@ -174,6 +174,9 @@ def test_gc_removes_an_experiment_that_the_configuration_no_longer_has(project: 
     project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {seeds: [5], ")
     project.edit("small.yaml", ", seeds: [0]}", "}")
     before = set(project.output.glob("[ef]*/*/*"))
+    append(project, "config.yaml", "\nexperiments: {d3d_demo: {seeds: [5]}}\n")
+    command(project, "gc", "--yes")
+    assert (project.folder / STUDENT).exists(), "a forgotten --configfile must not cost results"
     command(project, "gc", "--configfile", "small.yaml", "--yes")
     removed = {str(path.relative_to(project.output)) for path in before if not list(path.rglob("*.*"))}
     assert removed == {"experiments/d3d_demo/1-0", "evaluations/d3d_demo/1-0"}
