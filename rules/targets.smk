@@ -1,6 +1,9 @@
 """What a user asks for, by name or by path. A target makes its report and everything that the report shows."""
 
+import tempfile
+
 STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
+SCRATCH = tempfile.TemporaryDirectory()
 
 
 def target(name, paths=lambda name: [LAYOUT.report(name)]):
@@ -16,6 +19,15 @@ def requested_file(wildcards):
     if ".." in LAYOUT.root.parts:
         raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
     return [LAYOUT.root / wildcards.file]
+
+
+@one_message()
+def file_inputs(wildcards):
+    paths = requested_file(wildcards)
+    if not RERUNS.pending(map(RERUNS.jobs.name, paths)):
+        return ancient(RERUNS.request(paths))
+    # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
+    return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
 
 
 @one_message()
@@ -42,13 +54,22 @@ rule restore:
 # Snakemake leaves an `update` output in place, so this rule only stands for the job that writes the file.
 rule file:
     input:
-        request(requested_file),
+        file_inputs,
     output:
         update(LAYOUT.root / "{file}"),
     wildcard_constraints:
         file=r"(media|manifests|frames|motion|proposals|experiments|evaluations|report)/.+",
     message:
         "{output} is up to date. To recompute it, delete it or force its rule by name."
+
+
+rule update_file:
+    input:
+        request(requested_file),
+    output:
+        touch(Path(SCRATCH.name, "{file}")),
+    message:
+        "Ran the jobs behind {wildcards.file}."
 
 
 if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):

@@ -174,10 +174,13 @@ class Reruns:
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
         """Find the jobs behind these artifacts that only bring back a known result. No other job would ask for them."""
-        return [name for name in self._pending(names) if self.decide(name).result is not None]
+        return [name for name in self.pending(names) if self.decide(name).result is not None]
 
-    def _pending(self, names: Iterable[str]) -> list[str]:
-        return [name for name in self.closure(names) if self.decide(name).action in ("run", "restore")]
+    def pending(self, names: Iterable[str]) -> list[str]:
+        """Return what has to be run or restored for these artifacts. Deleted shards count only if they are named."""
+        names = list(names)
+        lazy = [name for name in names if self.decide(name).action == "lazy"]
+        return lazy + [name for name in self.closure(names) if self.decide(name).action in ("run", "restore")]
 
     def inputs(self, name: str, token: str) -> list[str]:
         """Return the inputs that Snakemake should see for a job.
@@ -195,7 +198,7 @@ class Reruns:
             elif job.stage != "manifest" and not Path(path).is_file():
                 raise UserError(f"{label}: {path} does not exist.")
         # A report shows frames and flow if they are on disk, so it waits for those that are being restored.
-        names = [*self.upstream(name), *(self._repairs(self.upstream(name)) if job.stage == "report" else ())]
+        names = [*self.upstream(name), *(self._repairs([name]) if job.stage == "report" else ())]
         return [*map(self.token, dict.fromkeys(names)), *files]
 
     def manifest_built(self, name: str) -> None:
@@ -235,4 +238,4 @@ class Reruns:
     def outdated(self) -> list[str]:
         """Decide everything anew, and return the requested artifacts that are not up to date."""
         self._decisions.clear()
-        return self._pending(self.requested)
+        return self.pending(self.requested)

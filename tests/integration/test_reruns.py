@@ -118,7 +118,7 @@ def test_updates_docstrings_and_runtime_options_rerun_nothing(project: Project) 
 
 
 def test_a_killed_training_resumes_after_updates_and_after_another_configuration(project: Project) -> None:
-    steps = "  baseline_demo: {recipe_changes: {steps: 40}, "
+    steps = "  baseline_demo: {recipe_changes: {steps: 20}, "
     project.edit("small.yaml", "  baseline_demo: {", steps)
     project.succeed(BASELINE)
     expected = read_record(project.folder / BASELINE)
@@ -129,9 +129,9 @@ def test_a_killed_training_resumes_after_updates_and_after_another_configuration
             worker.kill()
         snakemake.communicate(timeout=120)
     assert snakemake.returncode != 0, "the kill came too late"
-    project.edit("small.yaml", "{steps: 40}", "{steps: 2}")
+    project.edit("small.yaml", "{steps: 20}", "{steps: 9}")
     project.succeed(BASELINE)
-    project.edit("small.yaml", "{steps: 2}", "{steps: 40}")
+    project.edit("small.yaml", "{steps: 9}", "{steps: 20}")
     change_what_does_not_matter(project)
     project.succeed(BASELINE)
     assert project.resumed_step("baseline_demo") >= 4
@@ -190,7 +190,7 @@ def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(pro
 
 
 def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
-    project.edit("pipeline_lib/configuration/objectives.py", "teacher_endpoint or self.endpoint", "endpoint")
+    project.edit("pipeline_lib/configuration/objectives.py", "teacher_endpoint or self.endpoint", "teacher_endpoint or str(self.endpoint)")
     outcome = project.plan("demo")
     assert outcome.jobs["distill"] == 1 and "configuration.objectives:Distillation" in outcome.text
     assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
