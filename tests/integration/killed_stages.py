@@ -22,10 +22,10 @@ from warm import Program, warm_process
 
 # The signal goes to the stage and to all that it has started, or to it alone; its helpers must end by themselves then.
 WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM alone")
-# What holds times, hosts, progress or plans, and what the bytes of an artifact do not depend on.
+# What holds times, hosts, progress or the ledger, and what the bytes of an artifact do not depend on.
 _PASSING = (
     *(".run.json", ".lock", ".partial", ".sqlite", "tensorboard", "outcomes.jsonl", ".log"),
-    *(".cost.html", "/.planned/", ".searched.json"),
+    *(".cost.html", "/.jobs/"),
 )
 
 
@@ -110,19 +110,16 @@ def stage_commands(project: Project) -> list[StageCommand]:
         _, mark, rest = line.partition("exec python -m pipeline_lib ")
         if not mark:
             continue
-        words = shlex.split(rest.split(" &> ")[0])
+        _, root, _, job, *words = shlex.split(rest.split(" &> ")[0])
         output = project.folder / words[words.index("--output") + 1]
-        parts = output.relative_to(project.output).parts
-        # Before the manifest is there, Snakemake names the manifest in the place of the inputs.
-        if words[0] == "extract-motion":
-            words[words.index("--frames") + 1] = str(project.output / "frames" / Path(*parts[1:3], parts[-1]))
-        if words[0] == "extract-frames":
-            shard_list = project.output / "manifests" / parts[1] / "shards" / f"{output.stem}.json"
-            words[words.index("--videos") + 1] = str(shard_list)
-        found.setdefault(words[0], StageCommand(words[0], ["-m", "pipeline_lib", *words], output))
+        # Another token than the forced one, with which every restart would set the result aside.
+        command = ["-m", "pipeline_lib", "job", root, "run-killed", job, *words]
+        found.setdefault(words[0], StageCommand(words[0], command, output))
     training = found["train"]
     ranks = project.output / "experiments" / "teacher_demo" / "9-0"
-    words = [str(ranks) if word.endswith(str(Path(*training.output.parts[-2:]))) else word for word in training.words]
+    # The stage alone, because the ledger has no job for this folder.
+    words = ["-m", "pipeline_lib", *training.words[training.words.index("train") :]]
+    words[words.index("--output") + 1] = str(ranks)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     found["torchrun"] = StageCommand("torchrun", [*launcher, *words], ranks)
     return list(found.values())

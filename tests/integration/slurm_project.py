@@ -3,7 +3,6 @@
 import re
 import subprocess
 import sys
-from pathlib import Path
 from typing import Any
 
 import yaml
@@ -90,8 +89,3 @@ def answers() -> bool:
     except (OSError, subprocess.SubprocessError):
         return False
     return any(state.rstrip("*~#$@") in ("idle", "mixed", "allocated") for state in states)
-
-
-def log_of(project: Project, *parts: str) -> Path:
-    """A stage's log file."""
-    return project.output.joinpath("logs", *parts).with_suffix(".log")

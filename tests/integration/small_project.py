@@ -99,7 +99,10 @@ class Project:
     def log(self, *parts: str) -> str:
         """Read the newest log of a job; empty if there is none yet."""
         paths = list(self.output.joinpath("logs", *parts).glob("*.log"))
-        return max(paths, key=lambda path: path.stat().st_mtime_ns).read_text() if paths else ""
+        # Snakemake removes a job's log before a retry.
+        with suppress(FileNotFoundError):
+            return max(paths, key=lambda path: path.stat().st_mtime_ns).read_text() if paths else ""
+        return ""
 
     def resumed_step(self, experiment: str) -> int:
         """Return the step of the checkpoint from which the last training job continued, or 0."""

@@ -5,7 +5,10 @@ from pathlib import Path
 
 import h5py
 import numpy as np
+import pytest
 from small_project import Project
+
+pytestmark = pytest.mark.slow
 
 BOTH = """
   both:

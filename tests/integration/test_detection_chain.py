@@ -3,7 +3,10 @@
 import json
 from pathlib import Path
 
+import pytest
 from small_project import copy_sources
+
+pytestmark = pytest.mark.slow
 
 SMALL = """
 datasets:

@@ -22,8 +22,10 @@ import yaml
 from documents import DOCUMENTS, Block, blocks, settings
 from small_project import Project
 
-# What makes Snakemake print or touch and train nothing, and the targets that take a second to make.
-CHEAP = ("--dry-run", "--touch", "--unlock", "--lint", "--list", "--rulegraph", "--dag", "summary.json")
+pytestmark = pytest.mark.slow
+
+# What makes Snakemake print and train nothing, and the targets that take a second to make.
+CHEAP = ("--dry-run", "--unlock", "--lint", "--list", "--rulegraph", "--dag", "summary.json")
 RUNNABLE = [
     path for path in DOCUMENTS if any(block.reason is None and block.language != "yaml" for block in blocks(path))
 ]

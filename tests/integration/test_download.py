@@ -11,6 +11,8 @@ import pytest
 import yaml
 from small_project import Project
 
+pytestmark = pytest.mark.slow
+
 
 class Quiet(SimpleHTTPRequestHandler):
     def log_message(self, *_: object) -> None:

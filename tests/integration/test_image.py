@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from image_in_root import Root, build, run
 
+pytestmark = pytest.mark.slow
+
 # The demo with few videos, and a hundredth of its training.
 SMALL = """
 trial: 0.01

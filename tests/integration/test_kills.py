@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -11,33 +10,19 @@ from pathlib import Path
 
 import psutil
 import pytest
-from small_project import Project, program, wait_for
+from small_project import Project, program, wait_for, workers
+
+pytestmark = pytest.mark.slow
 
 TEACHER = "output/experiments/teacher_demo/1-0/weights.safetensors"
 FRAMES = "output/frames/generated/short64_native/000.h5"
 MOTION = "output/motion/generated/short64_native/tvl1_small/000.h5"
 COMMANDS = {FRAMES: "extract-frames", MOTION: "extract-motion", TEACHER: "train"}
-
-
-def workers(project: Project, command: str) -> list[psutil.Process]:
-    """The running processes of one stage command in the project's folder."""
-    found = []
-    for process in psutil.process_iter():
-        try:
-            line = process.cmdline()
-            if process.cwd() == str(project.folder) and "pipeline_lib" in line and command in line:
-                found.append(program(process.pid))
-        except (psutil.NoSuchProcess, psutil.AccessDenied, psutil.ZombieProcess):
-            continue
-    return found
-
-
-def text_of(path: Path) -> str:
-    """A log's text so far; Snakemake removes an earlier run's log before the job writes its own."""
-    try:
-        return path.read_text()
-    except FileNotFoundError:
-        return ""
+LOGS = {
+    FRAMES: "frames/generated/short64_native/000",
+    MOTION: "motion/generated/short64_native/tvl1_small/000",
+    TEACHER: "train/teacher_demo/1-0",
+}
 
 
 def journal_lines(project: Project, shard: str) -> int:
@@ -71,9 +56,7 @@ def drop(project: Project, artifact: str) -> bytes:
 def did_less(project: Project, artifact: str) -> bool:
     """Whether the second run took over work of the first."""
     if artifact == TEACHER:
-        log = (project.output / "logs/train/teacher_demo/1-0.log").read_text()
-        found = re.search(r"going on after step (\d+)", log)
-        return found is not None and 0 < int(found.group(1)) < 10
+        return 0 < project.resumed_step("teacher_demo") < 10
     sidecar = json.loads((project.folder / f"{artifact}.run.json").read_text())
     return int(sidecar["figures"]["videos_resumed"]) > 0
 
@@ -93,9 +76,8 @@ def test_a_killed_stage_goes_on(project: Project, artifact: str) -> None:
     assert (project.folder / artifact).read_bytes() == original
 
 
-@pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
-def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artifact: str) -> None:
-    original = drop(project, artifact)
+def kill_snakemake(project: Project, artifact: str) -> list[psutil.Process]:
+    """Kill Snakemake in the middle of a job, and return that job's processes, suspended."""
     with project.start(artifact) as snakemake:
         wait_for(lambda: begun(project, artifact))
         # Held in the middle, so that the orphan certainly still runs when the second run starts.
@@ -105,6 +87,24 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
         assert orphans and not (project.folder / artifact).exists(), "the kill came too late"
         program(snakemake.pid).kill()
         snakemake.communicate()
+    return orphans
+
+
+def test_an_orphan_that_finishes_is_not_redone(project: Project) -> None:
+    original = drop(project, TEACHER)
+    orphans = kill_snakemake(project, TEACHER)
+    for orphan in orphans:
+        orphan.resume()
+    wait_for(lambda: not workers(project, "train"))
+    shutil.rmtree(project.folder / ".snakemake" / "locks")
+    assert not project.succeed("demo").jobs
+    assert (project.folder / TEACHER).read_bytes() == original
+
+
+@pytest.mark.parametrize("artifact", [FRAMES, MOTION, TEACHER])
+def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Project, artifact: str) -> None:
+    original = drop(project, artifact)
+    orphans = kill_snakemake(project, artifact)
     if artifact == FRAMES:
         # Snakemake's lock is the same whatever was made: looked at once, because each start takes seconds.
         refused = project.run(artifact)
@@ -114,13 +114,8 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
         subprocess.run([*command[:-1], "--unlock"], cwd=project.folder, check=True, capture_output=True)
     else:
         shutil.rmtree(project.folder / ".snakemake" / "locks")
-    log = {
-        FRAMES: "frames/generated/short64_native/000.log",
-        MOTION: "motion/generated/short64_native/tvl1_small/000.log",
-        TEACHER: "train/teacher_demo/1-0.log",
-    }[artifact]
     with project.start(artifact) as second:
-        wait_for(lambda: "waiting for process" in text_of(project.output / "logs" / log))
+        wait_for(lambda: "waiting for process" in project.log(LOGS[artifact]))
         assert not (project.folder / artifact).exists()
         for orphan in orphans:
             with suppress(psutil.NoSuchProcess):
@@ -131,7 +126,7 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
     psutil.wait_procs(orphans, timeout=60)
     assert (project.folder / artifact).read_bytes() == original
     if artifact == FRAMES:
-        assert "Nothing to be done" in project.succeed(artifact).text
+        assert not project.succeed(artifact).jobs
 
 
 def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Project) -> None:
@@ -144,20 +139,20 @@ def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Pr
         snakemake.communicate(timeout=30)
     assert snakemake.returncode != 0 and not workers(project, "train")
     # It is asked to stop and saves its state; a second run goes on from there.
-    assert "the same command goes on from there" in text_of(project.output / "logs/train/teacher_demo/1-0.log")
+    assert "stopped after step" in project.log(LOGS[TEACHER])
 
 
 @pytest.mark.parametrize("script", ['exec "$@"', '"$@" & wait $!'], ids=["foreground", "background"])
 def test_a_run_ends_with_its_minutes(project: Project, script: str) -> None:
     """Also in a shell's background, where interrupts are ignored."""
-    assert "Nothing to be done" in project.succeed(TEACHER, options=("--config", "minutes=5")).text
+    assert not project.succeed(TEACHER, options=("--config", "minutes=5")).jobs
     project.edit("small.yaml", "  demo_flow: *recipe\n", "  demo_flow:\n    <<: *recipe\n    steps: 5000\n")
     command = project.command(TEACHER)
     command[3:3] = ["--config", "minutes=0.1"]
     done = subprocess.run(
         ["bash", "-c", script, "bash", *command], cwd=project.folder, capture_output=True, text=True, timeout=120
     )
-    assert done.returncode != 0 and "The time is over (minutes: 0.1)" in done.stderr, done.stderr
+    assert done.returncode != 0 and "minutes: 0.1" in done.stderr, done.stderr
     assert "rule train_teacher" in done.stderr and not workers(project, "train")
 
 

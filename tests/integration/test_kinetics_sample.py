@@ -1,6 +1,7 @@
 """The main job on real video: from a small Kinetics tree with broken files to an evaluated D3D, with no other step."""
 
 import json
+import shutil
 from collections import Counter
 from pathlib import Path
 
@@ -9,6 +10,8 @@ import pandas as pd
 import pytest
 import yaml
 from small_project import Project, copy_sources
+
+pytestmark = pytest.mark.slow
 
 OVERLAY = """
 start: random
@@ -88,9 +91,8 @@ def test_the_distilled_student_reads_no_flow(kinetics: Project, tmp_path: Path) 
     scores = copy.output / "evaluations/d3d_k400/1-0/all_frames_250/scores.h5"
     original = scores.read_bytes()
     scores.unlink()
-    for shard in (copy.output / "motion").rglob("*.h5"):
-        shard.write_bytes(b"no flow here")
-    copy.succeed(str(scores.relative_to(copy.folder)), options=("--allowed-rules", "evaluate_run"))
+    shutil.rmtree(copy.output / "motion")
+    assert copy.succeed(str(scores.relative_to(copy.folder))).jobs == {"evaluate_run": 1}
     assert scores.read_bytes() == original
 
 
@@ -155,7 +157,7 @@ def test_missing_data_are_named_in_one_message(repository: Path, tmp_path: Path,
         (
             "{motions: {mine: {method: raft, parameters: {weights: absent/raft.pth}}}, "
             "experiments: {teacher_demo: {motion: mine}}}",
-            "motions.mine: the weights absent/raft.pth do not exist",
+            "motions.mine: absent/raft.pth",
         ),
     ],
 )

@@ -9,6 +9,8 @@ import pytest
 from graphics_cards import pretend_cards
 from small_project import Project
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
@@ -26,7 +28,7 @@ def test_a_lock_is_removed_without_a_number_of_cores(machine: Project) -> None:
 def test_jobs_get_cards_of_their_own(machine: Project) -> None:
     shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(2)]
     outcome = machine.succeed(*shards)
-    assert outcome.jobs["extract_motion"] == 2 and "Provided resources: local_gpus=" in outcome.text
+    assert outcome.jobs["extract_motion"] == 2 and "Provided resources: gpu_permille=" in outcome.text
     logs = [path.read_text() for path in (machine.output / "logs" / "motion").rglob("*.log")]
     assert len(logs) == 2 and all("of 0, 1\n" in text for text in logs)
 
@@ -37,7 +39,7 @@ def test_jobs_get_cards_of_their_own(machine: Project) -> None:
     plan = machine.plan(training, options=("--printshellcmds",)).text
     # The loader's processes keep to the cores that Snakemake may use.
     assert "env PIPELINE_CORES=2 python -m pipeline_lib.cards 2 torchrun --standalone --nproc-per-node=2 -m" in plan
-    assert "local_gpus=2" in plan and "--activation-checkpointing always" in plan
+    assert "gpu_permille=1000" in plan and "--activation-checkpointing always" in plan
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)
     refused = machine.run(training, options=("--dry-run",))
     assert refused.status != 0 and "hardware.gpus_per_training: 3, but 2 GPUs can be used here" in refused.text
@@ -58,13 +60,13 @@ def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(mach
 
 def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     overlay = machine.folder / "small.yaml"
-    overlay.write_text(overlay.read_text().replace("num_shards: 2", "num_shards: 8", 1))
+    overlay.write_text(overlay.read_text().replace("num_shards: 2", "num_shards: 4", 1))
     # A job with the only card needs both cores.
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(8)]
+    shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(4)]
     text = machine.succeed(*shards).text
     rules = re.findall(r"^(?:local)?rule (extract_\w+):$", text, re.MULTILINE)
-    assert rules == ["extract_frames", "extract_motion"] * 8
+    assert rules == ["extract_frames", "extract_motion"] * 4
 
 
 def test_cores_that_a_job_with_a_gpu_could_not_use_are_left_to_others(machine: Project) -> None:

@@ -4,9 +4,12 @@ import json
 import shutil
 from pathlib import Path
 
+import pytest
 from small_project import copy_sources
 
 from pipeline_lib.artifacts.stage import read_sidecar
+
+pytestmark = pytest.mark.slow
 
 SMALL = """
 motions:

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 import warm
-from small_project import copy_sources
+from small_project import Project, copy_sources
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.media
@@ -37,3 +39,16 @@ def test_three_commands_lead_from_a_folder_to_a_prediction(repository: Path, med
     video = str(next((tmp_path / "gestures" / "up").iterdir()))
     found = json.loads(run(*library, "predict", video, "--experiment", "d3d_gestures", "--json"))
     assert "up" in json.dumps(found)
+
+
+def test_a_missing_video_that_arrives_is_found(sources: Project, tmp_path: Path) -> None:
+    project, summary = sources.copy(tmp_path / "project"), "output/manifests/generated/summary.json"
+    project.edit("small.yaml", "    videos: [data]\n", "    videos: [data]\n    max_reject_fraction: 1.0\n")
+    video = min((project.folder / "data/train").rglob("*.mp4"))
+    video.rename(tmp_path / video.name)
+    project.succeed(summary)
+    assert json.loads((project.folder / summary).read_text())["status"]["missing"] == 1
+    assert not project.plan(summary).jobs
+    (tmp_path / video.name).rename(video)
+    assert project.succeed(summary).jobs == {"manifest": 1}
+    assert not json.loads((project.folder / summary).read_text())["status"].get("missing")

@@ -7,11 +7,15 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 from small_project import Project
 
+from pipeline_lib import __version__
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.manifests.shard_lists import read_shard_list, write_shard_list
+
+pytestmark = pytest.mark.slow
 
 METRICS = "output/evaluations/rgb_flow_demo/1-0/two_clips/metrics.json"
 
@@ -62,7 +66,8 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
         if name.endswith("metrics.json") or "/shards/" in name or room == "":
             continue
         record = link["record"]
-        assert len(record["code"]) == 64 and record["parameters"] and record["python"] and record["inputs"], name
+        assert record["code"]["version"] >= 1 and record["version"] == __version__ and "commit" in record, name
+        assert record["parameters"] and record["python"] and record["inputs"] | record["beside"], name
         assert any(fact.startswith("made on ") and " UTC, in " in fact for fact in link["facts"]), (name, link["facts"])
         if room in ("experiments", "evaluations"):
             assert summary.items() <= (record["inputs"] | record["beside"]).items(), name

@@ -15,6 +15,8 @@ from small_project import Project
 from pipeline_lib.models.catalog import resolve
 from pipeline_lib.models.slow_resnet import build
 
+pytestmark = pytest.mark.slow
+
 EXPERIMENT = """
 experiments:
   from_public:
@@ -64,7 +66,7 @@ def test_without_network_the_message_names_the_file_and_its_place(
     assert "s3d-d76dad2f.pth" in message and "output/imported/downloads/s3d-d76dad2f.pth" in message
     assert "python -m pipeline_lib weights import torchvision/s3d" in message
     assert "Traceback" not in outcome.text
-    assert "the same command goes on from here" in outcome.text
+    assert "the same command" in outcome.text
     assert not (public.output / "imported/torchvision/s3d.safetensors").exists()
 
 

@@ -13,11 +13,12 @@ from pathlib import Path
 import psutil
 import pytest
 from killed_stages import difference, download_commands, kill_stages, made, stage_commands
-from small_project import Project, wait_for
-from test_kills import TEACHER, drop, text_of, workers
+from small_project import Project, wait_for, workers
+from test_kills import TEACHER, drop
+
+pytestmark = pytest.mark.slow
 
 CHECKPOINT_STEPS = 4
-LOG = "logs/train/teacher_demo/1-0.log"
 
 
 def checkpoint_step(project: Project) -> int:
@@ -39,7 +40,8 @@ def command_lines(project: Project) -> list[list[str]]:
 def stages(project: Project) -> list[str]:
     """Names of the commands that run in a project."""
     lines = [line for line in command_lines(project) if "--specification" in line and "pipeline_lib" in line]
-    return [line[line.index("pipeline_lib") + 1] for line in lines]
+    # pipeline_lib job ROOT TOKEN JOB COMMAND …
+    return [line[line.index("pipeline_lib") + 5] for line in lines]
 
 
 def trainings(project: Project) -> list[psutil.Process]:
@@ -64,11 +66,6 @@ def kill_after(project: Project, step: int, num_steps: int, pause: float, number
     return reached
 
 
-def resumed_step(project: Project) -> int | None:
-    found = re.search(r"going on after step (\d+)", text_of(project.output / LOG))
-    return int(found.group(1)) if found else None
-
-
 @pytest.mark.parametrize(("num_kills", "num_steps"), [(2, 120), pytest.param(20, 240, marks=pytest.mark.soak)])
 def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills: int, num_steps: int) -> None:
     longer = f"  demo_flow:\n    <<: *recipe\n    steps: {num_steps}\n    checkpoint_steps: {CHECKPOINT_STEPS}\n"
@@ -76,7 +73,7 @@ def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills:
     drop(project, TEACHER)
     whole = project.copy(tmp_path / "whole")
     whole.succeed(TEACHER)
-    assert resumed_step(whole) is None
+    assert whole.resumed_step("teacher_demo") == 0
 
     moments = random.Random(num_kills)
     part = (num_steps - 2 * CHECKPOINT_STEPS) // num_kills
@@ -89,9 +86,9 @@ def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills:
             step = moments.randint(earliest, max(earliest, (kill + 1) * part - CHECKPOINT_STEPS))
             reached = kill_after(project, step, num_steps, moments.uniform(0, 0.1), number)
             # The retry goes on where the killed attempt had come to, neither earlier nor from the start.
-            wait_for(lambda: len(trainings(project)) == 1 and resumed_step(project) is not None)
-            resumed = resumed_step(project)
-            assert resumed is not None and 0 < reached <= resumed < num_steps, (reached, resumed)
+            wait_for(lambda: len(trainings(project)) == 1 and project.resumed_step("teacher_demo"))
+            resumed = project.resumed_step("teacher_demo")
+            assert 0 < reached <= resumed < num_steps, (reached, resumed)
         snakemake.wait(timeout=300)
     text = said.read_text()
     assert snakemake.returncode == 0, text[-3000:]

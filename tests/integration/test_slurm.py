@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from small_project import Project, wait_for
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.slurm,
     pytest.mark.skipif(not slurm.answers(), reason="no SLURM answers here; tests/slurm/start.sh starts one"),
 ]
@@ -88,19 +89,19 @@ def training_job(project: Project) -> str:
 
 def resumed(project: Project) -> bool:
     """Whether the training's last start went on from a checkpoint."""
-    return "going on after step" in slurm.log_of(project, "train", "baseline_demo", "1-0").read_text(encoding="utf-8")
+    return project.resumed_step("baseline_demo") > 0
 
 
 def test_stages_and_two_tasks_of_a_training_run_through_slurm(trained: tuple[Project, str], tmp_path: Path) -> None:
     project, text = trained
-    log = slurm.log_of(project, "train", "baseline_demo", "1-0").read_text(encoding="utf-8")
+    log = project.log("train", "baseline_demo", "1-0")
     assert "2 clips per forward pass × 2 processes × 1 accumulated passes" in log
     assert slurm.nodes_of(slurm.job_ids(text)[-1]) == num_nodes()
     # SLURM's own output lies below the output root.
     assert list((project.output / "logs/slurm").rglob("*.log"))
     # Nothing left to do, and the number of tasks is no reason to train again.
     slurm.site_profile(project)
-    assert "Nothing to be done" in slurm.succeed(project, WEIGHTS).text
+    assert not slurm.succeed(project, WEIGHTS).jobs
     # The profile for one GPU takes over: it evaluates, and submits nothing else.
     slurm.site_profile(project, source="small")
     outcome = slurm.succeed(project, METRICS)
@@ -110,7 +111,7 @@ def test_stages_and_two_tasks_of_a_training_run_through_slurm(trained: tuple[Pro
     alone = project.copy(tmp_path / "alone")
     (alone.folder / WEIGHTS).unlink()
     assert alone.succeed(WEIGHTS).jobs["train_baseline"] == 1
-    log = slurm.log_of(alone, "train", "baseline_demo", "1-0").read_text(encoding="utf-8")
+    log = alone.log("train", "baseline_demo", "1-0")
     assert "2 clips per forward pass × 1 process × 2 accumulated passes" in log
     one, two = load_file(alone.folder / WEIGHTS), load_file(project.folder / WEIGHTS)
     assert one.keys() == two.keys()

@@ -12,6 +12,8 @@ from table_overlay import overlay
 from pipeline_lib.configuration.tables import PaperTable
 from pipeline_lib.planning.plan import load_plan
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY = Path(__file__).resolve().parents[2]
 TABLES = {name: table for name, table in load_plan(REPOSITORY).configuration.tables.items() if table.experiments}
 QUICK = ["s3dg_table2"]
