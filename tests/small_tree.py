@@ -186,7 +186,7 @@ def make_run(layout: Layout, specification: TrainingSpecification, classes: Sequ
                 "digest": "t" * 64,
                 "inputs": inputs,
                 "beside": {layout.key(summary): content_digest(summary)} if summary.exists() else {},
-                "library": "0.1.0",
+                "version": "0.1.0",
                 "versions": {"torch": torch.__version__},
                 **beside_digests([folder / "metrics.jsonl"]),
             },

@@ -1,37 +1,70 @@
+"""Which edits change the code identity of a stage."""
+
 import ast
+import json
 from pathlib import Path
 
 import pytest
 
 from pipeline_lib.artifacts import fingerprint
-from pipeline_lib.artifacts.fingerprint import closure, code_fingerprint
+from pipeline_lib.artifacts.fingerprint import code_identity, package_hashes, read_lock, source_hashes
 
 SOURCES = {
     "__init__": "",
     "stage": '"""Stage."""\nfrom pipeline_lib.helper import f\n\ndef run():\n    """Run."""\n    return f()\n',
     "helper": "import pipeline_lib.deep\n\ndef f():\n    return pipeline_lib.deep.value  # a comment\n",
-    "deep": "value = 1\n",
+    "deep": "import pipeline_lib.errors\nvalue = 1\n",
     "other": "value = 2\n",
-    "errors": "class UserError(Exception): ...\n",
+    "errors": "SHAPES_NO_ARTIFACT = True\nclass UserError(Exception): ...\n",
+    "reader": "from pipeline_lib.configuration.sections import Frames\n",
+    "configuration/__init__": "",
+    "configuration/sections": '''
+from pipeline_lib.deep import value
+from pipeline_lib.other import value as other
+
+QUALITY = 90
+assert True
+
+class Base:
+    frozen = True
+
+class Frames(Base):
+    quality: int = QUALITY + value
+    """JPEG quality."""
+
+class Objective(Base):
+    weight: float = 1.0 + other
+''',
 }
 
 
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     folder = tmp_path / "pipeline_lib"
-    folder.mkdir()
+    (folder / "configuration").mkdir(parents=True)
     for name, text in SOURCES.items():
         (folder / f"{name}.py").write_text(text)
-    monkeypatch.setattr(fingerprint, "PACKAGE_FOLDER", folder)
+    monkeypatch.setattr(fingerprint, "PACKAGE", folder)
+    monkeypatch.setattr(fingerprint, "LOCK", folder / "stages.lock")
+    write_lock({"train": 1})
     return folder
+
+
+def write_lock(versions: dict[str, int]) -> None:
+    fingerprint.LOCK.write_text(json.dumps({"versions": versions, "sources": package_hashes()}))
+
+
+def edit(path: Path, old: str, new: str) -> None:
+    assert old in path.read_text()
+    path.write_text(path.read_text().replace(old, new) + "\n\n")
 
 
 STAGE = ["pipeline_lib.stage"]
 
 
 @pytest.mark.usefixtures("package")
-def test_closure_follows_imports_of_both_forms() -> None:
-    assert [name for name in closure(STAGE) if name != "pipeline_lib"] == [
+def test_hashing_follows_imports_of_both_forms() -> None:
+    assert [name for name in source_hashes(STAGE) if name != "pipeline_lib"] == [
         "pipeline_lib.deep",
         "pipeline_lib.helper",
         "pipeline_lib.stage",
@@ -46,38 +79,86 @@ def test_closure_follows_imports_of_both_forms() -> None:
         ("helper", "  # a comment", "  # another comment", False),
         ("helper", "return pipeline_lib.deep.value", "return (pipeline_lib.deep.value)", False),
         ("other", "value = 2", "value = 3", False),
-        ("errors", "...", "pass", False),
+        ("errors", "...", "code = 2", False),
         ("deep", "value = 1", "value = 2", True),
         ("helper", "deep.value", "deep.value + 1", True),
         ("stage", "return f()", "f()", True),
     ],
 )
 def test_only_code_changes_the_fingerprint(package: Path, name: str, old: str, new: str, changes: bool) -> None:
-    before = code_fingerprint(STAGE)
-    path = package / f"{name}.py"
-    assert old in path.read_text()
-    path.write_text(path.read_text().replace(old, new) + "\n\n")
-    assert (code_fingerprint(STAGE) != before) is changes
+    before = source_hashes(STAGE)
+    edit(package / f"{name}.py", old, new)
+    assert (source_hashes(STAGE) != before) is changes
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "changes"),
+    [
+        ("configuration/sections", "JPEG quality.", "From 1 to 100.", False),
+        ("configuration/sections", '    """JPEG quality."""\n', "", False),
+        ("configuration/sections", "1.0", "2.0", False),
+        ("configuration/sections", "class Objective", "class New: ...\nclass Objective", False),
+        ("other", "2", "3", False),
+        ("configuration/sections", "quality: int", "quality: float", True),
+        ("configuration/sections", "90", "80", True),
+        ("configuration/sections", "frozen = True", "frozen = False", True),
+        ("configuration/sections", "assert True", "assert 1", True),
+        ("deep", "1", "2", True),
+    ],
+)
+def test_configuration_counts_by_definition_and_without_attribute_docstrings(
+    package: Path, name: str, old: str, new: str, changes: bool
+) -> None:
+    before = code_identity("train", ["pipeline_lib.reader"])
+    edit(package / f"{name}.py", old, new)
+    assert (code_identity("train", ["pipeline_lib.reader"]) != before) is changes
+
+
+def test_a_local_edit_counts_until_the_lock_is_refreshed(package: Path) -> None:
+    shipped = code_identity("train", STAGE)
+    assert shipped == {"version": 1, "edits": {}}
+    edit(package / "deep.py", "1", "2")
+    first = code_identity("train", STAGE)
+    assert list(first["edits"]) == ["pipeline_lib.deep"]
+    edit(package / "deep.py", "2", "3")
+    assert code_identity("train", STAGE) not in (shipped, first)
+    write_lock(read_lock()["versions"])
+    assert code_identity("train", STAGE) == shipped
+
+
+@pytest.mark.usefixtures("package")
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [({"train": 2}, [True, True]), ({"pipeline_lib.stage": 1}, [True, False]), ({"report": 2}, [False, False])],
+)
+def test_a_new_version_concerns_its_stage_or_the_users_of_its_module(
+    versions: dict[str, int], expected: list[bool]
+) -> None:
+    entries = (STAGE, ["pipeline_lib.other"])
+    before = [code_identity("train", modules) for modules in entries]
+    write_lock({"train": 1} | versions)
+    assert [code_identity("train", modules) != old for modules, old in zip(entries, before, strict=True)] == expected
 
 
 def test_an_edit_to_a_data_file_changes_the_fingerprint_of_those_that_read_it(package: Path) -> None:
     (package / "deep.py").write_text('DATA_FILES = ("page.css",)\nvalue = 1\n')
     (package / "page.css").write_text("a {}")
-    before, other = code_fingerprint(STAGE), code_fingerprint(["pipeline_lib.other"])
+    before, other = source_hashes(STAGE), source_hashes(["pipeline_lib.other"])
     (package / "page.css").write_text("b {}")
-    assert code_fingerprint(STAGE) != before
-    assert code_fingerprint(["pipeline_lib.other"]) == other
+    assert source_hashes(STAGE) != before
+    assert source_hashes(["pipeline_lib.other"]) == other
 
 
 def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> None:
-    folder = fingerprint.PACKAGE_FOLDER
+    folder = fingerprint.PACKAGE
     named = {
         path.parent / name
         for path in folder.rglob("*.py")
-        for name in fingerprint._facts(path, path.read_bytes())["data_files"]
+        if b"DATA_FILES" in path.read_bytes()
+        for name in fingerprint._analyze("", path, path.read_bytes())["data_files"]
     }
     # py.typed says that the package has types; no code reads it.
-    others = {path for path in folder.rglob("*.*") if path.is_file() and path.suffix not in (".py", ".typed")}
+    others = {path for path in folder.rglob("*.*") if path.is_file() and path.suffix not in (".py", ".typed", ".lock")}
     found = {path for path in others if path.parent.name != "__pycache__"}
     assert found == named and found
 
@@ -85,37 +166,40 @@ def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> 
 def test_the_fingerprint_survives_moving_the_repository(
     package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = code_fingerprint(STAGE)
+    before = source_hashes(STAGE)
     moved = tmp_path / "elsewhere"
     package.rename(moved)
-    monkeypatch.setattr(fingerprint, "PACKAGE_FOLDER", moved)
-    assert code_fingerprint(STAGE) == before
+    monkeypatch.setattr(fingerprint, "PACKAGE", moved)
+    assert source_hashes(STAGE) == before
 
 
 def test_relative_imports_are_refused(package: Path) -> None:
     (package / "deep.py").write_text("from . import other\n")
     with pytest.raises(ValueError, match="relative import"):
-        closure(STAGE)
+        source_hashes(STAGE)
 
 
 @pytest.mark.usefixtures("package")
 def test_an_unknown_module_is_refused() -> None:
     with pytest.raises(ValueError, match="not a module"):
-        closure(["pipeline_lib.absent"])
+        source_hashes(["pipeline_lib.absent"])
 
 
 def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() -> None:
     """The fingerprint misses dynamic imports; those of parts that are chosen by name are known."""
     dynamic = set()
-    for path in fingerprint.PACKAGE_FOLDER.rglob("*.py"):
-        tree = ast.parse(path.read_text())
+    for path in fingerprint.PACKAGE.rglob("*.py"):
+        text = path.read_text()
+        if not any(word in text for word in ("from .", "import_module", "__import__")):
+            continue
+        tree = ast.parse(text)
         for node in ast.walk(tree):
             if isinstance(node, ast.ImportFrom):
                 assert node.level == 0, path
             if (isinstance(node, ast.Attribute) and node.attr == "import_module") or (
                 isinstance(node, ast.Name) and node.id == "__import__"
             ):
-                dynamic.add(path.relative_to(fingerprint.PACKAGE_FOLDER).parts[0])
+                dynamic.add(path.relative_to(fingerprint.PACKAGE).parts[0])
     # Commands, `load`; importers, sources of proposals, methods, networks, tasks, objectives: their modules are roots
     # of their stages; the count of a network in a report, which is made again with the network's weights.
     known = {"__main__.py", "__init__.py"}
@@ -126,17 +210,17 @@ def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() ->
 def test_what_is_kept_of_a_source_is_believed_only_whole(
     package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fingerprint, "_kept_facts", lambda: (tmp_path / "kept", b""))
-    fingerprint._parsed.cache_clear()
-    right = code_fingerprint(STAGE)
-    kept = sorted((tmp_path / "kept").iterdir())
+    monkeypatch.setattr(fingerprint, "private_folder", lambda: tmp_path)
+    fingerprint._analysis.cache_clear()
+    right = source_hashes(STAGE)
+    kept = sorted((tmp_path / "sources").iterdir())
     assert len(kept) >= 3
-    for damage in (b"", b"{}", kept[0].read_bytes().replace(b'"hash": "', b'"hash": "0')):
+    for damage in (b"", b"{}", kept[0].read_bytes().replace(b'"": ["', b'"": ["0')):
         for file in kept:
             file.write_bytes(damage)
-        fingerprint._parsed.cache_clear()
-        assert code_fingerprint(STAGE) == right
+        fingerprint._analysis.cache_clear()
+        assert source_hashes(STAGE) == right
     # What is whole is not computed again.
-    monkeypatch.setattr(fingerprint, "_facts", None)
-    fingerprint._parsed.cache_clear()
-    assert code_fingerprint(STAGE) == right
+    monkeypatch.setattr(fingerprint, "_analyze", None)
+    fingerprint._analysis.cache_clear()
+    assert source_hashes(STAGE) == right

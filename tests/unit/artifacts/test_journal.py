@@ -37,12 +37,12 @@ def test_items_come_back_in_order_with_their_bytes(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_work_of_another_origin_is_thrown_away(tmp_path: Path) -> None:
+def test_work_of_another_origin_is_kept_apart_until_that_origin_returns(tmp_path: Path) -> None:
     _fill(tmp_path)
     with Journal(tmp_path / "a.h5", "p") as journal:
         assert journal.entries == [] and journal.blob.stat().st_size == 0
     with Journal(tmp_path / "a.h5", "o") as journal:
-        assert journal.entries == []
+        assert _held(journal) == ITEMS
 
 
 def test_entries_without_bytes_can_be_forgotten(tmp_path: Path) -> None:

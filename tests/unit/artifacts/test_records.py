@@ -1,6 +1,7 @@
 """What artifacts say of how they were made, and the digests of what they hold."""
 
 import json
+import subprocess
 from pathlib import Path
 
 import h5py
@@ -9,6 +10,8 @@ import pyarrow.parquet as pq
 import pytest
 import torch
 
+from pipeline_lib import __version__
+from pipeline_lib.artifacts import records
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.records import (
     ContentDigest,
@@ -27,28 +30,46 @@ MODULES = ["pipeline_lib.artifacts.digest"]
 
 
 def test_versions_name_cuda_where_it_computes() -> None:
-    assert torch_versions("cpu") == {"torch": str(torch.__version__)}
+    assert torch_versions("cpu") == {"torch": str(torch.__version__), "device": "cpu"}
     assert torch_versions("cuda") == {
         "torch": str(torch.__version__),
+        "device": "cuda",
         "cuda": str(torch.version.cuda),
         "cudnn": str(torch.backends.cudnn.version()),
     }
 
 
-def test_what_stands_beside_a_record_does_not_change_its_digest() -> None:
+def test_library_versions_and_inputs_beside_a_record_do_not_change_its_digest() -> None:
     record = make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}, {"manifests/a": "m"})
     assert set(record) == {
-        "stage", "library", "python", "code", "parameters", "inputs", "versions", "digest", "beside",
+        "stage", "version", "commit", "python", "code", "parameters", "inputs", "versions", "digest", "beside",
     }  # fmt: skip
-    other = make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}, {"manifests/a": "n"})
+    other = make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "3"}, {"manifests/a": "n"})
     assert other["digest"] == record["digest"] and other["beside"] != record["beside"]
     for changed in (
         make_record("test", MODULES, {"rate": 2}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}),
         make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "d"}, {"torch": "2"}),
-        make_record("test", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "3"}),
-        make_record("test", ["pipeline_lib.flow.flow_edges"], {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}),
+        make_record("another", MODULES, {"rate": 1}, {"frames/a/b/*.h5": "c"}, {"torch": "2"}),
     ):
         assert changed["digest"] != record["digest"]
+
+
+def test_provenance_names_the_commit_of_a_clone_and_of_no_enclosing_repository(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"]
+    subprocess.run([*git, "init", "--quiet"], check=True)
+    subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message", "a"], check=True)
+    commit = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True, text=True).stdout.strip()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(records, "project_commit", records.project_commit.__wrapped__)
+    monkeypatch.setattr(records, "PACKAGE", tmp_path / "pipeline_lib")
+    cloned = make_record("test", MODULES, {}, {}, {})
+    monkeypatch.setattr(records, "PACKAGE", tmp_path / "site-packages/pipeline_lib")
+    installed = make_record("test", MODULES, {}, {}, {})
+    assert (cloned["version"], cloned["commit"], installed["commit"]) == (__version__, commit, None)
+    assert cloned["digest"] == installed["digest"]
+    assert commit[:7] in records.code_label(cloned) and __version__ in records.code_label(installed)
 
 
 def _write(path: Path, record: dict[str, object]) -> None:

@@ -32,17 +32,33 @@ def _make(
     return True
 
 
-def test_an_artifact_is_made_once_for_each_origin(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_artifact_is_made_once_for_each_origin(tmp_path: Path) -> None:
     output, other = tmp_path / "a.json", tmp_path / "b"
     assert _make(output, others=(other,))
     assert not _make(output, others=(other,))
-    assert f"{output} is finished" in capsys.readouterr().err
     assert _make(output, rate=2, others=(other,))
     assert _make(output, rate=2, others=(other,), inputs={"x": "1"})
     other.unlink()
     assert _make(output, rate=2, others=(other,), inputs={"x": "1"})
     output.write_text("{")
     assert _make(output, rate=2, others=(other,), inputs={"x": "1"})
+
+
+def test_a_stage_that_is_run_directly_never_overwrites_another_result(tmp_path: Path) -> None:
+    output = tmp_path / "a.json"
+    results = {}
+    for rate in (1, 2):
+        assert _make(output, rate)
+        results[rate] = output.read_bytes(), sidecar_path(output).read_bytes()
+    for rate in (1, 2, 1):
+        assert not _make(output, rate)
+        assert (output.read_bytes(), sidecar_path(output).read_bytes()) == results[rate]
+
+
+def test_a_file_without_provenance_is_kept_as_a_backup(tmp_path: Path) -> None:
+    (tmp_path / "a.json").write_text("somebody's notes")
+    assert _make(tmp_path / "a.json")
+    assert [path.read_text() for path in tmp_path.glob(".versions/a.json/*/a.json")] == ["somebody's notes"]
 
 
 def test_a_newer_library_makes_nothing_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

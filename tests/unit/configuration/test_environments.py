@@ -21,7 +21,8 @@ from image_in_root import instructions
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from pipeline_lib.artifacts.fingerprint import PACKAGE_FOLDER, closure, module_file
+from pipeline_lib.artifacts.fingerprint import module_file, source_hashes
+from pipeline_lib.caches import PACKAGE
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.formats import FORMATS
 from pipeline_lib.configuration.motions import METHODS
@@ -30,8 +31,8 @@ from pipeline_lib.detection.code import proposal_modules
 from pipeline_lib.evaluation.code import ensemble_modules, evaluation_modules, features_modules, gradcam_modules
 from pipeline_lib.flow.code import motion_modules
 from pipeline_lib.models.catalog import INCEPTION, RESNET, SLOW
-from pipeline_lib.planning import code
 from pipeline_lib.planning.plan import load_plan
+from pipeline_lib.reporting.code import REPORT
 from pipeline_lib.training.code import training_modules
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -64,23 +65,23 @@ def _training() -> list[str]:
 STAGES = {
     "download": ["pipeline_lib.downloads.stage", "pipeline_lib.media.ffmpeg"],
     "media": [
-        *code.GENERATE,
+        "pipeline_lib.generation.stage",
         "pipeline_lib.manifests.build",
         *(one.module for one in FORMATS.values() if one.importer is not None),
-        *code.FRAMES,
+        "pipeline_lib.media.frames_stage",
     ],
     "flow": [module for method in METHODS for module in motion_modules(Motion(method=method))],
     "proposals": [module for source in PROPOSALS for module in proposal_modules(source)],
     "training": _training(),
-    "report": code.REPORT,
+    "report": list(REPORT),
 }
 
 
 def imported(modules: list[str]) -> set[str]:
     """The distributions that modules import, anywhere in their text."""
-    files = {file for module in closure(modules) if (file := module_file(module)) is not None}
+    files = {file for name in source_hashes(modules) if (file := module_file(name.partition(":")[0])) is not None}
     for room in COMMON:
-        files.update((PACKAGE_FOLDER / room).glob("*.py"))
+        files.update((PACKAGE / room).glob("*.py"))
     return imported_by(files)
 
 
@@ -158,7 +159,7 @@ def test_the_package_requires_what_it_imports() -> None:
     }
     # Parts of Jinja and pydantic, which require them in the versions that they go with.
     parts = {"markupsafe", "pydantic-core"}
-    assert imported_by(PACKAGE_FOLDER.rglob("*.py")) - parts <= required
+    assert imported_by(PACKAGE.rglob("*.py")) - parts <= required
 
 
 def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:

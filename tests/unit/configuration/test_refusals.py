@@ -507,7 +507,7 @@ def test_a_missing_file_and_a_second_definition_are_named(repository: Path, tmp_
 
 
 def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
-    with pytest.raises(UserError, match=r"--config: trial: the value 3 "):
+    with pytest.raises(UserError, match=r"--config or --configfile: trial: the value 3 "):
         planned(changes={"trial": 3})
 
 

@@ -1,15 +1,14 @@
-"""Which modules each stage's fingerprint covers: pinned, since a stray import makes an edit redo weeks of work.
+"""What each stage must not depend on, since a stray import makes a local edit redo weeks of work."""
 
-After a wanted change: ``PYTHONPATH=tests python tests/unit/configuration/test_stage_closures.py``, and read the diff.
-"""
-
-import json
+import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 from golden_recipes import trained_names
 
-from pipeline_lib.artifacts.fingerprint import closure
+from pipeline_lib.artifacts.fingerprint import module_file, package_hashes, read_lock, source_hashes
+from pipeline_lib.caches import PACKAGE
 from pipeline_lib.configuration.data import Dataset, Motion
 from pipeline_lib.configuration.motions import METHODS
 from pipeline_lib.configuration.proposals import AnnotatedBoxes, HubDetector, TorchvisionDetector
@@ -21,15 +20,20 @@ from pipeline_lib.evaluation.code import (
     gradcam_modules,
     retrieval_modules,
 )
-from pipeline_lib.flow.code import motion_modules
+from pipeline_lib.flow.code import STRENGTH, motion_modules
+from pipeline_lib.manifests.code import manifest_modules
 from pipeline_lib.models.catalog import INCEPTION, RESNET, SLOW, resolve
-from pipeline_lib.planning import code
 from pipeline_lib.planning.plan import Plan, load_plan
+from pipeline_lib.reporting.code import REPORT
 from pipeline_lib.training.code import training_modules
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-PINNED = Path(__file__).with_name("closures.json")
 TRAININGS = ("baseline_demo", "d3d_demo", "s3dg_flow_loss_k400", "r2plus1d_18_8f_k400", "slow_r50_k400", "modist_demo")
+
+
+def closure(modules: Iterable[str]) -> list[str]:
+    """Return the modules that a stage hashes in whole or in part."""
+    return sorted({name.partition(":")[0] for name in source_hashes(modules)})
 
 
 def _training_roots(plan: Plan, name: str) -> list[str]:
@@ -40,13 +44,13 @@ def roots() -> dict[str, list[str]]:
     """What each stage names as its own code."""
     plan = load_plan(REPOSITORY)
     found = {
-        "generate": code.GENERATE,
-        "frames": code.FRAMES,
-        "strength": code.STRENGTH,
+        "generate": ["pipeline_lib.generation.stage"],
+        "frames": ["pipeline_lib.media.frames_stage"],
+        "strength": STRENGTH,
         "ensemble": ensemble_modules("classification"),
-        "report": code.REPORT,
+        "report": REPORT,
     }
-    found |= {f"manifest {name}": code.manifest_modules(Dataset(format=name)) for name in ("kinetics", "table", "ava")}
+    found |= {f"manifest {name}": manifest_modules(Dataset(format=name)) for name in ("kinetics", "table", "ava")}
     found |= {f"motion {method}": motion_modules(Motion(method=method)) for method in METHODS}
     hub = HubDetector(source="hub", model="facebook/detr-resnet-50")
     for proposals in (AnnotatedBoxes(source="ground_truth"), TorchvisionDetector(source="torchvision"), hub):
@@ -75,8 +79,8 @@ def closures() -> dict[str, list[str]]:
 
 
 def rooms(modules: list[str]) -> set[str]:
-    """The first part of each module's name."""
-    return {module.split(".")[0] for module in modules}
+    """The first part of each module's name, leaving out configuration, which every stage reads."""
+    return {module.split(".")[0] for module in modules if not module.startswith(("configuration", "models.options"))}
 
 
 def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
@@ -85,14 +89,16 @@ def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
     return found
 
 
-def test_the_closures_are_the_pinned_ones(closures: dict[str, list[str]]) -> None:
-    pinned = json.loads(PINNED.read_text(encoding="utf-8"))
-    assert closures.keys() == pinned.keys()
-    for stage, modules in closures.items():
-        more, less = sorted(set(modules) - set(pinned[stage])), sorted(set(pinned[stage]) - set(modules))
-        assert not more and not less, (
-            f"{stage}: an edit to {more} now redoes it, to {less} no longer; see this file's head"
-        )
+def test_the_lock_is_up_to_date() -> None:
+    stale = sorted({name for name, _ in package_hashes().items() ^ read_lock()["sources"].items()})
+    assert not stale, f"Run `make lock`, and raise the version of each stage whose results change. Edited: {stale}"
+
+
+def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    stages, versions = set(re.findall(r'\bStage\(\s*"(\w+)"', text)), read_lock()["versions"]
+    assert {"train", "report"} <= stages == {name for name in versions if module_file(name) is None}
+    assert all(isinstance(version, int) and version >= 1 for version in versions.values())
 
 
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
@@ -185,15 +191,18 @@ def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
 
 def test_the_reports_code_is_in_no_other_stage(closures: dict[str, list[str]]) -> None:
     assert "reporting.report" in closures["report"]
-    assert not [module for module in closures["report"] if module.startswith(("training.", "models."))]
+    assert not rooms(closures["report"]) & {"training", "models"}
     for stage, modules in closures.items():
         assert stage == "report" or "reporting" not in rooms(modules), stage
 
 
-def test_no_stage_covers_commands_or_configuration(closures: dict[str, list[str]]) -> None:
+def test_no_stage_covers_commands_or_planning(closures: dict[str, list[str]]) -> None:
     for stage, modules in closures.items():
-        assert not rooms(modules) & {"cli", "configuration", "planning", "errors"}, stage
+        assert not rooms(modules) & {"cli", "planning", "errors"}, stage
 
 
-if __name__ == "__main__":
-    PINNED.write_text(json.dumps(current(), indent=1) + "\n", encoding="utf-8")
+def test_no_data_stage_depends_on_the_configuration_of_training() -> None:
+    for stage, modules in roots().items():
+        if stage.split()[0] in ("generate", "manifest", "frames", "motion", "strength"):
+            sources = " ".join(source_hashes(modules))
+            assert not re.findall(r"configuration\.(?:objectives|training:Recipe)\S*", sources), stage

@@ -13,6 +13,7 @@ import pytest
 import torch
 import torchvision
 from flow_material import moving_frames, read_flo, specification, textured, write_frames_shard
+from ledger_entries import decide, run_jobs
 from torchvision.models.optical_flow.raft import CorrBlock
 
 from pipeline_lib.configuration.data import Generated, Motion
@@ -31,7 +32,6 @@ from pipeline_lib.flow.strength_stage import measure_strength
 from pipeline_lib.generation.motion_classes import CLASSES, Pose
 from pipeline_lib.generation.videos import Scene, draw_scene, render, true_flow
 from pipeline_lib.media.shards import Shard
-from pipeline_lib.planning.current import reconcile
 
 CPU = torch.device("cpu")
 
@@ -295,20 +295,17 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     torch.save(state, file)
     raft = {"model": "small", "weights": str(file), "iterations": 1}
     kind = {"method": "flow_edges", "parameters": {"source": "raft", "source_parameters": raft}}
-    plan = planned({"output": str(tmp_path / "output"), "motions": {"mine": kind}})
-    frames, motion = (
-        plan.layout.frames("generated", "short64_native", "000"),
-        plan.layout.motion("generated", "short64_native", "mine", "000"),
-    )
-    frames.parent.mkdir(parents=True)
-    write_frames_shard(frames, {"v": moving_frames(2, 32, 32, (1, 0))})
-    extract_motion(plan.motion("generated", "short64_native", "mine"), frames, motion, 1)
-    assert motion not in {one.artifact for one in reconcile(plan)}
+    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 4, "short_side": 32}
+    datasets = {"generated": {"generated": videos, "num_shards": 1}}
+    plan = planned({"output": str(tmp_path / "output"), "motions": {"mine": kind}, "datasets": datasets})
+    motion = plan.layout.motion("generated", "short64_native", "mine", "000")
+    run_jobs(plan, motion)
+    assert decide(plan, motion).action == "done"
     torch.save(dict(reversed(state.items())), file)
-    assert {one.artifact: one.reason for one in reconcile(plan)}[motion] == "weights has changed"
+    assert decide(plan, motion).action == "run" and "motions.mine" in decide(plan, motion).reason
     # The motion that is there does not need them.
     file.unlink()
-    assert motion not in {one.artifact for one in reconcile(plan)}
+    assert decide(plan, motion).action == "done"
 
 
 @pytest.mark.media

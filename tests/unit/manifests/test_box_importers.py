@@ -2,6 +2,7 @@
 
 import pickle
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pyarrow.parquet as pq
@@ -11,10 +12,11 @@ from scipy.io import savemat
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.specification import ManifestSpecification
 from pipeline_lib.errors import UserError
+from pipeline_lib.manifests.annotation_files import named_sources, source_digests
 from pipeline_lib.manifests.build import build_manifest
 from pipeline_lib.manifests.importers import read_listing
 from pipeline_lib.manifests.keyframes import all_keyframes
-from pipeline_lib.manifests.parameters import annotation_digests, listed_inputs
+from pipeline_lib.manifests.parameters import listed_inputs
 from pipeline_lib.manifests.schema import Box, Keyframe
 
 
@@ -52,7 +54,7 @@ def test_a_wrong_box_of_ones_own_is_named_by_its_line(tmp_path: Path, rows: str,
         read_listing(_own(tmp_path, rows))
 
 
-def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path) -> None:
+def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path, planned: Any) -> None:
     mask = np.zeros((240, 320, 3), np.uint8)
     mask[24:120, 32:160, 0] = 4
     mask[239, 319, 2] = 1
@@ -72,7 +74,8 @@ def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path) -> None:
     assert listing.keyframes == [Keyframe("catch/a", 1.0, "empty")]
     assert [video.reason.partition(":")[0] for video in listing.videos] == ["", "missing mask"]
     # The plan compares these to see whether a mask has changed.
-    assert annotation_digests(dataset) == listed_inputs(listing)
+    files = planned({"datasets": {"mine": dataset.model_dump(mode="json")}}).annotation_files("mine")
+    assert source_digests(named_sources(list(map(Path, files)))) == listed_inputs(listing)
 
 
 def test_the_corrected_tubes_of_ucf101_24_are_bytes_whose_sums_do_not_fit_into_bytes(tmp_path: Path) -> None:

@@ -20,10 +20,10 @@ from pipeline_lib.configuration.specification import FramesSpecification, Manife
 from pipeline_lib.manifests import build
 from pipeline_lib.manifests.build import build_manifest
 from pipeline_lib.manifests.check import check_table
+from pipeline_lib.manifests.matching import videos_fingerprint
 from pipeline_lib.manifests.pool import probe_each
 from pipeline_lib.manifests.probing import Probe
 from pipeline_lib.manifests.schema import ListedVideo, reject_unusable
-from pipeline_lib.manifests.searched import may_be_found
 from pipeline_lib.media.ffmpeg import ffmpeg_executable
 from pipeline_lib.media.frames_stage import extract_frames
 from pipeline_lib.media.shards import Shard
@@ -169,22 +169,21 @@ def test_ids_stay_unique_where_a_listed_id_looks_like_that_of_a_duplicate() -> N
     assert [video.reason == "" for video in reject_unusable(videos, 1, None)] == [True, True, False, False, False, True]
 
 
-def test_braces_in_a_lists_name_are_one_message(tmp_path: Path, repository: Path) -> None:
+def test_braces_in_the_output_root_are_one_message(tmp_path: Path, repository: Path) -> None:
     clip = _clip(tmp_path / "{v}/a.mp4")
     (tmp_path / "{v}/list.csv").write_text(f"path,label\n{clip.name},run\n")
-    for name, output in (("{v}/list.csv", "out"), ("list.csv", "{out}")):
-        shutil.copyfile(tmp_path / "{v}/list.csv", tmp_path / "list.csv")
-        (tmp_path / "my.yaml").write_text(
-            f"output: '{tmp_path}/{output}'\ndatasets:\n  few: {{format: table, videos: ['{tmp_path}/{{v}}'], "
-            f"annotations: {{train: '{tmp_path}/{name}'}}, num_shards: 1, validation_fraction: 0.0}}\n"
-        )
-        command = [warm.python(), "-m", "snakemake", "-n", "-s", str(repository / "Snakefile"), "--cores", "1"]
-        target = f"{tmp_path}/{output}/manifests/few/summary.json"
-        command += ["--configfile", str(tmp_path / "my.yaml"), "--", target]
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-        said = done.stdout + done.stderr
-        assert done.returncode != 0 and "Snakemake takes the braces in" in said and "Traceback" not in said, said
-    # A folder of videos may have any name.
+    name, output = "{v}/list.csv", "{out}"
+    (tmp_path / "my.yaml").write_text(
+        f"output: '{tmp_path}/{output}'\ndatasets:\n  few: {{format: table, videos: ['{tmp_path}/{{v}}'], "
+        f"annotations: {{train: '{tmp_path}/{name}'}}, num_shards: 1, validation_fraction: 0.0}}\n"
+    )
+    command = [warm.python(), "-m", "snakemake", "-n", "-s", str(repository / "Snakefile"), "--cores", "1"]
+    target = f"{tmp_path}/{output}/manifests/few/summary.json"
+    command += ["--configfile", str(tmp_path / "my.yaml"), "--", target]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    said = done.stdout + done.stderr
+    assert done.returncode != 0 and "Snakemake takes the braces in" in said and "Traceback" not in said, said
+    # A list and a folder of videos may have any name.
     (tmp_path / "my.yaml").write_text((tmp_path / "my.yaml").read_text().replace("{out}", "out"))
     command[-1] = f"{tmp_path}/out/manifests/few/summary.json"
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
@@ -225,10 +224,10 @@ def test_a_video_whose_disk_was_away_is_looked_for_again(tmp_path: Path) -> None
     video.symlink_to(disk / "b.mp4")
     rows = _build(_dataset(tmp_path / "videos"), tmp_path / "manifest")
     assert sorted(row["reason"] for row in rows.values()) == ["", "unreadable: No such file or directory"]
-    assert may_be_found(tmp_path / "manifest", [str(tmp_path / "videos")]) is None
+    before = videos_fingerprint([str(tmp_path / "videos")])
     disk.mkdir()
     (tmp_path / "b.mp4").rename(disk / "b.mp4")
-    assert "can be now" in str(may_be_found(tmp_path / "manifest", [str(tmp_path / "videos")]))
+    assert videos_fingerprint([str(tmp_path / "videos")]) != before
 
 
 def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ except KeyboardInterrupt:
 '''
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "status"), [("willing", -signal.SIGTERM), ("stubborn", -signal.SIGKILL)])
 def test_an_interrupt_that_reaches_only_the_parent_ends_jobs_and_their_children(kind: str, status: int) -> None:
     command = [sys.executable, "-c", SCRIPT, kind]

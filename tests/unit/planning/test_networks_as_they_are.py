@@ -5,9 +5,11 @@ from typing import Any
 
 import pytest
 import torch
+from ledger_entries import run_jobs, scheduled
 
-from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.errors import UserError
+from pipeline_lib.planning.plan import Plan
+from pipeline_lib.planning.pretrained import fetch_named_weights
 
 PERSONS = "fasterrcnn_mobilenet_v3_large_320_fpn"
 
@@ -35,27 +37,31 @@ def _overlay(tmp_path: Path) -> dict[str, Any]:
     }
 
 
+def fetch(plan: Plan, target: str) -> None:
+    fetch_named_weights(plan.configuration, scheduled(plan, *plan.results(target)))
+
+
 def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tmp_path: Path, asked: list[str]) -> None:
     plan = planned(_overlay(tmp_path))
-    plan.check_fetchable("modist_demo", is_dry=True)
-    plan.check_fetchable("baseline_demo", is_dry=False)
+    fetch(plan, "baseline_demo")
     assert not asked
     for _ in range(2):
-        plan.check_fetchable("modist_demo", is_dry=False)
+        fetch(plan, "modist_demo")
     assert asked == ["raft_large_C_T_V2"]
-    plan.check_fetchable("random_demo_boxes", is_dry=False)
+    fetch(plan, "random_demo_boxes")
     assert asked[1:] == [PERSONS]
 
 
-def test_motion_that_exists_needs_no_weights(planned: Any, tmp_path: Path, asked: list[str]) -> None:
-    plan = planned(_overlay(tmp_path))
-    layout: Layout = plan.layout
-    for shard in plan.run("modist_demo").motion_shards:
-        assert shard.is_relative_to(layout.root / "motion")
-        shard.parent.mkdir(parents=True, exist_ok=True)
-        shard.touch()
-    plan.check_fetchable("modist_demo", is_dry=False)
-    assert not asked
+@pytest.mark.slow
+def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: Any, tmp_path: Path) -> None:
+    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 4, "short_side": 32}
+    overlay = {"datasets": {"generated": {"generated": videos, "num_shards": 1}}}
+    overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
+    plan = planned(overlay, {"output": str(tmp_path / "output")})
+    run = plan.run("teacher_demo")
+    assert any(name.startswith("motion/") for name in scheduled(plan, run.weights))
+    run_jobs(plan, run.motion_shards[0])
+    assert scheduled(plan, run.weights) == [plan.layout.key(run.weights)]
 
 
 def test_what_cannot_be_fetched_is_refused_with_its_key(
@@ -67,4 +73,4 @@ def test_what_cannot_be_fetched_is_refused_with_its_key(
     monkeypatch.setattr(torch.hub, "download_url_to_file", unreachable)
     plan = planned(_overlay(tmp_path))
     with pytest.raises(UserError, match=r"motions\.flow_edges: The weights C_T_V2 of raft_large are not in .*hub"):
-        plan.check_fetchable("modist_demo", is_dry=False)
+        fetch(plan, "modist_demo")

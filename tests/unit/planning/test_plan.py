@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from golden_recipes import trained_names
+from ledger_entries import decide, run_jobs, scheduled
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import build_index
@@ -15,11 +16,8 @@ from pipeline_lib.configuration.specification import ReportSpecification
 from pipeline_lib.configuration.training import LEAST_BATCH, LEAST_SHARED_BATCH
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.prediction import find_weights
-from pipeline_lib.generation.stage import generate
-from pipeline_lib.manifests.build import build_manifest
-from pipeline_lib.planning.current import differences, reconcile
-from pipeline_lib.planning.expectations import training_lists
 from pipeline_lib.planning.plan import Plan
+from pipeline_lib.planning.reruns import Reruns, differences
 from pipeline_lib.training import inputs
 from pipeline_lib.training.run import build_objective
 
@@ -73,17 +71,9 @@ def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any
     assert changed.run(name, 1, 0).evaluation("one_clip").generated is None
 
 
-def test_a_trial_does_not_replace_a_longer_training_that_has_not_ended(planned: Any, tmp_path: Path) -> None:
-    changes = {"output": str(tmp_path / "output")}
-    full, trial = (planned(changes | more).run("d3d_demo", 1, 0) for more in ({}, {"trial": 0.1}))
-    checkpoints = full.folder / "checkpoints"
-    checkpoints.mkdir(parents=True)
-    (checkpoints / f"step_{trial.training.recipe.steps:09d}.pt").touch()
-    trial.check_trial()
-    (checkpoints / f"step_{trial.training.recipe.steps + 1:09d}.pt").touch()
-    full.check_trial()
-    with pytest.raises(UserError, match=f"output={tmp_path}/output_trial"):
-        trial.check_trial()
+def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(planned: Any) -> None:
+    full, trial = (planned(changes).run("d3d_demo", 1, 0) for changes in ({}, {"trial": 0.1}))
+    assert full.training.identity != trial.training.identity
 
 
 def test_a_detector_is_not_judged_backwards(planned: Any) -> None:
@@ -230,9 +220,9 @@ def test_who_has_a_teacher_is_no_baseline(planned: Any) -> None:
 
 def test_what_is_taken_away_is_a_change_too() -> None:
     few, all = {"per_class": {"train": 5}}, {"per_class": {}}
-    assert list(differences({"filter": few}, {"filter": all})) == ["filter.per_class.train was 5, is None"]
-    # What only the stage knows stands beside what the plan knows.
-    assert not list(differences({"filter": all, "device": "cpu"}, {"filter": all}))
+    (difference,) = differences({"filter": few}, {"filter": all})
+    assert difference.startswith("filter.per_class.train: 5")
+    assert not list(differences({"filter": all}, {"filter": all}))
 
 
 def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
@@ -243,7 +233,7 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
     plan.layout.evaluations_of("rgb_flow_demo").mkdir(parents=True)
     plan.layout.report("demo").parent.mkdir()
     plan.layout.report("demo").touch()
-    assert reconcile(plan) == []
+    assert scheduled(plan, plan.layout.report("baseline_demo"))
     with pytest.raises(UserError, match="rgb_flow_demo: its members have no seed in common"):
         plan.datasets_behind("rgb_flow_demo")
 
@@ -266,9 +256,15 @@ def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(plan
     assert planned().datasets_behind("demo") == ["generated", "generated_transfer"]
 
 
-def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(planned: Any) -> None:
+def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
+    planned: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pipeline_lib.planning.jobs.check_data", lambda *_: None)
     plan = planned()
-    found = {str(path.relative_to(plan.layout.root)) for path in plan.intermediates("d3d_ucf101")}
+    reruns = Reruns(plan)
+    names = reruns.closure([reruns.jobs.name(plan.run("d3d_ucf101", 1, 0).weights)])
+    found = {name for name in names if not name.startswith("manifests/")}
+    found |= {str(plan.layout.key(Path(path))) for name in found for path in reruns.job(name).files.values()}
     weights = {name for name in found if name.startswith("experiments/")}
     assert weights == {
         f"experiments/{name}/1-0/weights.safetensors" for name in ("d3d_ucf101", "d3d_k400", "teacher_k400")
@@ -282,8 +278,8 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(planned
     }
     # Nothing is listed here, so that each has the most shards.
     assert len(found) == 3 + 256 + 256 + 256 + 1
-    members = {str(path) for path in plan.intermediates("rgb_rgb_demo")}
-    assert {str(plan.run("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
+    members = set(reruns.closure(map(reruns.jobs.name, plan.results("rgb_rgb_demo"))))
+    assert {plan.layout.key(plan.run("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
 
 
 def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
@@ -330,12 +326,8 @@ def test_a_manifest_of_another_list_is_made_again(
     planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first, same, other = (tmp_path / name for name in ("first.csv", "same.csv", "other.csv"))
-    for path, subsets in (
-        (first, ("train", "validation")),
-        (same, ("train", "validation")),
-        (other, ("train", "train")),
-    ):
+    first, other = tmp_path / "first.csv", tmp_path / "other.csv"
+    for path, subsets in ((first, ("train", "validation")), (other, ("train", "train"))):
         rows = "".join(f"{name},{name},{subset}\n" for name, subset in zip("ab", subsets, strict=True))
         path.write_text(f"path,label,subset\n{rows}", encoding="utf-8")
 
@@ -344,12 +336,18 @@ def test_a_manifest_of_another_list_is_made_again(
         return planned({"output": str(tmp_path / "output"), "datasets": {"mine": dataset}})
 
     plan = reading(first)
-    build_manifest(plan.manifest("mine"), plan.layout.manifest_folder("mine"), 1)
-    assert reconcile(plan) == reconcile(reading(same)) == []
-    assert [stale.reason for stale in reconcile(reading(other))] == ["first.csv is read no longer"]
+    summary = plan.layout.summary("mine")
+    run_jobs(plan, summary)
+    assert decide(plan, summary).action == "done"
+    assert decide(reading(other), summary).action == "run"
+    first.write_bytes(other.read_bytes())
+    decision = decide(plan, summary)
+    assert decision.action == "run" and "first.csv" in decision.reason
 
 
-def test_a_training_is_compared_by_the_lists_that_it_reads(planned: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
+    planned: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     read: list[dict[str, Any]] = []
     wanted = inspect.signature(build_index)
 
@@ -372,29 +370,18 @@ def test_a_training_is_compared_by_the_lists_that_it_reads(planned: Any, monkeyp
         if run.training.recipe.validation_steps:
             with suppress(UserError):
                 inputs.open_validation_list(run.training, plan.layout)
-        compared = [wanted.bind(plan.layout, *one) for one in training_lists(run).values()]
-        for one in compared:
-            one.apply_defaults()
-        assert [one.arguments for one in compared] == read, run
-
-
-def test_only_what_a_touched_target_needs_counts_as_equivalent(
-    planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 4, "short_side": 32}
-    names = ("generated", "generated_transfer")
-    overlay = {"output": str(tmp_path / "output"), "datasets": {name: {"generated": videos} for name in names}}
-    plan = planned(overlay)
-    for name in names:
-        generate(name, plan.configuration.datasets[name].generated, plan.layout.media_folder(name))
-    assert not reconcile(plan)
-    videos["num_train"] = 2
-    edited = planned(overlay)
-    marks = [edited.layout.generated(name) for name in names]
-    assert [stale.artifact for stale in reconcile(edited)] == marks
-    reconcile(edited, accepted={edited.layout.media_list("generated", "train")})
-    assert [stale.artifact for stale in reconcile(edited)] == marks[1:]
+        declared = Reruns(plan).job(plan.layout.key(run.weights)).inputs
+        assert {source.part for source in declared if source.name.startswith("manifests/")} == {
+            f"{index['subset']} videos of split {index['split']}" for index in read
+        }, run
+        names = {name for source in declared for name in source.names}
+        for index in read:
+            place, motion = (index["dataset"], index["frame_format"]), index["motion"]
+            shards = [plan.layout.frames(*place, "000")]
+            shards += [plan.layout.motion(*place, motion, "000")] if motion else []
+            shards += [plan.layout.strength(*place, motion, "000")] if index["with_strengths"] else []
+            shards += [plan.layout.proposals(*place, index["proposals"], "000")] if index["proposals"] else []
+            assert set(map(plan.layout.key, shards)) <= names, run
 
 
 def test_a_report_reads_the_pictures_of_the_run_that_has_them(planned: Any) -> None:

@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 
+from pipeline_lib.artifacts.ledger import State, write_state
 from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.planning.current import reconcile
-from pipeline_lib.planning.sharding import remember_shards, shards_for
+from pipeline_lib.planning.reruns import Reruns
+from pipeline_lib.planning.sharding import shards_for
 
 
 def folder_of(path: Path, num_videos: int) -> Path:
@@ -49,15 +50,14 @@ def test_more_videos_do_not_change_a_number_that_was_used(planned: Any, tmp_path
     write_sealed_json(summary, {"provenance": record})
     more = overlay(tmp_path, 200)
     assert planned(more).configuration.datasets["mine"].shards == 2
-    # Snakemake deletes the manifest before it is made again, and a job of a cluster plans after that.
-    remember_shards(plan.layout, "mine")
+    # The ledger keeps the number when the manifest is deleted.
+    name = plan.layout.key(summary)
+    write_state(plan.layout, name, State(), {"parameters": Reruns(plan).job(name).parameters})
     summary.unlink()
-    again = planned(more)
-    assert again.configuration.datasets["mine"].shards == 2
-    # A plan alone, as a dry run makes one, decides nothing.
-    plan.layout.chosen_shards("mine").unlink()
-    reconcile(again)
-    assert not plan.layout.chosen_shards("mine").exists()
+    assert planned(more).configuration.datasets["mine"].shards == 2
+    # Planning alone, as in a dry run, fixes no number.
+    plan.layout.token(name, "state.json").unlink()
+    Reruns(plan).request([summary])
     assert planned(more).configuration.datasets["mine"].shards == 8
 
 

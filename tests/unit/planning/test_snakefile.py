@@ -1,6 +1,7 @@
-"""The workflow as people who know Snakemake use it: without a target, or as a module of their own."""
+"""The workflow as people who know Snakemake use it: without a target, with conda, and through its public API only."""
 
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -20,57 +21,31 @@ def planned(folder: Path, *arguments: str) -> str:
     return outcome.stdout
 
 
+@pytest.mark.slow
 def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> None:
     text = planned(tmp_path, "--snakefile", str(repository / "Snakefile"))
-    assert "\ndemo " in text and "\ndistill " in text
+    assert "\nwrite_report " in text and "\ndistill " in text
 
 
-MODULE = """
-configfile: "config.yaml"
-
-rule mine:
-    output: "mine.txt"
-    shell: "printenv PIPELINE_FORCED_TRAININGS > {{output}}"
-
-module distillation:
-    snakefile: {snakefile}
-    config: config["distillation"]
-    {more}
-
-use rule * from distillation as d_*
-"""
-
-
-def test_another_workflow_has_it_as_a_module(repository: Path, tmp_path: Path) -> None:
-    # That one's folder has a config.yaml too.
-    (tmp_path / "config.yaml").write_text("distillation: {output: results, select: [teacher_demo]}")
-    snakefile = repr(str(repository / "Snakefile"))
-    (tmp_path / "Snakefile").write_text(MODULE.format(snakefile=snakefile, more=""))
-    text = planned(tmp_path, "results/report/teacher_demo.html")
-    assert "\nd_train_teacher " in text and "\nd_distill " not in text
-    assert "\nd_train_teacher " in planned(tmp_path, "d_report")
-    # The other workflow's own target stays its default. What is forced is known there too.
-    outcome = snakemake(tmp_path)
-    assert outcome.returncode == 0 and "rule mine:" in outcome.stdout + outcome.stderr, outcome.stderr
-
-
-def test_a_module_that_cannot_work_is_refused(repository: Path, tmp_path: Path) -> None:
-    (tmp_path / "config.yaml").write_text("distillation: {}")
-    snakefile = repository / "Snakefile"
-    (tmp_path / "Snakefile").write_text(MODULE.format(snakefile=repr(str(snakefile)), more='prefix: "results"'))
-    refused = snakemake(tmp_path, "--dry-run")
-    assert refused.returncode == 1 and "error: The module has a `prefix`" in refused.stderr
-    # As `github(…)`, without a server.
-    remote = tmp_path / "remote"
-    remote.mkdir()
-    (remote / "Snakefile").write_bytes(snakefile.read_bytes())
-    author = ("-c", "user.name=a", "-c", "user.email=a@example.org")
-    for words in (["init", "--quiet"], ["add", "Snakefile"], [*author, "commit", "--quiet", "--message", "a"]):
-        subprocess.run(["git", *words], cwd=remote, check=True)
-    address = f'gitfile("{remote}", path="Snakefile", ref="HEAD")'
-    (tmp_path / "Snakefile").write_text(MODULE.format(snakefile=address, more=""))
-    refused = snakemake(tmp_path, "--dry-run")
-    assert refused.returncode == 1 and "Clone the project" in refused.stderr
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        r"(?<![\w.])workflow\.(?!cores\b)\w",
+        r"\butime\b",
+        r"(?<![\w`])\.snakemake\b",
+        r"\bimport snakemake\b|\bfrom snakemake\b(?!\.(utils|exceptions) )",
+    ],
+    ids=["workflow attribute", "file times", "metadata folder", "import"],
+)
+def test_only_the_public_api_of_snakemake_is_used(repository: Path, pattern: str) -> None:
+    paths = [repository / "Snakefile", *repository.glob("rules/*.smk"), *repository.glob("pipeline_lib/**/*.py")]
+    matches = [
+        f"{path}:{number}: {line}"
+        for path in paths
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if re.search(pattern, line) and not line.lstrip().startswith("#")
+    ]
+    assert not matches
 
 
 # What Snakemake asks of conda. The environment's Python says where it would look for the library.
@@ -88,6 +63,7 @@ esac
 """
 
 
+@pytest.mark.slow
 def test_jobs_in_conda_environments_find_the_library_from_any_folder(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

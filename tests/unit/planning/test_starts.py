@@ -12,9 +12,15 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.models.importing import availability
 from pipeline_lib.planning import starts
 from pipeline_lib.planning.plan import Plan
+from pipeline_lib.planning.run import with_sources
 from pipeline_lib.training.weights import save_weights
 
 GOOGLENET = "torchvision/googlenet"
+
+
+def check_fetchable(plan: Plan, target: str, *, is_dry: bool) -> None:
+    """Check the trainings behind a target, as the workflow does while none has finished."""
+    starts.check_fetchable(with_sources(plan.runs(*plan.experiments_of(target))), is_dry=is_dry)
 
 
 @pytest.fixture
@@ -101,7 +107,7 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
 ) -> None:
     plan = planned(starting("imagenet", model=full()) | {"output": str(tmp_path)})
     with pytest.raises(UserError) as caught:
-        plan.check_fetchable("baseline_demo", is_dry=False)
+        check_fetchable(plan, "baseline_demo", is_dry=False)
     text = str(caught.value)
     for words in (
         "experiments.baseline_demo.start",
@@ -113,17 +119,17 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
     ):
         assert words in text
     for _ in range(2):
-        plan.check_fetchable("baseline_demo", is_dry=True)
+        check_fetchable(plan, "baseline_demo", is_dry=True)
     assert capsys.readouterr().err.count("warning: experiments.baseline_demo.start") == 1
     # A target that does not need the file, a file that lies where it would be downloaded, and an imported one.
-    plan.check_fetchable("teacher_demo", is_dry=False)
+    check_fetchable(plan, "teacher_demo", is_dry=False)
     place = plan.layout.public_checkpoints() / "googlenet-1378be20.pth"
     place.parent.mkdir(parents=True)
     place.touch()
-    plan.check_fetchable("baseline_demo", is_dry=False)
+    check_fetchable(plan, "baseline_demo", is_dry=False)
     place.unlink()
     imported(plan, GOOGLENET, model={"name": "i2d", "options": {"norm_scale": True}}, two_dimensional=True)
-    plan.check_fetchable("baseline_demo", is_dry=False)
+    check_fetchable(plan, "baseline_demo", is_dry=False)
 
 
 def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_path: Path, offline: None) -> None:
@@ -136,14 +142,14 @@ def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_
     ):
         plan = planned(starting(start, model=full()) | {"output": str(tmp_path)})
         with pytest.raises(UserError, match=words):
-            plan.check_fetchable("baseline_demo", is_dry=False)
+            check_fetchable(plan, "baseline_demo", is_dry=False)
 
 
 def test_who_trains_nothing_is_not_told_to_start_from_random_weights(
     planned: Any, tmp_path: Path, offline: None
 ) -> None:
     with pytest.raises(UserError, match="or leave out the experiment") as caught:
-        planned({"output": str(tmp_path)}).check_fetchable("public_s3d", is_dry=False)
+        check_fetchable(planned({"output": str(tmp_path)}), "public_s3d", is_dry=False)
     assert "random" not in str(caught.value)
 
 
@@ -152,7 +158,7 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
     both["experiments"] |= starting("imagenet", "teacher_demo", model=full())["experiments"]
     plan = planned(both | {"output": str(tmp_path)})
     with pytest.raises(UserError) as caught:
-        plan.check_fetchable("rgb_flow_demo", is_dry=False)
+        check_fetchable(plan, "rgb_flow_demo", is_dry=False)
     assert "experiments.baseline_demo.start, experiments.teacher_demo.start: the weights" in str(caught.value)
     assert str(caught.value).count("three ways out") == 1
 

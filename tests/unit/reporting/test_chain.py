@@ -122,9 +122,10 @@ def test_shards_of_several_versions_are_told(tree: Layout) -> None:
     path = tree.frames("tiny", "small", "001")
     with h5py.File(path, "r+") as file:
         record = json.loads(file.attrs["provenance"])
-        file.attrs["provenance"] = json.dumps(sealed(record | {"versions": {"ffmpeg": "8.0"}, "code": "c" * 64}))
+        newer = {"versions": {"ffmpeg": "8.0"}, "version": "9.9", "code": {"version": 7, "edits": {}}}
+        file.attrs["provenance"] = json.dumps(sealed(record | newer))
     (told,) = [fact for fact in chain_of(path.parent).facts if fact.startswith("but ")]
-    assert told == f"but 1 of the files by code {'c' * 16} with ffmpeg 8.0"
+    assert all(part in told for part in ("1 of", "9.9", "version 7", "ffmpeg 8.0"))
 
 
 def test_a_file_from_outside_is_found_through_the_sidecar(tree: Layout, tmp_path: Path) -> None:

@@ -101,7 +101,7 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
         assert record["inputs"][tree.key(path)] == content_digest(path), path
     written = output.stat().st_mtime_ns
     write_report(ending, tree.root, output)
-    assert output.stat().st_mtime_ns == written and "is finished" in capsys.readouterr().err
+    assert output.stat().st_mtime_ns == written and "is up to date" in capsys.readouterr().err
     write_report(SPECIFICATION, tree.root, output)
     assert output.stat().st_mtime_ns > written
     # The walk back begins at the page too.

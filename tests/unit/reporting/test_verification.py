@@ -11,6 +11,7 @@ import pytest
 import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from ledger_entries import decide, run_jobs
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
@@ -30,7 +31,6 @@ from pipeline_lib.manifests.build import build_manifest, list_videos
 from pipeline_lib.manifests.shard_lists import read_shard_list
 from pipeline_lib.media.frames_stage import extract_frames
 from pipeline_lib.media.shards import Shard
-from pipeline_lib.planning.current import reconcile
 from pipeline_lib.planning.plan import Plan, load_plan
 from pipeline_lib.reporting import verification
 from pipeline_lib.reporting.collect import collect
@@ -198,7 +198,6 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
         except DamageError as error:
             text = str(error)
             assert str(path) in text and "damaged" in text and "Traceback" not in text and "\n" not in text
-            assert f"snakemake --cores all --forcerun {project.layout.target(path)} -- " in text
         else:
             # A byte that nobody reads.
             assert repr(again) == repr(whole)
@@ -227,7 +226,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
         extract_motion(plan.motion(*PLACE[:3]), frames, motion, 1, max_failed_fraction=1.0)
     message = str(raised.value)
     assert message.startswith(f"{frames} is damaged: video {video.id}, frame 2: ")
-    assert message.endswith(f"snakemake --cores all --forcerun {frames} -- {frames}")
+    assert raised.value.path == frames
     assert not motion.exists()
     # Training reads it in another process; the message is the same, without that process's traceback.
     run = plan.run("teacher_demo")
@@ -244,7 +243,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     assert main(["verify", str(root), "--threads", "2"]) == 1
     text = capsys.readouterr().out
     assert f"{frames_path}: video {video.id}, frame 2" in text and f"{motion}: video " in text
-    assert f"  snakemake --cores all --forcerun {frames} {motion} -- {frames} {motion}" in text
+    assert f"rm -- {frames} {motion}" in text
     assert "2 damaged, 0 missing" in text
 
 
@@ -253,10 +252,10 @@ def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Pro
     shutil.copytree(project.layout.root, root)
     plan = load_plan(Path(__file__).parents[3], [project.layout.root.parent / "one.yaml"], {"output": str(root)})
     frames, motion = plan.layout.frames(*PLACE[:2], "000"), plan.layout.motion(*PLACE)
-    assert frames not in {one.artifact for one in reconcile(plan)}
+    run_jobs(plan, motion)
+    assert decide(plan, frames).action == "done"
     os.truncate(frames, frames.stat().st_size // 2)
-    found = {one.artifact: one.reason for one in reconcile(plan)}
-    assert "damaged" in found[frames] and motion not in found
+    assert (decide(plan, frames).action, decide(plan, motion).action) == ("run", "done")
 
 
 def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path: Path) -> None:

@@ -62,7 +62,6 @@ def test_a_loss_that_is_no_number_is_never_the_best_for_long(tmp_path):
 
 def test_the_best_one_outlives_the_last_ones(tmp_path):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
-    checkpoints.set_aside_others()
     assert checkpoints.best() is None
     for step in (5, 10, 15):
         checkpoints.save(step, state(step), best=step == 5)

@@ -11,6 +11,7 @@ import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.store import claim
 from pipeline_lib.errors import UserError
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.metrics_log import Means, MetricsLog
@@ -23,7 +24,7 @@ def state(value: float) -> dict[str, object]:
 
 def test_the_last_ones_are_kept_and_the_latest_comes_back(tmp_path):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
-    checkpoints.set_aside_others()
+    claim(checkpoints.folder, checkpoints.digest)
     assert checkpoints.latest() is None
     for step in (5, 10, 15):
         checkpoints.save(step, state(step))
@@ -36,7 +37,7 @@ def test_the_last_ones_are_kept_and_the_latest_comes_back(tmp_path):
 @pytest.mark.parametrize("damage", ["truncate", "flip", "empty", "header"])
 def test_a_damaged_last_one_is_passed_over(tmp_path, damage, capsys):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
-    checkpoints.set_aside_others()
+    claim(checkpoints.folder, checkpoints.digest)
     for step in (5, 10):
         path = checkpoints.save(step, state(step))
     content = bytearray(path.read_bytes())
@@ -86,23 +87,23 @@ def test_an_error_of_reading_removes_no_checkpoint(tmp_path, monkeypatch):
     assert checkpoints.latest()[0] == 1
 
 
-def test_checkpoints_of_another_origin_are_set_aside(tmp_path, capsys):
-    first = Checkpoints(tmp_path / "c", "lambda 1", keep=2)
-    first.set_aside_others()
+def test_checkpoints_of_another_origin_are_set_aside(tmp_path):
+    first = Checkpoints(tmp_path / "c", "lambda1", keep=2)
+    claim(first.folder, first.digest)
     first.save(5, state(5))
-    second = Checkpoints(tmp_path / "c", "lambda 2", keep=2)
-    second.set_aside_others()
+    second = Checkpoints(tmp_path / "c", "lambda2", keep=2)
+    claim(second.folder, second.digest)
     assert second.latest() is None
-    assert (tmp_path / "c.aside" / "step_000000005.pt").is_file()
-    assert "set aside" in capsys.readouterr().err
     second.save(3, state(3))
-    second.set_aside_others()
+    claim(second.folder, second.digest)
     assert second.latest()[0] == 3
+    claim(first.folder, first.digest)
+    assert first.latest()[0] == 5
 
 
 def test_a_kill_while_a_run_starts_again_forgets_no_checkpoint(tmp_path, monkeypatch):
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=2)
-    checkpoints.set_aside_others()
+    claim(checkpoints.folder, checkpoints.digest)
     checkpoints.save(5, state(5))
 
     # Whatever is written now is cut off in the middle.
@@ -115,9 +116,9 @@ def test_a_kill_while_a_run_starts_again_forgets_no_checkpoint(tmp_path, monkeyp
 
         monkeypatch.setattr(Path, name, torn)
     with suppress(KeyboardInterrupt):
-        checkpoints.set_aside_others()
+        claim(checkpoints.folder, checkpoints.digest)
     monkeypatch.undo()
-    checkpoints.set_aside_others()
+    claim(checkpoints.folder, checkpoints.digest)
     assert checkpoints.latest()[0] == 5
 
 

@@ -94,7 +94,7 @@ def test_a_finished_run_is_not_repeated(packed, tmp_path, capsys):
     before = (tmp_path / "run" / "weights.safetensors").stat().st_mtime_ns
     capsys.readouterr()
     assert train(specification, packed.root, tmp_path / "run", 0) == 0
-    assert "is finished" in capsys.readouterr().err
+    assert "is up to date" in capsys.readouterr().err
     assert (tmp_path / "run" / "weights.safetensors").stat().st_mtime_ns == before
     train(tiny_training(packed, recipe={"steps": 3}), packed.root, tmp_path / "run", 0)
     assert len(lines(tmp_path / "run")) == 3
@@ -195,7 +195,7 @@ def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, t
     assert list((stopped / "checkpoints").glob("step_000000004.pt"))
     changed = student(packed, teacher, recipe=recipe, objective={"name": "distillation", "weight": 5.0})
     assert train(changed, packed.root, stopped, 0) == 0
-    assert (stopped / "checkpoints.aside").is_dir()
+    assert list(stopped.glob(".versions/checkpoints/*/step_000000004.pt"))
     train(changed, packed.root, tmp_path / "fresh", 0)
     assert contents(stopped) == contents(tmp_path / "fresh")
 
