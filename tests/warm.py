@@ -102,6 +102,8 @@ def serve(path: str) -> None:
         importlib.import_module(name)
     # It imports Snakemake's plugins.
     sys.modules["snakemake.cli"].get_argument_parser()
+    # A copy of the project is no clone. With this one's commit, its artifacts would differ from those of a cold start.
+    vars(sys.modules["pipeline_lib.artifacts.records"])["project_commit"] = lambda: None
     sources = state(REPOSITORY)
     sys.path[:] = [entry for entry in sys.path if Path(entry) not in (REPOSITORY, Path(__file__).parent)]
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
