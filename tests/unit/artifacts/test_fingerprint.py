@@ -167,7 +167,8 @@ def test_the_fingerprint_survives_moving_the_repository(
     package: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = source_hashes(STAGE)
-    moved = tmp_path / "elsewhere"
+    moved = tmp_path / "elsewhere/pipeline_lib"
+    moved.parent.mkdir()
     package.rename(moved)
     monkeypatch.setattr(fingerprint, "PACKAGE", moved)
     assert source_hashes(STAGE) == before

@@ -154,6 +154,7 @@ def test_an_edit_to_one_network_leaves_the_others_trained(
     assert names & set(closures[stage]) == {network.removeprefix("pipeline_lib.")}
 
 
+@pytest.mark.slow
 def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_objective() -> None:
     plan = load_plan(REPOSITORY)
     for name in trained_names(plan):

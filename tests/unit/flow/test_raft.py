@@ -295,7 +295,7 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     torch.save(state, file)
     raft = {"model": "small", "weights": str(file), "iterations": 1}
     kind = {"method": "flow_edges", "parameters": {"source": "raft", "source_parameters": raft}}
-    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 4, "short_side": 32}
+    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
     datasets = {"generated": {"generated": videos, "num_shards": 1}}
     plan = planned({"output": str(tmp_path / "output"), "motions": {"mine": kind}, "datasets": datasets})
     motion = plan.layout.motion("generated", "short64_native", "mine", "000")

@@ -38,7 +38,7 @@ def _overlay(tmp_path: Path) -> dict[str, Any]:
 
 
 def fetch(plan: Plan, target: str) -> None:
-    fetch_named_weights(plan.configuration, scheduled(plan, *plan.results(target)))
+    fetch_named_weights(plan.configuration, scheduled(plan, plan.layout.report(target)))
 
 
 def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tmp_path: Path, asked: list[str]) -> None:
@@ -54,7 +54,7 @@ def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tm
 
 @pytest.mark.slow
 def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: Any, tmp_path: Path) -> None:
-    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 4, "short_side": 32}
+    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
     overlay = {"datasets": {"generated": {"generated": videos, "num_shards": 1}}}
     overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
     plan = planned(overlay, {"output": str(tmp_path / "output")})

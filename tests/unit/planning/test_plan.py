@@ -322,6 +322,7 @@ def test_public_weights_in_an_experiments_place_are_told_what_takes_them(planned
             find_weights(Layout(tmp_path), name, 1, 0)
 
 
+@pytest.mark.slow
 def test_a_manifest_of_another_list_is_made_again(
     planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +346,7 @@ def test_a_manifest_of_another_list_is_made_again(
     assert decision.action == "run" and "first.csv" in decision.reason
 
 
+@pytest.mark.slow
 def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
     planned: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
