@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pyarrow as pa
-from packed_set import PackedSet, jpeg, motion_jpeg, tiny_training
+from packed_set import FRAME_FORMAT, PackedSet, jpeg, motion_jpeg, tiny_training
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.sealing import write_sealed_json
@@ -65,7 +65,7 @@ def make_packed_boxes(
         subset = "train" if number < num_train else "validation"
         films.append({"id": id, "labels": known, "subset_1": subset, "shard": shard, "status": "accepted"})
     stored = {"bound": 4.0, "quantization": Quantization(("u", "v"), 4.0).attributes()}
-    for written, parameters in ((parts, {}), (motion, stored)):
+    for written, parameters in ((parts, {"frames": FRAME_FORMAT}), (motion, stored)):
         for part in written.values():
             part.finish({"digest": "test", "parameters": parameters}, sorted(part.done))
     boxes = [box for box in boxes if box[1] != 0.0]
