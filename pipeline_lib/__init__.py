@@ -1,4 +1,4 @@
-"""From raw video to motion-distilled networks. ``load`` gives a trained experiment; the README shows how."""
+"""Train video models with motion distillation, and run them. See docs/using.md for the Python API."""
 
 import importlib
 from typing import TYPE_CHECKING, Any
@@ -6,16 +6,34 @@ from typing import TYPE_CHECKING, Any
 from pipeline_lib.caches import prepare_caches
 
 if TYPE_CHECKING:
-    from pipeline_lib.evaluation.experiment import load as load
+    from pipeline_lib.clips.clip_dataset import ClipDataset
+    from pipeline_lib.inference.load import create_model, load_model
+    from pipeline_lib.inference.predictor import Prediction, Predictor
+    from pipeline_lib.inference.video import compute_flow
+    from pipeline_lib.models.catalog import list_models
 
-__all__ = ["load"]
+__all__ = ["ClipDataset", "Prediction", "Predictor", "compute_flow", "create_model", "list_models", "load_model"]
 
-# Libraries read these variables when they are imported.
+# These are imported on first use: torch takes seconds to import, and most commands do not need it.
+_MODULES = {
+    "ClipDataset": "clips.clip_dataset",
+    "Prediction": "inference.predictor",
+    "Predictor": "inference.predictor",
+    "compute_flow": "inference.video",
+    "create_model": "inference.load",
+    "list_models": "models.catalog",
+    "load_model": "inference.load",
+}
+
+# Libraries read the cache variables when they are imported.
 prepare_caches()
 
 
 def __getattr__(name: str) -> Any:
-    # Imported when it is asked for: torch takes seconds, which no other command shall wait for.
-    if name == "load":
-        return importlib.import_module("pipeline_lib.evaluation.experiment").load
-    raise AttributeError(f"module 'pipeline_lib' has no attribute {name!r}")
+    if name not in _MODULES:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

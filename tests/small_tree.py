@@ -1,6 +1,7 @@
 """A tiny output root for tests: a manifest, frames and motion shards, and trained-looking runs, all made here."""
 
 import json
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from pipeline_lib.configuration.root import Hardware
 from pipeline_lib.configuration.specification import TrainingSpecification
 from pipeline_lib.configuration.training import Optimizer, Recipe, Sampling, Schedule
 from pipeline_lib.manifests.shard_lists import write_shard_list
+from pipeline_lib.media.ffmpeg import ffmpeg_executable
 from pipeline_lib.media.shards import ShardPart
 from pipeline_lib.training.networks import build_network
 from pipeline_lib.training.weights import save_weights
@@ -38,6 +40,14 @@ def frames_of(seed: int, num_frames: int, height: int, width: int) -> np.ndarray
     coarse = np.random.default_rng(seed).uniform(0, 255, size=(num_frames, 3, 5, 6)).astype(np.float32)
     fine = torch.nn.functional.interpolate(torch.from_numpy(coarse), (height, width), mode="bicubic").clamp(0, 255)
     return np.ascontiguousarray(fine.permute(0, 2, 3, 1).numpy().astype(np.uint8))
+
+
+def write_video(frames: np.ndarray, fps: float, path: Path) -> None:
+    """Write uint8 (T, H, W, 3) frames as a lossless Matroska video."""
+    command = [ffmpeg_executable(), "-nostdin", "-v", "error", "-y", "-f", "rawvideo", "-pix_fmt", "rgb24"]
+    command += ["-video_size", f"{frames.shape[2]}x{frames.shape[1]}", "-framerate", str(fps), "-i", "pipe:0"]
+    command += ["-codec:v", "ffv1", "-pix_fmt", "bgr0", "-f", "matroska", str(path)]
+    subprocess.run(command, input=frames.tobytes(), check=True)
 
 
 def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:

@@ -31,8 +31,8 @@ def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.layout import Layout
     from pipeline_lib.artifacts.records import read_metadata
-    from pipeline_lib.evaluation.prediction import find_weights
     from pipeline_lib.evaluation.trained import load_trained
+    from pipeline_lib.inference.load import find_weights
     from pipeline_lib.training.weights import save_weights
 
     layout = Layout(options.root)
@@ -254,7 +254,7 @@ def _teacher(specification: Mapping[str, Any]) -> str:
 
 
 CALLS = {
-    "classification": 'network.predict("video.mp4").top(3)',
+    "classification": 'network.predict("video.mp4").topk(3)',
     "flow": 'network.flow("video.mp4").error',
 }
 """What a network gives of a video, by its task; of any other its features."""
@@ -273,9 +273,9 @@ def _use(described: Mapping[str, Any], fixed: Mapping[str, str] | None, task: st
         "With this library, from a video or its frames (uint8 (T, H, W, 3)); clips are made as in training:",
         "",
         "```python",
-        "from pipeline_lib import load",
+        "from pipeline_lib import load_model",
         "",
-        'network = load("model.safetensors")',
+        'network = load_model("model.safetensors")',
         f"print({CALLS.get(task or '', FEATURES)})",
         "```",
     ]

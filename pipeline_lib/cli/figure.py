@@ -75,8 +75,7 @@ def run(options: argparse.Namespace) -> int:
 
 def _draw_weights(options: argparse.Namespace, layout: "Layout") -> int:
     """The weights of one network, which needs no evaluation, with the numbers of all its layers."""
-    from pipeline_lib.evaluation.prediction import find_weights
-    from pipeline_lib.evaluation.public import find_imported
+    from pipeline_lib.inference.load import find_imported, find_weights
     from pipeline_lib.reporting.drawings.temporal_weights import QUANTILES, chosen, figure_of, read_layers
     from pipeline_lib.reporting.standalone import write_picture
     from pipeline_lib.text_table import text_table

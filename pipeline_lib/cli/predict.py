@@ -1,324 +1,256 @@
-"""``predict``: the most probable classes of videos: files, folders, globs, or what comes through standard input."""
+"""``predict``: classify video files, folders, globs or standard input, or detect actions in one video."""
 
 import argparse
 import csv
 import glob
 import json
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
+from pipeline_lib.errors import UserError
 from pipeline_lib.planning.by_name import add_network_arguments, keep_inputs, load_named
 
 if TYPE_CHECKING:
-    from pipeline_lib.evaluation.experiment import TrainedExperiment
-    from pipeline_lib.evaluation.prediction import Prediction
+    from pipeline_lib.inference.predictor import Prediction, Predictor
 
-HELP = "the top classes of videos (files, folders, globs, or - for standard input) by trained or public networks"
-STANDARD_INPUT = "-"
+HELP = "classify videos (files, folders, globs, or - for standard input) with trained or pretrained models"
+STDIN = "-"
 COLUMNS = ("video", "second", "rank", "class", "probability", "problem")
-FORMS = (".csv", ".json")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "videos", nargs="*", metavar="VIDEO", help="files, folders, globs, or - for a video through standard input"
-    )
+    parser.add_argument("videos", nargs="*", metavar="VIDEO", help="files, folders, globs, or - for standard input")
     parser.add_argument("--experiment", nargs="+", default=[], help="trained experiments; several are averaged")
     parser.add_argument(
         "--weights",
         nargs="+",
         default=[],
-        help="public networks (torchvision/r2plus1d_18) or paths of weights.safetensors, averaged with the others",
+        help="pretrained models (torchvision/r2plus1d_18) or .safetensors files; averaged with the experiments",
     )
     parser.add_argument(
-        "--average",
-        choices=("scores", "logits"),
-        default="scores",
-        help="of several networks: their softmax scores (default) or their logits",
+        "--average", choices=("scores", "logits"), default="scores", help="how to ensemble models (default: scores)"
     )
-    parser.add_argument("--clips", help="uniformly spaced clips, or all_frames (default: 10; of a stream's window: 1)")
-    parser.add_argument("--crops", type=int, choices=(1, 3), default=1, help="crops per clip (default: 1)")
+    parser.add_argument("--clips", help="uniformly spaced clips, or all_frames (default: 10; 1 for a stream)")
+    parser.add_argument("--crops", type=int, choices=(1, 3), help="crops per clip (default: 1)")
+    parser.add_argument("--every", type=float, help="with - or --boxes: seconds between predictions (default: 1)")
     parser.add_argument(
-        "--every", type=float, default=1.0, help="- and --boxes: seconds between two predictions (default: 1)"
-    )
-    parser.add_argument(
-        "--window",
-        type=int,
-        help="-: frames that a prediction sees, at the rate of the training's frames (default: those of a clip)",
+        "--window", type=int, help="with -: frames per prediction, at the model's frame rate (default: one clip)"
     )
     parser.add_argument(
         "--boxes",
         nargs="?",
         const="persons",
         metavar="BOXES",
-        help="a film that shows who does what, by a detector: in boxes of a CSV, or of a person detector "
-        "(torchvision's, or a model of Hugging Face's hub)",
+        help="detect actions and write an annotated video; BOXES is a CSV or a person detector on the Hugging Face Hub "
+        "(default: torchvision's Faster R-CNN)",
     )
-    parser.add_argument("--top", type=int, help="how many classes to print (default: 5; of a box: 3)")
+    parser.add_argument("--top", type=int, help="number of classes to show (default: 5; 3 per box)")
     add_network_arguments(parser)
-    parser.add_argument("--out", type=Path, help="predictions.csv or predictions.json, instead of tables")
-    parser.add_argument("--json", action="store_true", help="print a JSON object per prediction instead of tables")
+    parser.add_argument("--out", type=Path, help="write a .csv or .json file instead of printing; with --boxes an .mp4")
+    parser.add_argument("--json", action="store_true", default=None, help="print one JSON object per prediction")
 
 
 @dataclass(frozen=True)
-class Row:
-    """What was predicted of one video, or of one moment of a stream; or why nothing was.
-
-    Attributes:
-        video: as the user named it; a folder's and a glob's files by their paths. Bytes that are no UTF-8 are escaped.
-        prediction: None with ``problem``.
-        second: of a stream, the time of the last frame that was seen.
-        problem: why there is no prediction; empty otherwise.
-    """
+class Result:
+    """The prediction for a video, or for the stream window that ends at ``second``, or the reason there is none."""
 
     video: str
     prediction: "Prediction | None" = None
     second: float | None = None
     problem: str = ""
 
-    def as_data(self, names: Sequence[str], count: int) -> dict[str, Any]:
-        """The row as one plain object."""
+    def to_json(self, models: Sequence[str], k: int) -> str:
+        """Format the result as a JSON object."""
         data: dict[str, Any] = {"video": self.video}
         if self.second is not None:
             data["second"] = round(self.second, 3)
         if self.prediction is None:
-            return data | {"problem": self.problem}
-        found = self.prediction
-        classes = [{"class": name, "probability": round(share, 6)} for name, share in found.top(count)]
-        counts = {"num_frames": found.num_frames, "num_clips": found.num_clips}
-        return data | {"experiments": list(names)} | counts | {"classes": classes}
+            data["problem"] = self.problem
+        else:
+            data["experiments"] = list(models)
+            data["num_frames"], data["num_clips"] = self.prediction.num_frames, self.prediction.num_clips
+            data["classes"] = [{"class": name, "probability": round(p, 6)} for name, p in self.prediction.topk(k)]
+        return json.dumps(data, ensure_ascii=False)
 
-    def as_lines(self, count: int) -> Iterator[tuple[str, ...]]:
-        """The row as lines of ``COLUMNS``, one per class."""
+    def to_rows(self, k: int) -> list[tuple[object, ...]]:
+        """Format the result as CSV rows with ``COLUMNS``, one per class."""
         second = "" if self.second is None else f"{self.second:.3f}"
         if self.prediction is None:
-            yield self.video, second, "", "", "", self.problem
-            return
-        for rank, (name, share) in enumerate(self.prediction.top(count), 1):
-            yield self.video, second, str(rank), name, f"{share:.6f}", ""
+            return [(self.video, second, "", "", "", self.problem)]
+        ranked = enumerate(self.prediction.topk(k), 1)
+        return [(self.video, second, rank, name, f"{p:.6f}", "") for rank, (name, p) in ranked]
+
+    def to_text(self, models: Sequence[str], k: int) -> str:
+        """Format the prediction as a table for a video, or as one line for a stream window."""
+        from pipeline_lib.text_table import text_table
+
+        assert self.prediction is not None
+        rows = [[name, f"{100 * p:.1f} %"] for name, p in self.prediction.topk(k)]
+        if self.second is not None:
+            return f"{self.second:8.2f} s  " + ", ".join(map(" ".join, rows))
+        num_clips, num_frames = self.prediction.num_clips, self.prediction.num_frames
+        return (
+            f"{text_table(['class', 'probability'], rows)}\n{' + '.join(models)}: "
+            f"{num_clips} clip{'s' * (num_clips > 1)} from {num_frames} frames of {self.video}\n"
+        )
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.errors import UserError
-
-    if options.top is None:
-        options.top = 5 if options.boxes is None else 3
-    _check(options)
-    names = [*options.experiment, *options.weights]
-    if STANDARD_INPUT in options.videos and (len(options.videos) > 1 or len(names) > 1):
-        raise UserError("-: a stream is judged alone and by one network: give no other VIDEO, and one name.")
-    experiments = _loaded(options)
+    models = [*options.experiment, *options.weights]
+    _validate(options, models)
+    predictors = [load_named(options, name) for name in models]
+    for name, predictor in zip(models, predictors, strict=True):
+        if predictor.classes != predictors[0].classes:
+            raise UserError(f"{name} and {models[0]} have different classes, so their scores cannot be averaged.")
     if options.boxes is not None:
-        return _draw(options, experiments)
-    if options.videos == [STANDARD_INPUT]:
-        rows = _of_stream(options, experiments[0])
-    else:
-        # A file behind two words, such as a folder and a glob, is judged once.
-        rows = _of_files(options, experiments, list(dict.fromkeys(found_videos(options.videos))))
-    return _show(options, names, rows)
+        return _detect(options, predictors[0])
+    if options.videos == [STDIN]:
+        return _report(options, models, _predict_stream(options, predictors[0]))
+    return _report(options, models, _predict_files(options, predictors))
 
 
-def _check(options: argparse.Namespace) -> None:
-    from pipeline_lib.errors import UserError
-
+def _validate(options: argparse.Namespace, models: Sequence[str]) -> None:
     if not options.videos:
-        # An option that takes several words takes the video too.
-        raise UserError("Which video? It comes first: predict VIDEO --experiment NAME.")
-    if not options.experiment and not options.weights:
-        raise UserError("Which network? Give --experiment NAME (a trained one) or --weights torchvision/r2plus1d_18.")
+        # A flag that takes several values also swallows a video that follows it.
+        raise UserError("No video given. It comes first: predict VIDEO --experiment NAME.")
+    if not models:
+        raise UserError("No model given. Pass --experiment NAME or --weights torchvision/r2plus1d_18.")
     clips = options.clips
-    if clips is not None and clips != "all_frames" and not (clips.isdecimal() and int(clips) > 0):
-        raise UserError(f"--clips {clips}: give a positive number or all_frames.")
-    if options.top < 1:
-        raise UserError(f"--top {options.top}: give at least 1.")
-    if not options.every > 0:
-        raise UserError(f"--every {options.every:g}: give seconds, more than 0.")
-    forms = FORMS if options.boxes is None else (".mp4",)
-    if options.out is not None and options.out.suffix not in forms:
-        raise UserError(f"--out {options.out}: its name must end in {' or '.join(forms)}.")
-    if options.out is not None and options.out.is_dir():
-        raise UserError(f"--out {options.out} is a folder; name a file in it.")
+    if clips not in (None, "all_frames") and not (clips.isdecimal() and int(clips) > 0):
+        raise UserError(f"--clips {clips}: expected a positive integer or all_frames.")
+    for flag in ("top", "every", "window"):
+        if (value := getattr(options, flag)) is not None and not value > 0:
+            raise UserError(f"--{flag} {value:g}: expected a positive number.")
+
+    is_stream, is_single = STDIN in options.videos, len(options.videos) == len(models) == 1
+    if options.boxes is not None:
+        if is_stream or not is_single:
+            raise UserError("--boxes takes exactly one video file and one model.")
+        mode, unused = f"--boxes {options.boxes}", ["clips", "crops", "window", "json"]
+        if options.boxes.endswith(".csv"):
+            unused.append("every")
+    elif is_stream:
+        if not is_single or clips == "all_frames":
+            raise UserError("-: a stream takes exactly one model, no other videos, and a numeric --clips.")
+        mode, unused = "a stream", ["crops"]
+    else:
+        mode, unused = "video files", ["every", "window"]
+    for flag in unused:
+        if getattr(options, flag) is not None:
+            raise UserError(f"--{flag} does not apply to {mode}.")
+
+    if options.out is not None:
+        suffixes = (".csv", ".json") if options.boxes is None else (".mp4",)
+        if options.out.suffix not in suffixes or options.out.is_dir():
+            raise UserError(f"--out {options.out}: expected a file, and its name must end in {' or '.join(suffixes)}.")
+        if options.json:
+            raise UserError("--json prints the predictions. To write them to a file, use --out FILE.json alone.")
 
 
-def _loaded(options: argparse.Namespace) -> list["TrainedExperiment"]:
-    """Every network, loaded once for all videos."""
-    from pipeline_lib.errors import UserError
-
-    names = [*options.experiment, *options.weights]
-    found = [load_named(options, name) for name in names]
-    for name, one in zip(names, found, strict=True):
-        if one.classes != found[0].classes:
-            raise UserError(f"{name} knows other classes than {names[0]}: their scores cannot be averaged.")
-    return found
-
-
-def found_videos(words: Sequence[str]) -> Iterator[tuple[str, str]]:
-    """The files behind words of the command line, each with why it cannot be used, if that is known already.
-
-    A folder stands for the video files in it and below it, a word with ``*``, ``?`` or ``[`` for the files that fit it,
-    both sorted by name. A word behind which there is nothing is yielded with the reason.
-    """
+def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Expand folders (recursively) and globs. Yield ``(path, "")``, or ``(pattern, problem)`` if nothing matches."""
     from pipeline_lib.manifests.matching import VIDEO_ENDINGS, is_hidden
 
-    for word in words:
-        path = Path(word)
+    for pattern in patterns:
+        path = Path(pattern)
+        matches, problem = [pattern], ""
         if path.is_dir():
-            inside = sorted(
-                file
-                for file in path.rglob("*")
-                if file.suffix.lower() in VIDEO_ENDINGS
-                and not any(map(is_hidden, file.relative_to(path).parts))
-                and file.is_file()
+            files = (
+                file for file in sorted(path.rglob("*")) if file.suffix.lower() in VIDEO_ENDINGS and file.is_file()
             )
-            yield from ((str(file), "") for file in inside)
-            if not inside:
-                yield word, f"the folder holds no video file ({', '.join(sorted(VIDEO_ENDINGS))})"
-        elif not path.exists() and glob.has_magic(word):
-            fitting = sorted(name for name in glob.glob(word, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
-            yield from ((name, "") for name in fitting)
-            if not fitting:
-                yield word, "no file fits this pattern"
-        else:
-            yield word, ""
+            matches = [str(file) for file in files if not any(map(is_hidden, file.relative_to(path).parts))]
+            problem = f"the folder has no video files ({', '.join(sorted(VIDEO_ENDINGS))})"
+        elif not path.exists() and glob.has_magic(pattern):
+            matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
+            problem = "no file matches this pattern"
+        yield from [(match, "") for match in matches] or [(pattern, problem)]
 
 
-def _draw(options: argparse.Namespace, experiments: Sequence["TrainedExperiment"]) -> int:
-    """One film with boxes, and a table beside it."""
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.evaluation.boxed_film import write_boxed_film
+def _detect(options: argparse.Namespace, predictor: "Predictor") -> int:
+    from pipeline_lib.inference.detection import detect_actions
 
-    if len(options.videos) != 1 or options.videos == [STANDARD_INPUT] or len(experiments) != 1:
-        raise UserError("--boxes draws into one film, by one network: give one VIDEO and one name.")
-    film = Path(options.videos[0])
-    out = options.out or Path(f"{film.stem}_boxes.mp4")
-    keep_inputs([out, out.with_suffix(".csv")], [film, Path(options.boxes)])
-    found = write_boxed_film(experiments[0], film, options.boxes, out, options.every, options.top)
-    print(f"{out}, {out.with_suffix('.csv')}: {found['boxes']} boxes at {found['frames']} frames")
+    video = Path(options.videos[0])
+    output = options.out or Path(f"{video.stem}_boxes.mp4")
+    keep_inputs([output, output.with_suffix(".csv")], [video, Path(options.boxes)])
+    detections = detect_actions(predictor, video, options.boxes, output, options.every or 1.0, options.top or 3)
+    counts = [len(item.boxes) for item in detections if len(item.boxes)]
+    print(f"{output}, {output.with_suffix('.csv')}: {sum(counts)} boxes in {len(counts)} frames")
     return 0
 
 
-def _of_files(
-    options: argparse.Namespace, experiments: Sequence["TrainedExperiment"], videos: Sequence[tuple[str, str]]
-) -> Iterator[Row]:
-    """One row a video; a video that cannot be used never ends the others."""
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.evaluation.prediction import mean_prediction
+def _predict_files(options: argparse.Namespace, predictors: Sequence["Predictor"]) -> Iterator[Result]:
+    """Yield one result per distinct video. An unreadable video does not stop the others."""
+    from pipeline_lib.inference.predictor import average_predictions
     from pipeline_lib.manifests.content import printable
 
-    clips: Any = options.clips or "10"
-    num_clips = clips if clips == "all_frames" else int(clips)
-    for video, problem in videos:
+    num_clips: Any = options.clips if options.clips == "all_frames" else int(options.clips or 10)
+    for video, problem in dict.fromkeys(expand_videos(options.videos)):
         name = printable(video)
         if problem:
-            yield Row(name, problem=problem)
+            yield Result(name, problem=problem)
             continue
         try:
-            found = [one.predict(video, num_clips, options.crops) for one in experiments]
-            yield Row(name, mean_prediction(found, options.average))
+            predictions = [predictor.predict(video, num_clips, options.crops or 1) for predictor in predictors]
+            yield Result(name, average_predictions(predictions, options.average))
         except (UserError, OSError) as error:
-            # The message's first words are the file's name, which the row has already.
-            text = printable(str(error)).removeprefix(f"{name} cannot be used: ").removeprefix(f"{name}: ")
-            yield Row(name, problem=text.rstrip("."))
+            yield Result(name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
 
 
-def _of_stream(options: argparse.Namespace, experiment: "TrainedExperiment") -> Iterator[Row]:
-    """One row each ``--every`` seconds of what comes through standard input."""
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.evaluation.stream import predict_stream, standard_input, window_length
+def _predict_stream(options: argparse.Namespace, predictor: "Predictor") -> Iterator[Result]:
+    from pipeline_lib.inference.stream import read_stdin
 
-    if options.clips == "all_frames" or options.crops != 1:
-        raise UserError("-: a stream has no end, so --clips is a number (of the window's clips), and --crops is 1.")
     if sys.stdin.isatty():
-        raise UserError("-: standard input is a terminal. Give it a video: predict - … < VIDEO")
-    trained, frame_format = experiment.trained, experiment.frame_format
-    with standard_input(frame_format) as (frames, rate):
-        window = window_length(trained, rate, options.window)
-        every = max(1, round(options.every * rate))
-        clips, threads = int(options.clips or "1"), experiment.num_threads
-        for found in predict_stream(trained, frame_format, frames, rate, window, every, clips, threads):
-            yield Row(STANDARD_INPUT, found, ((found.last_frame or 0) + 1) / rate)
+        raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")
+    with read_stdin(predictor.frame_format) as (frames, fps):
+        window, every = options.window or predictor.clip_span(fps), max(1, round((options.every or 1.0) * fps))
+        for prediction in predictor.predict_windows(frames, fps, window, every, int(options.clips or 1)):
+            yield Result(STDIN, prediction, ((prediction.last_frame or 0) + 1) / fps)
 
 
-def _show(options: argparse.Namespace, names: Sequence[str], rows: Iterator[Row]) -> int:
-    """Print or write rows as they come; 1 if a video could not be used or nothing came, 130 if Ctrl-C left some out."""
+def _report(options: argparse.Namespace, models: Sequence[str], results: Iterable[Result]) -> int:
+    """Print or write results as they arrive. Return 1 if any video failed, and 130 if Ctrl-C skipped some."""
     from pipeline_lib.artifacts.atomic import atomic_path
 
-    num_good = num_bad = 0
-    is_cut = False
+    k, suffix = options.top or 5, options.out and options.out.suffix
+    num_results = num_failed = 0
+    interrupted = False
     with ExitStack() as stack:
-        file: IO[str] | None = None
-        if options.out is not None:
-            temporary = stack.enter_context(atomic_path(options.out))
-            file = stack.enter_context(open(temporary, "w", encoding="utf-8", newline=""))
-        writer = _Writer(file, options.out.suffix if options.out else "", names, options.top)
+        if suffix:
+            partial = stack.enter_context(atomic_path(options.out))
+            file = stack.enter_context(open(partial, "w", encoding="utf-8", newline=""))
+            file.write(",".join(COLUMNS) + "\r\n" if suffix == ".csv" else "[")
         try:
-            for row in rows:
-                num_good += row.prediction is not None
-                num_bad += row.prediction is None
-                if row.prediction is None:
-                    print(f"{row.video}: {row.problem}", file=sys.stderr, flush=True)
-                if file is not None:
-                    writer.write(row)
+            for result in results:
+                if result.prediction is None:
+                    num_failed += 1
+                    print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)
+                if suffix == ".csv":
+                    csv.writer(file).writerows(result.to_rows(k))
+                elif suffix == ".json":
+                    file.write(f"{',' if num_results else ''}\n{result.to_json(models, k)}")
                 elif options.json:
-                    print(json.dumps(row.as_data(names, options.top), ensure_ascii=False), flush=True)
-                elif row.prediction is not None:
-                    print(_text(row, names, options.top), flush=True)
+                    print(result.to_json(models, k), flush=True)
+                elif result.prediction is not None:
+                    print(result.to_text(models, k), flush=True)
+                num_results += 1
         except KeyboardInterrupt:
-            # It ends a stream as it should end. Of files some are missing then; an earlier list is better than none.
-            is_cut = options.videos != [STANDARD_INPUT]
-            if is_cut and not num_good + num_bad:
+            # Ctrl-C is the normal way to end a stream. For files, do not replace an earlier output with an empty one.
+            interrupted = options.videos != [STDIN]
+            if interrupted and not num_results:
                 raise
-        writer.close()
-    if options.out is not None:
-        print(f"{options.out}: {num_good} predictions" + (f", {num_bad} without, the reason beside" if num_bad else ""))
-    elif num_bad and num_good + num_bad > 1:
-        print(f"{num_bad} of {num_good + num_bad} could not be used", file=sys.stderr)
-    if is_cut:
-        print("interrupted: the videos after these were not judged", file=sys.stderr)
+        if suffix == ".json":
+            file.write("\n]\n")
+    if suffix:
+        print(
+            f"{options.out}: {num_results - num_failed} predictions" + (f", {num_failed} failed" if num_failed else "")
+        )
+    elif num_failed and num_results > 1:
+        print(f"{num_failed} of {num_results} videos failed", file=sys.stderr)
+    if interrupted:
+        print("interrupted: the remaining videos were skipped", file=sys.stderr)
         return 130
-    return 0 if num_good and not num_bad else 1
-
-
-class _Writer:
-    """Rows as lines of CSV, or as one JSON list."""
-
-    def __init__(self, file: IO[str] | None, form: str, names: Sequence[str], top: int) -> None:
-        self._file, self._form, self._names, self._top = file, form, names, top
-        self._separator = "["
-        if file is not None and form == ".csv":
-            self._csv = csv.writer(file)
-            self._csv.writerow(COLUMNS)
-
-    def write(self, row: Row) -> None:
-        """Add a row."""
-        assert self._file is not None
-        if self._form == ".csv":
-            self._csv.writerows(row.as_lines(self._top))
-        else:
-            text = json.dumps(row.as_data(self._names, self._top), ensure_ascii=False)
-            self._file.write(f"{self._separator}\n{text}")
-            self._separator = ","
-
-    def close(self) -> None:
-        """End the list."""
-        if self._file is not None and self._form == ".json":
-            self._file.write("[]\n" if self._separator == "[" else "\n]\n")
-
-
-def _text(row: Row, names: Sequence[str], count: int) -> str:
-    """A table for one video, one line for one moment of a stream."""
-    from pipeline_lib.text_table import text_table
-
-    found = row.prediction
-    assert found is not None
-    if row.second is not None:
-        return f"{row.second:8.2f} s  " + ", ".join(f"{name} {100 * share:.1f} %" for name, share in found.top(count))
-    table = text_table(["class", "probability"], [[name, f"{100 * share:.1f} %"] for name, share in found.top(count)])
-    plural = "s" if found.num_clips > 1 else ""
-    return (
-        f"{table}\n{' + '.join(names)}: {found.num_clips} clip{plural} from {found.num_frames} frames of {row.video}\n"
-    )
+    return 0 if num_results and not num_failed else 1

@@ -58,7 +58,7 @@ class ClipReader:
     def __init__(self, index: ClipIndex, modalities: Sequence[str], decodes: bool = True) -> None:
         self.index, self.decodes = index, decodes
         self.modalities = tuple(modalities)
-        self._shards = OpenShards()
+        self._shards = index.in_memory or OpenShards()
 
     def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
         """The requests' clips; all must agree in ``num_frames`` and ``size``.

@@ -7,16 +7,16 @@ import cv2
 import numpy as np
 import simplejpeg
 
+from pipeline_lib.clips.index import FrameSource
 from pipeline_lib.clips.sampling import PADDING, ClipRequest, Cut
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.motion_frames import padded, unstack_channels
-from pipeline_lib.media.shards import Shard
 
 Encoded: TypeAlias = Sequence[memoryview | None]
 """JPEGs in the order of a clip; None where the clip has no frame (``past_end: pad``)."""
 
 
-def read_encoded(shard: Shard, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
+def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
     """The encoded frames of clips of one video, each in the order of its clip; None where there is no frame.
 
     A clip is one contiguous read. A frame that several clips hold, or one holds twice, is read once and is one object.

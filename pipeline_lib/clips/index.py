@@ -3,10 +3,10 @@
 import hashlib
 import resource
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import pandas as pd
@@ -38,6 +38,14 @@ _GROUPS = {"strengths": Strengths, "keyframes": Keyframes}
 _DIGEST_ROWS = 10_000
 # Frames and motion of 4,096 shards, and what else a process opens.
 _OPEN_FILES, _OTHER_FILES = 8192 + 256, 256
+
+
+class FrameSource(Protocol):
+    """A shard, or a video in memory."""
+
+    def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
+        """Return the JPEGs at these ascending positions."""
+        ...
 
 
 @dataclass(frozen=True)
@@ -92,6 +100,8 @@ class ClipIndex:
     """How the frames were scaled and stored, as the shards record it."""
     generated: Generated | None = None
     """How the videos were drawn, if they are generated and somebody asks for their true motion."""
+    in_memory: Mapping[Path, FrameSource] | None = None
+    """Sources to read instead of the files at ``frames_paths`` and ``motion_paths``."""
 
     def __len__(self) -> int:
         return len(self.ids)

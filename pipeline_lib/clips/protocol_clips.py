@@ -3,7 +3,7 @@
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import ClassVar
 
@@ -235,8 +235,13 @@ class ProtocolClips(Dataset[Batch]):
         """All clips at once, so that nothing has to be copied together."""
         return self._reader.read([self.of(row)[clip] for row, clip in places])
 
-    def loader(self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]) -> "PlacedLoader":
+    def loader(
+        self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
+    ) -> Iterable[tuple[list[Place], Batch]]:
         """What is read together, with its places, decoded in ``num_workers`` processes (0: in this one)."""
+        if self.index.in_memory:
+            # For a single video, setting up a DataLoader would be a large part of the latency.
+            return ((places, self.__getitems__(places)) for places in self.reads(is_done))
         return PlacedLoader(self, num_workers, device, is_done)
 
 

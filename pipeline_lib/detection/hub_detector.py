@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from pipeline_lib import hub
+import pipeline_lib.hub as hub
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.configuration.proposals import HubDetector
 from pipeline_lib.detection.boxes import Doubles

@@ -1,6 +1,5 @@
 """Probes many files in processes that can be killed, because a hostile file can hang or crash a decoder."""
 
-import json
 import math
 import multiprocessing
 import os
@@ -145,29 +144,6 @@ def run_alone(script: str, arguments: Sequence[str], seconds: float) -> "subproc
     return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
 
 
-def probe_alone(path: Path, seconds: float) -> Probe:
-    """Probe one file in an interpreter of its own, every frame of it.
-
-    Args:
-        path: a file or a folder of frames.
-        seconds: time limit.
-    """
-    script = "import sys; from pipeline_lib.manifests import pool; pool.print_probe(sys.argv[1])"
-    try:
-        done = run_alone(script, [os.fspath(path)], seconds)
-        return Probe(**json.loads(done.stdout))
-    except subprocess.TimeoutExpired:
-        return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", passing=True)
-    except ValueError:
-        return _crashed(done.returncode)
-
-
-def print_probe(path: str) -> None:
-    """Print the probe of a file as JSON: what ``probe_alone`` runs."""
-    limit_resources()
-    print(json.dumps(_guarded(probe_file, path, decode=True).to_json()))
-
-
 def _crashed(status: int) -> Probe:
     """The probe of a file on which the process ended; the machine may have ended it for want of memory."""
     if status == -signal.SIGALRM:
@@ -186,7 +162,7 @@ def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def _guarded(probe: ProbeFunction, path: str, decode: bool) -> Probe:
+def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     """A probe, or the error as one."""
     try:
         return probe(Path(path), decode)
@@ -210,6 +186,6 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
         except EOFError:
             return
         signal.alarm(math.ceil(max(seconds, _LONGEST_SECONDS)) + 5)
-        found = _guarded(probe, path, decode)
+        found = guarded_probe(probe, path, decode)
         signal.alarm(0)
         pipe.send(found)

@@ -7,7 +7,7 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -117,6 +117,16 @@ def _input(path: Path, options: DecodingOptions, seek: float) -> "ffmpeg.nodes.F
     return ffmpeg.input(pattern, start_number=int(digits), **arguments)
 
 
+def scale_options(side: int) -> dict[str, str]:
+    """Return the options of ffmpeg's ``scale`` filter that shrink a frame to a short side of ``side`` pixels."""
+    return {
+        "w": f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
+        "h": f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),{side},round(ih*{side}/iw)),ih)",
+        "flags": "bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int",
+        "out_color_matrix": "bt601",
+    }
+
+
 def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     """The ffmpeg command that writes the frames to its standard output.
 
@@ -127,7 +137,6 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     At the native rate each frame passes once, however close two lie. At a fixed rate the filter chooses the frames, and
     ``cfr`` carries the rate on over a change of the picture's size, at which ffmpeg starts its filters anew.
     """
-    side = options.short_side
     seek = _seek(path, options)
     stream = _input(path, options, seek)[f"V:{options.stream}"]
     if options.end is not None:
@@ -139,13 +148,7 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
             # ffmpeg would fill the time before with copies of the first frame.
             stream = stream.filter("setpts", f"PTS-{options.late:.3f}/TB")
         stream = stream.filter("fps", fps=f"{options.fps:g}")
-    stream = stream.filter(
-        "scale",
-        w=f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
-        h=f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),{side},round(ih*{side}/iw)),ih)",
-        flags="bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int",
-        out_color_matrix="bt601",
-    ).filter("format", "yuv420p")
+    stream = stream.filter("scale", **scale_options(options.short_side)).filter("format", "yuv420p")
     timing = {"fps_mode": "passthrough"}
     if options.fps is not None:
         timing = {"fps_mode": "cfr", "r": f"{options.fps:g}"}
@@ -157,6 +160,25 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
         arguments.append("-xerror")
     command: list[str] = output.global_args(*arguments).compile(cmd=ffmpeg_executable())
     return command
+
+
+def yuv_planes(data: np.ndarray, height: int, width: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+    """Split one buffer into Y, U and V. They share it because libjpeg-turbo reads past a luma plane of odd size."""
+    rows, columns = (height + 1) // 2, (width + 1) // 2
+    luma, chroma = height * width, rows * columns
+    return (
+        data[:luma].reshape(height, width),
+        data[luma : luma + chroma].reshape(rows, columns),
+        data[luma + chroma :].reshape(rows, columns),
+    )
+
+
+def expand_range(planes: Sequence[np.ndarray], out: Sequence[np.ndarray]) -> None:
+    """Convert Y, U and V from limited to full range."""
+    # addWeighted with the same image twice scales, shifts and saturates in one vectorized pass.
+    cv2.addWeighted(planes[0], _LUMA_SCALE, planes[0], 0, _LUMA_SHIFT, out[0])
+    cv2.addWeighted(planes[1], _CHROMA_SCALE, planes[1], 0, _CHROMA_SHIFT, out[1])
+    cv2.addWeighted(planes[2], _CHROMA_SCALE, planes[2], 0, _CHROMA_SHIFT, out[2])
 
 
 @dataclass
@@ -174,22 +196,12 @@ class RawFrames:
     _descriptor: int
     _clock: "_Clock"
 
-    def _planes(self, data: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Y, U and V in one buffer, because libjpeg-turbo reads a column and a row beyond a luma plane of odd size."""
-        rows, columns = (self.height + 1) // 2, (self.width + 1) // 2
-        luma, chroma = self.height * self.width, rows * columns
-        return (
-            data[:luma].reshape(self.height, self.width),
-            data[luma : luma + chroma].reshape(rows, columns),
-            data[luma + chroma :].reshape(rows, columns),
-        )
-
     def __iter__(self) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
         size = self.height * self.width + 2 * ((self.height + 1) // 2) * ((self.width + 1) // 2)
         buffer = bytearray(len(_MARKER) + size)
         view = memoryview(buffer)
-        planes = self._planes(np.frombuffer(buffer, dtype=np.uint8)[len(_MARKER) :])
-        expanded = planes if self.full_range else self._planes(np.empty(size, dtype=np.uint8))
+        planes = yuv_planes(np.frombuffer(buffer, dtype=np.uint8)[len(_MARKER) :], self.height, self.width)
+        expanded = planes if self.full_range else yuv_planes(np.empty(size, dtype=np.uint8), self.height, self.width)
         while True:
             filled = 0
             while filled < len(buffer):
@@ -203,10 +215,7 @@ class RawFrames:
                 return
             assert buffer.startswith(_MARKER), "the stream of frames is out of step"
             if not self.full_range:
-                # addWeighted with the same picture twice scales, shifts and saturates in one vectorized pass.
-                cv2.addWeighted(planes[0], _LUMA_SCALE, planes[0], 0, _LUMA_SHIFT, expanded[0])
-                cv2.addWeighted(planes[1], _CHROMA_SCALE, planes[1], 0, _CHROMA_SHIFT, expanded[1])
-                cv2.addWeighted(planes[2], _CHROMA_SCALE, planes[2], 0, _CHROMA_SHIFT, expanded[2])
+                expand_range(planes, expanded)
             yield expanded
 
 

@@ -1,10 +1,12 @@
 """Every network by name: which module builds it, with which options. This is plain data; no network is imported."""
 
+import fnmatch
 import re
 from typing import Any
 
 from pipeline_lib.configuration.networks import NetworkKind
 from pipeline_lib.errors import UserError
+from pipeline_lib.models.importing.sources import SOURCES
 from pipeline_lib.models.options import (
     InceptionOptions,
     MViTOptions,
@@ -124,3 +126,20 @@ def resolve(name: str) -> tuple[str, dict[str, Any]]:
             "`python -m pipeline_lib models` lists all"
         ) from None
     return module, model.model_validate(options).model_dump(mode="json")
+
+
+def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
+    """List the names that :func:`pipeline_lib.create_model` and ``model.name`` accept, sorted.
+
+    Args:
+        pattern: A shell-style wildcard filter.
+        pretrained: List only models with downloadable pretrained weights.
+
+    Example:
+        >>> from pipeline_lib import list_models
+        >>> list_models("r2plus1d*")
+        ['r2plus1d_18', 'r2plus1d_34']
+        >>> list_models("*s3d*", pretrained=True)
+        ['torchvision/s3d']
+    """
+    return sorted(name for name in fnmatch.filter(NETWORKS, pattern) if not pretrained or name in SOURCES)

@@ -11,7 +11,7 @@ from pipeline_lib.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.configuration.specification import EvaluationSpecification
-    from pipeline_lib.evaluation.experiment import TrainedExperiment
+    from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.planning.plan import Plan
     from pipeline_lib.planning.run import Run
 
@@ -76,13 +76,19 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--threads", type=int, default=cores(), help="CPU threads (default: all)")
 
 
-def load_named(options: argparse.Namespace, name: str) -> "TrainedExperiment":
-    """A network by its name, as the options of ``add_network_arguments`` say; see ``evaluation.experiment.load``."""
+def load_named(options: argparse.Namespace, name: str) -> "Predictor":
+    """A network by its name, as the options of ``add_network_arguments`` say; see ``pipeline_lib.load_model``."""
     # Imported here, because torch takes seconds.
-    from pipeline_lib.evaluation.experiment import load
+    from pipeline_lib.inference.load import load_model
 
-    place = (options.root, options.split, options.seed, options.device)
-    return load(name, *place, max(1, options.threads))
+    return load_model(
+        name,
+        options.root,
+        split=options.split,
+        seed=options.seed,
+        device=options.device,
+        num_threads=max(1, options.threads),
+    )
 
 
 def add_picture_arguments(parser: argparse.ArgumentParser) -> None:

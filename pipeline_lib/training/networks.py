@@ -55,7 +55,7 @@ def build_network(model: Model, num_classes: int, modality: str, dropout: float 
     Raises:
         UserError: the name or an option is unknown.
     """
-    networks = [_built(model, num_classes, CHANNELS[seen], dropout) for seen in streams(modality)]
+    networks = [build_model(model, num_classes, CHANNELS[seen], dropout) for seen in streams(modality)]
     return networks[0] if len(networks) == 1 else TwoStreams(*networks)
 
 
@@ -65,10 +65,11 @@ def build_pathway(model: Model, in_channels: int) -> VideoNetwork:
     Raises:
         UserError: the name or an option is unknown.
     """
-    return _built(model, 1, in_channels, 0.0)
+    return build_model(model, 1, in_channels, 0.0)
 
 
-def _built(model: Model, num_classes: int, in_channels: int, dropout: float) -> VideoNetwork:
+def build_model(model: Model, num_classes: int, in_channels: int, dropout: float = 0.0) -> VideoNetwork:
+    """Build one randomly initialized network. ``dropout`` applies unless the model's options set it."""
     module, options = resolve(model.name)
     options |= model.options
     if options.get("dropout") is None:

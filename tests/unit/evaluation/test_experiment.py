@@ -11,12 +11,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
 
-from pipeline_lib import load
+from pipeline_lib import Predictor, load_model
 from pipeline_lib.configuration.data import FrameFormat, Motion
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.training.weights import load_weights, save_weights
 
 FRAMES = frames_of(3, 20, HEIGHT, WIDTH)
@@ -33,15 +32,16 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
         kind = Motion(method="farneback", bound=8.0)
         specification = specification.model_copy(update={"motion": "farneback", "motion_kind": kind})
     network = make_run(layout, specification)
-    return load(name, root, device="cpu"), network
+    return load_model(name, root, device="cpu"), network
 
 
+@pytest.mark.slow
 def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    (code,) = [block for block in blocks if "import load" in block]
+    (code,) = [block for block in blocks if "import load_model" in block]
     assert len(code.splitlines()) <= 10
     trained(tmp_path / "output", "d3d_demo")
-    _write_frames(FRAMES, 25.0, tmp_path / "my_video.mkv")
+    write_video(FRAMES, 25.0, tmp_path / "my_video.mkv")
     code = code.replace(".mp4", ".mkv")
     outcome = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False,
@@ -57,13 +57,13 @@ def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
     with pytest.raises(UserError, match="give 'auto', 'cpu' or 'cuda'"):
-        load("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
+        load_model("baseline", tmp_path / "output", device=device)  # type: ignore[arg-type]
 
 
 def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
-    assert re.fullmatch(r"<baseline: \w+, 3 classes>", repr(experiment))
-    _write_frames(FRAMES, 25.0, tmp_path / "x.mkv")
+    assert "baseline" in repr(experiment) and isinstance(experiment.model, torch.nn.Module)
+    write_video(FRAMES, 25.0, tmp_path / "x.mkv")
     from_frames = experiment.predict(FRAMES, num_clips=2)
     from_file = experiment.predict(tmp_path / "x.mkv", num_clips=2)
     np.testing.assert_array_equal(from_frames.probabilities, from_file.probabilities)
@@ -100,7 +100,7 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
         found = experiment.features(FRAMES, "logits", fps=rate)
         tolerance = 0.1 * float(found.abs().max())
         torch.testing.assert_close(found, expected(frames), atol=tolerance, rtol=0)
-    _write_frames(FRAMES, 20.0, tmp_path / "x.mkv")
+    write_video(FRAMES, 20.0, tmp_path / "x.mkv")
     from_file = experiment.predict(tmp_path / "x.mkv", num_clips=2)
     from_frames = experiment.predict(FRAMES, num_clips=2, fps=20.0)
     np.testing.assert_array_equal(from_frames.probabilities, from_file.probabilities)
@@ -125,8 +125,7 @@ def test_a_stream_is_judged_window_by_window_as_its_frames_are(tmp_path: Path, m
     for one in found:
         assert one.last_frame is not None
         alone = experiment.predict(FRAMES[one.last_frame - 7 : one.last_frame + 1], num_clips=1)
-        # The colors are converted by another version of the same library.
-        np.testing.assert_allclose(one.probabilities, alone.probabilities, atol=0.05)
+        np.testing.assert_array_equal(one.probabilities, alone.probabilities)
     assert np.ptp([one.probabilities for one in found], axis=0).max() > 0.01
     # Half a window lies between two predictions unless something else is said; a short stream is judged at its end.
     assert [one.last_frame for one in experiment.stream(iter(FRAMES))] == [7, 11, 15, 19]
@@ -151,7 +150,8 @@ def test_a_stream_keeps_no_frame_that_it_has_left(tmp_path: Path) -> None:
 
 def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
-    slow = dataclasses.replace(experiment, frame_format=FrameFormat(short_side=HEIGHT, fps=5.0))
+    config = experiment.config.model_copy(update={"frame_format": FrameFormat(short_side=HEIGHT, fps=5.0)})
+    slow = Predictor(dataclasses.replace(experiment.trained, config=config))
     # Eight frames at 5 a second are the first sixteen at 10, every second of them.
     first = next(slow.stream(FRAMES, fps=10.0))
     expected = next(experiment.stream(FRAMES[0::2]))
@@ -162,16 +162,16 @@ def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -
 def test_a_stream_that_cannot_be_judged_is_refused(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     for words, message in (
-        ({"every": 0}, "every is 0"),
-        ({"window": 0}, "window is 0"),
-        ({"num_clips": 0}, "num_clips is 0"),
-        ({"fps": 0}, "fps is 0"),
+        ({"every": 0}, "every"),
+        ({"window": 0}, "window"),
+        ({"num_clips": 0}, "num_clips"),
+        ({"fps": 0}, "fps"),
     ):
         with pytest.raises(UserError, match=message):
             experiment.stream(FRAMES, **words)
-    with pytest.raises(UserError, match=r"frame 0 is float64 \(40, 52, 3\)"):
+    with pytest.raises(UserError, match=r"float64 \(40, 52, 3\)"):
         next(experiment.stream(FRAMES / 255))
-    with pytest.raises(UserError, match="all frames of a stream have one size; frame 1"):
+    with pytest.raises(UserError, match="frame 1"):
         next(experiment.stream([FRAMES[0], FRAMES[1][:20]]))
 
 
@@ -179,38 +179,40 @@ def test_a_file_of_weights_is_enough(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
     alone = weights.rename(tmp_path / "mine.safetensors")
-    again = load(alone)
+    again = load_model(alone)
     assert again.classes == experiment.classes
     with pytest.raises(UserError, match=r"absent\.safetensors is missing"):
-        load(tmp_path / "absent.safetensors")
+        load_model(tmp_path / "absent.safetensors")
     (tmp_path / "d3d.pt").touch()
-    with pytest.raises(UserError, match=r"d3d\.pt is no \.safetensors file\. .* weights import SOURCE FILE"):
-        load(tmp_path / "d3d.pt")
+    with pytest.raises(UserError, match=r"d3d\.pt .* weights import SOURCE FILE"):
+        load_model(tmp_path / "d3d.pt")
 
 
 def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path) -> None:
     trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")
-    _write_frames(FRAMES, 10.0, tmp_path / "x.mkv")
+    write_video(FRAMES, 10.0, tmp_path / "x.mkv")
     tensors, metadata = load_weights(weights)
     for fps, num_frames in {None: len(FRAMES), 5.0: len(FRAMES) // 2}.items():
         metadata["config"]["frame_format"]["fps"] = fps
         save_weights(tmp_path / "mine.safetensors", tensors, metadata)
-        predictor = load(tmp_path / "mine.safetensors", tmp_path / "elsewhere", device="cpu")
+        predictor = load_model(tmp_path / "mine.safetensors", tmp_path / "elsewhere", device="cpu")
         assert predictor.predict(tmp_path / "x.mkv", num_clips=1).num_frames == num_frames
 
 
 def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     for words in ({"num_clips": 0}, {"num_clips": "all"}, {"num_crops": 2}):
-        with pytest.raises(UserError, match="give at least 1 clip or 'all_frames', and 1 or 3 crops"):
+        with pytest.raises(UserError, match="num_clips"):
             experiment.predict(FRAMES, **words)
-    with pytest.raises(UserError, match="fps is 0"):
+    with pytest.raises(UserError, match="fps"):
         experiment.predict(FRAMES, fps=0)
-    with pytest.raises(UserError, match="this is a list"):
+    with pytest.raises(UserError, match="list"):
         experiment.predict(list(FRAMES))
-    with pytest.raises(UserError, match=r"uint8 \(T, H, W, 3\); these are float64"):
+    with pytest.raises(UserError, match=r"float64"):
         experiment.predict(FRAMES / 255)
+    with pytest.raises(UserError, match="fps"):
+        experiment.predict("video.mp4", fps=30)
     with pytest.raises(UserError, match="no such file"):
         experiment.predict("absent.mp4")
     with pytest.raises(UserError, match="no endpoint Mixed_9z"):

@@ -11,15 +11,14 @@ import torch
 import torch.nn.functional as F
 from captum.attr import LayerGradCam
 from small_networks import noise, small
-from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_specification
+from small_tree import CLASSES, CROP, HEIGHT, make_run, make_tree, training_specification, write_video
 
-from pipeline_lib import load
+from pipeline_lib import Predictor, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.configuration.data import Motion
 from pipeline_lib.configuration.objectives import Distillation, MotionDistillation
 from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.gradcam import class_activation, endpoints_with_space
-from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.flow.film import read_video
 from pipeline_lib.models.network import HookedNetwork, StagedNetwork, VideoNetwork
 from pipeline_lib.reporting.drawings.gradcam import overlay
@@ -133,13 +132,13 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def video(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The first second of a real clip, small and lossless."""
     path = tmp_path_factory.mktemp("video") / "x.mkv"
-    _write_frames(read_video(media / "clips/abseiling.mp4", HEIGHT, 24)[0], 24.0, path)
+    write_video(read_video(media / "clips/abseiling.mp4", HEIGHT, 24)[0], 24.0, path)
     return path
 
 
 @pytest.mark.media
 def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, video: Path) -> None:
-    student = load("student", root, device="cpu")
+    student = load_model("student", root, device="cpu")
     found = student.gradcam(video, "air drumming", "Mixed_3c", num_clips=2)
     assert found.maps.shape == (2, 8, CROP, CROP) and found.maps.dtype == np.float32
     assert found.frames.shape == (2, 8, CROP, CROP, 3) and found.maps.min() >= 0
@@ -153,7 +152,7 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
     np.testing.assert_allclose(found.seconds * 24, [range(8), range(16, 24)], atol=1e-6)
     own = student.gradcam(video)
     # Mixed_3c is the deepest with 4×4 positions where 32 pixels go in.
-    assert (own.class_name, own.probability) == student.predict(video, num_clips=1).top(1)[0]
+    assert (own.class_name, own.probability) == student.predict(video, num_clips=1).topk(1)[0]
     assert own.endpoint == "Mixed_3c"
 
 
@@ -167,7 +166,7 @@ def test_pictures_and_films_show_two_networks(
     assert main([*command, "--out", str(tmp_path / "cam.png")]) == 0
     said = capsys.readouterr().out
     assert "student at Mixed_3c: air drumming (" in said and "teacher at Mixed_3c: air drumming (" in said
-    networks = [load(name, root, device="cpu") for name in ("student", "teacher")]
+    networks = [load_model(name, root, device="cpu") for name in ("student", "teacher")]
     cams = [network.gradcam(video, "air drumming", "Mixed_3c") for network in networks]
     # From Python the same picture, byte for byte.
     for name in ("again.png", "cam.svg", "cam.mp4"):
@@ -193,7 +192,7 @@ def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
 
 @pytest.mark.media
 def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: Path) -> None:
-    student = load("student", root, device="cpu")
+    student = load_model("student", root, device="cpu")
     refused = {
         ("juggling", None): "student knows no class `juggling`",
         (None, "logits"): "endpoint logits is one number per class",
@@ -209,7 +208,7 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
     # The second has a classifier, which nothing trained.
     for objective in (MotionDistillation(), Distillation(endpoint="Mixed_4f", action_weight=0.0)):
         config = student.trained.config.model_copy(update={"task": objective.task})
-        pretrained = replace(student, trained=replace(student.trained, config=config))
+        pretrained = Predictor(replace(student.trained, config=config))
         with pytest.raises(UserError, match="student was not trained to tell classes"):
             pretrained.gradcam(video)
 

@@ -10,11 +10,8 @@ import nbformat
 from small_tree import make_run, training_specification
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.configuration.data import FrameFormat, Generated
-from pipeline_lib.configuration.specification import FramesSpecification
+from pipeline_lib.configuration.data import Generated
 from pipeline_lib.generation.stage import generate
-from pipeline_lib.manifests.shard_lists import write_shard_list
-from pipeline_lib.media.frames_stage import extract_frames
 
 NOTEBOOK = "docs/notebooks/first_look.ipynb"
 # What the cells must have made, by the names that they give it.
@@ -39,16 +36,6 @@ def test_the_notebook_runs_and_is_kept_without_outputs(repository: Path, tmp_pat
     layout = Layout(tmp_path / "output")
     media = layout.root / "media/generated"
     generate("generated", Generated(num_train=8, num_validation=8, num_frames=12, short_side=64), media, 1)
-    # The networks' frames say how the demo's videos were scaled.
-    video = min((media / "validation").glob("*.mp4"))
-    listed = tmp_path / "list.json"
-    write_shard_list(listed, "tiny", "000", [{"id": "x", "path": str(video)}])
-    frames = FramesSpecification(
-        dataset="tiny", frame_format="small", frames=FrameFormat(short_side=64), on_decode_error="reject"
-    )
-    shard = layout.frames("tiny", "small", "000")
-    shard.parent.mkdir(parents=True)
-    extract_frames(frames, listed, shard, 1)
     for name in ("d3d_demo", "baseline_demo"):
         make_run(layout, training_specification(name))
     shutil.copyfile(repository / NOTEBOOK, tmp_path / NOTEBOOK)

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -16,8 +17,9 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
 
+from pipeline_lib import Predictor
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import ClipIndex
@@ -28,10 +30,9 @@ from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.specification import FramesSpecification, MotionSpecification
 from pipeline_lib.configuration.training import Sampling
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.experiment import TrainedExperiment
-from pipeline_lib.evaluation.prediction import Prediction, _write_frames, mean_prediction
 from pipeline_lib.evaluation.trained import load_trained
 from pipeline_lib.flow.motion_stage import extract_motion
+from pipeline_lib.inference.predictor import Prediction, average_predictions
 from pipeline_lib.manifests.probing import probe_file
 from pipeline_lib.manifests.shard_lists import write_shard_list
 from pipeline_lib.media.frames_stage import extract_frames
@@ -43,8 +44,13 @@ FLOW = Motion(method="farneback", bound=8.0)
 
 
 def predict(video: Path, weights: list[Path], protocol: Protocol, formats: list[FrameFormat]) -> Prediction:
-    networks = [TrainedExperiment(load_trained(path), own) for path, own in zip(weights, formats, strict=True)]
-    return mean_prediction([one.predict(video, protocol.num_clips) for one in networks])
+    networks = []
+    for path, frame_format in zip(weights, formats, strict=True):
+        trained = load_trained(path)
+        networks.append(
+            Predictor(replace(trained, config=trained.config.model_copy(update={"frame_format": frame_format})))
+        )
+    return average_predictions([one.predict(video, protocol.num_clips) for one in networks])
 
 
 def flow_training(name: str = "teacher"):
@@ -59,9 +65,9 @@ def clip(media: Path) -> Path:
 def test_networks_are_averaged_as_ensembles_are() -> None:
     sure, unsure = np.array([0.6, 0.399, 0.001]), np.array([0.2, 0.3, 0.5])
     ours = [Prediction(("a", "b", "c"), one, 1, 8) for one in (sure, unsure)]
-    np.testing.assert_allclose(mean_prediction(ours).probabilities, (sure + unsure) / 2)
+    np.testing.assert_allclose(average_predictions(ours).probabilities, (sure + unsure) / 2)
     product = np.sqrt(sure * unsure)
-    np.testing.assert_allclose(mean_prediction(ours, "logits").probabilities, product / product.sum())
+    np.testing.assert_allclose(average_predictions(ours, "logits").probabilities, product / product.sum())
 
 
 @pytest.mark.media
@@ -164,10 +170,10 @@ def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path)
         shutil.copyfile(path, tmp_path / "copy.mp4")
         # The manifest's own word on the same file.
         assert probe_file(tmp_path / "copy.mp4", decode=True).problem == refused[path]
-        with pytest.raises(UserError, match=rf"copy\.mp4 cannot be used: {refused[path]}."):
+        with pytest.raises(UserError, match=rf"copy\.mp4: {refused[path]}."):
             predict(tmp_path / "copy.mp4", weights, Protocol(num_clips=1), [FORMAT])
     os.mkfifo(tmp_path / "pipe.mp4")
-    with pytest.raises(UserError, match="cannot be used: not a video: it is a pipe, not a file"):
+    with pytest.raises(UserError, match="not a video: it is a pipe, not a file"):
         predict(tmp_path / "pipe.mp4", weights, Protocol(num_clips=1), [FORMAT])
     with pytest.raises(UserError, match="no such file"):
         predict(media / "absent.mp4", weights, Protocol(num_clips=1), [FORMAT])
@@ -175,15 +181,14 @@ def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path)
 
 @pytest.mark.media
 def test_of_a_damaged_file_the_frames_that_decode_are_used_and_the_damage_is_said(
-    media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    media: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     damaged = media / "kinetics_sample/videos/train/CoRrUpTeD04_000003_000013.mp4"
     found = predict(damaged, [layout.weights("baseline", "1", "0")], Protocol(num_clips=1), [FORMAT])
     assert found.num_frames == 49
-    said = capsys.readouterr().err
-    assert f"{damaged.name}: {probe_file(damaged, decode=True).problem}. The frames that decode are used." in said
+    assert f"{damaged.name}: {probe_file(damaged, decode=True).problem}" in caplog.text
 
 
 def test_an_unknown_experiment_and_bad_clips_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -204,7 +209,7 @@ def videos(tmp_path: Path) -> Path:
     folder = tmp_path / "videos"
     (folder / "more").mkdir(parents=True)
     for number, path in enumerate((folder / "a.mkv", folder / "more" / "b.mkv")):
-        _write_frames(frames_of(number, 12, HEIGHT, WIDTH), 25.0, path)
+        write_video(frames_of(number, 12, HEIGHT, WIDTH), 25.0, path)
     (folder / "bad.mp4").write_text("<html>not found</html>")
     (folder / "notes.txt").write_text("no video")
     (folder / ".trash").mkdir()
@@ -234,15 +239,15 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     out = tmp_path / "predictions.csv"
     assert main(["predict", str(videos), *common(layout.root), "--out", str(out), "--top", "2"]) == 1
     printed = capsys.readouterr()
-    assert "2 predictions, 1 without" in printed.out and "bad.mp4: not a video" in printed.err
+    assert "2 predictions, 1 failed" in printed.out and "bad.mp4: not a video" in printed.err
     lines = list(csv.DictReader(io.StringIO(out.read_text())))
     names = [str(videos / name) for name in ("a.mkv", "bad.mp4", "more/b.mkv")]
     assert [line["video"] for line in lines] == [names[0], names[0], names[1], names[2], names[2]]
     assert [line["rank"] for line in lines] == ["1", "2", "", "1", "2"]
     assert lines[2]["problem"] == "not a video: the file is an HTML or XML page" and not lines[2]["class"]
     assert not any(line["problem"] for line in lines if line["rank"])
-    alone = TrainedExperiment(load_trained(layout.weights("baseline", "1", "0")), FrameFormat(short_side=HEIGHT))
-    name, share = alone.predict(names[0]).top(1)[0]
+    alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
+    name, share = alone.predict(names[0]).topk(1)[0]
     assert (lines[0]["class"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
     as_json = tmp_path / "predictions.json"
     # A file behind two words is judged once.
@@ -251,7 +256,7 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     found = json.loads(as_json.read_text())
     assert [entry["video"] for entry in found] == [names[0], names[2], words[2]]
     assert found[0]["classes"][0] == {"class": name, "probability": pytest.approx(share, abs=1e-6)}
-    assert found[2]["problem"] == "no file fits this pattern"
+    assert found[2]["problem"] == "no file matches this pattern"
 
 
 def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
@@ -259,20 +264,20 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
 ) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
-    out, judged = tmp_path / "predictions.csv", TrainedExperiment.predict
+    out, judged = tmp_path / "predictions.csv", Predictor.predict
     command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--out", str(out), "--top", "1"]
 
     def interrupted_at(name: str) -> None:
-        def predict(self: TrainedExperiment, video: str, *more: int) -> Prediction:
+        def predict(self: Predictor, video: str, *more: int) -> Prediction:
             if Path(video).name == name:
                 raise KeyboardInterrupt
             return judged(self, video, *more)
 
-        monkeypatch.setattr(TrainedExperiment, "predict", predict)
+        monkeypatch.setattr(Predictor, "predict", predict)
 
     interrupted_at("b.mkv")
     assert main(command) == 130
-    assert "the videos after these were not judged" in capsys.readouterr().err
+    assert "interrupted" in capsys.readouterr().err
     assert [Path(row["video"]).name for row in csv.DictReader(io.StringIO(out.read_text()))] == ["a.mkv"]
     # Before the first one is judged, an earlier list stays.
     interrupted_at("a.mkv")
@@ -285,7 +290,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
 def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
-    _write_frames(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
+    write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
     command = [sys.executable, "-m", "pipeline_lib", "predict", "-", *common(layout.root), "--every", "0.24", "--json"]
     with subprocess.Popen(["cat", str(tmp_path / "x.mkv")], stdout=subprocess.PIPE) as camera:
         done = subprocess.run(command, stdin=camera.stdout, capture_output=True, text=True, check=False)
@@ -294,9 +299,9 @@ def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_
     # Clips of 8 frames, one each 6 frames; at 25 frames a second.
     assert [entry["second"] for entry in found] == [8 / 25, 14 / 25, 20 / 25]
     # The first window's pixels are those of a file of these frames.
-    _write_frames(frames_of(5, 20, HEIGHT, WIDTH)[:8], 25.0, tmp_path / "first.mkv")
-    alone = TrainedExperiment(load_trained(layout.weights("baseline", "1", "0")), FrameFormat(short_side=HEIGHT))
-    expected = alone.predict(tmp_path / "first.mkv", num_clips=1).top(3)
+    write_video(frames_of(5, 20, HEIGHT, WIDTH)[:8], 25.0, tmp_path / "first.mkv")
+    alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
+    expected = alone.predict(tmp_path / "first.mkv", num_clips=1).topk(3)
     assert [(one["class"], one["probability"]) for one in found[0]["classes"]] == [
         (name, pytest.approx(share, abs=1e-6)) for name, share in expected
     ]
@@ -306,9 +311,14 @@ def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_
 
 def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for words, message in (
-        ([], "Which network?"),
+        ([], "--experiment"),
         (["--experiment", "a", "--out", "x.txt"], "must end in .csv or .json"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
+        (["--experiment", "a", "--every", "2"], "--every does not apply"),
+        (["--experiment", "a", "--window", "8"], "--window does not apply"),
+        (["--experiment", "a", "--boxes", "--crops", "3"], "--crops does not apply"),
+        (["--experiment", "a", "--json", "--out", "x.csv"], "--json"),
+        (["--weights", "torchvision/s3d", "--seed", "1"], "split and seed"),
         (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
         (["--weights", "imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
         (["--weights", "torchvision/r2plus1d", "--root", str(tmp_path)], "no source of weights is called"),
@@ -318,7 +328,7 @@ def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys:
     assert main(["predict", "--experiment", "a", str(videos)]) == 2
     assert "It comes first: predict VIDEO --experiment NAME" in capsys.readouterr().err
     assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
-    assert "a stream is judged alone" in capsys.readouterr().err
+    assert "a stream takes exactly one" in capsys.readouterr().err
 
 
 def test_crops_and_batches() -> None:

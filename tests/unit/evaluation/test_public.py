@@ -7,13 +7,12 @@ import numpy as np
 import pytest
 import torch
 import torchvision
-from small_tree import HEIGHT, WIDTH, frames_of
+from small_tree import HEIGHT, WIDTH, frames_of, write_video
 
-from pipeline_lib import load
+from pipeline_lib import create_model, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.models.importing import availability
 from pipeline_lib.models.importing.sources import SOURCES
 from pipeline_lib.planning.plan import load_plan
@@ -52,7 +51,7 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
 ) -> None:
     # 16 frames of 15 a second: one clip is the whole video.
     frames = frames_of(1, 16, 128, 171)
-    public = load(NAME, root, device="cpu")
+    public = load_model(NAME, root, device="cpu")
     names = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.meta["categories"]
     assert public.classes == tuple(names)
     found = public.features(frames, "logits", fps=15.0)
@@ -63,7 +62,10 @@ def test_a_public_network_predicts_as_its_publishers_code_does(
     assert float((found - expected).abs().max()) < 0.1 * float(expected.std())
     assert int(found.argmax()) == int(expected.argmax())
     assert Layout(root).imported(NAME).is_file()
-    _write_frames(frames, 15.0, tmp_path / "x.mkv")
+    trainable = create_model(NAME, pretrained=True, root=root)
+    torch.testing.assert_close(trainable.state_dict(), public.model.state_dict())
+    assert trainable.training and all(parameter.requires_grad for parameter in trainable.parameters())
+    write_video(frames, 15.0, tmp_path / "x.mkv")
     words = ["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(root), "--clips", "1"]
     assert main([*words, "--device", "cpu"]) == 0
     assert names[int(expected.argmax())] in capsys.readouterr().out.splitlines()[2]
@@ -74,7 +76,7 @@ def test_without_file_and_network_the_three_ways_out_are_said(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
-    _write_frames(frames_of(1, 8, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
+    write_video(frames_of(1, 8, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
     assert main(["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(tmp_path / "output")]) == 2
     message = capsys.readouterr().err
     assert "download.pytorch.org cannot be reached (no network). There are three ways out: fetch https://" in message
@@ -88,7 +90,7 @@ def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) 
     root = str(tmp_path / "output")
     assert main(["weights", "import", "torchvision/resnet18", str(tmp_path / "mine.pth"), "--root", root]) == 0
     with pytest.raises(UserError, match="has no video classifier"):
-        load("torchvision/resnet18", root)
+        load_model("torchvision/resnet18", root)
 
 
 def test_torchvisions_networks_are_judged_as_torchvision_says(repository: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 import torch
 from small_tree import CLASSES, make_run, training_specification
 
-from pipeline_lib import load
+from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import FORMAT_VERSION
@@ -59,7 +59,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     tensors, metadata = load_weights(path)
     save_weights(path, tensors, metadata | {"specification": {"renamed": {"epochs": 3}}, "added": 1})
     torch.testing.assert_close(load_run(layout, SPEC).network.state_dict(), model.state_dict())
-    assert load(path).classes == CLASSES
+    assert load_model(path).classes == CLASSES
     assert initialize(model, path, CLASSES) == []
     assert main(["export", "baseline", "--root", str(tmp_path), "--no-onnx"]) == 0
 
@@ -91,7 +91,7 @@ def test_incompatible_files_are_refused_on_every_route(
         monkeypatch.setattr(weights, "FORMAT_VERSION", FORMAT_VERSION + 1)
     save_weights(path, {"w": torch.zeros(1)}, {"config": config_of() | (change or {})})
     for route in (
-        lambda: load(path),
+        lambda: load_model(path),
         lambda: load_network(path),
         lambda: initialize(torch.nn.Identity(), path),
         lambda: plan.datasets_behind("baseline_demo"),

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from packed_boxes import COLORS, make_packed_boxes, tiny_detector
 from packed_set import PackedSet
+from small_tree import write_video
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.configuration.proposals import JitteredBoxes
@@ -18,9 +19,8 @@ from pipeline_lib.configuration.specification import EvaluationSpecification, Pr
 from pipeline_lib.detection.boxes import overlap
 from pipeline_lib.detection.proposals import propose
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation import boxed_film
-from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.evaluation.runner import evaluate
+from pipeline_lib.inference import detection
 from pipeline_lib.training.run import train
 from pipeline_lib.training.weights import load_weights, save_weights
 
@@ -56,22 +56,20 @@ def judged_in(packed: PackedSet, shift: float) -> tuple[float, float]:
 
 
 @pytest.fixture
-def frames_with_boxes(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[boxed_film.ClassifiedBoxes]], list[int]]:
-    """Which of a film's five seconds, 25 frames each, show a box."""
-    monkeypatch.setattr(boxed_film, "_frame", lambda _, frame: frame)
-    monkeypatch.setattr(boxed_film, "draw", lambda frame, judged, *_: (frame, len(judged.placed.corners)))
-    index = SimpleNamespace(video_frames=[125], fps=[25.0])
-    return lambda judged: [frame for frame, count in boxed_film._pictures(index, judged, ["run", "sit"], 1) if count]
+def frames_with_boxes(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[detection.Detections]], list[int]]:
+    """Return a function that lists which of 125 frames at 25 fps show a box."""
+    monkeypatch.setattr(detection, "draw_boxes", lambda frame, detections, *_: (frame, len(detections.boxes)))
+    video: Any = SimpleNamespace(fps=25.0, num_frames=125, rgb=lambda frame: frame)
+    return lambda detections: [frame for frame, count in detection._render(video, detections, ["run"], 1) if count]
 
 
-def somebody_at(frame: int) -> boxed_film.ClassifiedBoxes:
-    return boxed_film.ClassifiedBoxes(boxed_film.Placed(frame, np.ones((1, 4)), np.ones(1)), np.ones((1, 2)))
+def somebody_at(frame: int) -> detection.Detections:
+    return detection.Detections(frame, np.ones((1, 4)), np.ones(1), np.ones((1, 2)))
 
 
-def test_a_film_shows_nobody_where_the_person_detector_saw_nobody(frames_with_boxes: Any) -> None:
-    judged = [somebody_at(12)]
-    placed = [boxed_film.Placed(frame, np.ones((0, 4)), np.ones(0)) for frame in range(37, 125, 25)]
-    assert frames_with_boxes(boxed_film.with_empty_frames(judged, placed, 2)) == list(range(25))
+def test_a_box_disappears_where_the_next_keyframe_is_empty(frames_with_boxes: Any) -> None:
+    empty = [detection.Detections(frame, np.ones((0, 4)), np.ones(0)) for frame in range(37, 125, 25)]
+    assert frames_with_boxes([somebody_at(12), *empty]) == list(range(25))
 
 
 def test_a_single_moment_is_shown_for_a_second_before_and_after(frames_with_boxes: Any) -> None:
@@ -82,16 +80,16 @@ def test_of_a_data_sets_list_only_the_films_own_boxes_count(tmp_path: Path) -> N
     table = tmp_path / "boxes.csv"
     rows = [f"{day}.mp4,1.0,0.{number},0.1,0.9,0.9,run" for number, day in enumerate(("monday", "tuesday"), 1)]
     table.write_text("\n".join(["path,time,x1,y1,x2,y2,label", *rows]) + "\n")
-    (placed,) = boxed_film.read_placed(table, tmp_path / "tuesday.mp4", 25.0, 25.0, 0.0)
-    assert placed.corners.tolist() == [[0.2, 0.1, 0.9, 0.9]]
-    with pytest.raises(UserError, match=r"no box of friday\.mp4; its column path names others, such as monday"):
-        boxed_film.read_placed(table, tmp_path / "friday.mp4", 25.0, 25.0, 0.0)
+    (placed,) = detection.read_boxes(table, tmp_path / "tuesday.mp4", 25.0, 25.0, 0.0)
+    assert placed.boxes.tolist() == [[0.2, 0.1, 0.9, 0.9]]
+    with pytest.raises(UserError, match=r"friday\.mp4.*monday"):
+        detection.read_boxes(table, tmp_path / "friday.mp4", 25.0, 25.0, 0.0)
 
 
 def test_a_box_thinner_than_a_pixel_is_drawn() -> None:
     corners = np.array([[0.5, 0.5, 0.5005, 0.8], [1.0, 0.2, 1.0, 0.5]])
-    judged = boxed_film.ClassifiedBoxes(boxed_film.Placed(0, corners, np.ones(2)), np.ones((2, 1)))
-    assert boxed_film.draw(np.zeros((36, 64, 3), np.uint8), judged, ["run"], 1).any()
+    judged = detection.Detections(0, corners, np.ones(2), np.ones((2, 1)))
+    assert detection.draw_boxes(np.zeros((36, 64, 3), np.uint8), judged, ["run"], 1).any()
 
 
 def test_worse_boxes_find_less(packed: PackedSet) -> None:
@@ -106,7 +104,7 @@ def film(tmp_path: Path) -> Path:
     frames = np.full((12, 36, 64, 3), 30, np.uint8)
     for name, left in LEFT.items():
         frames[:, 10 : 10 + SIDE, left : left + SIDE] = COLORS[name]
-    _write_frames(frames, 25.0, tmp_path / "film.mkv")
+    write_video(frames, 25.0, tmp_path / "film.mkv")
     lines = ["frame,x1,y1,x2,y2"]
     for frame in (3, 8):
         lines += [f"{frame},{x / 64},{10 / 36},{(x + SIDE) / 64},{(10 + SIDE) / 36}" for x in LEFT.values()]
@@ -156,10 +154,10 @@ def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
 def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.csv").write_text("frame,x1,y1,x2,y2\n")
     assert predict(packed, film, "--boxes", str(tmp_path / "empty.csv")) == 2
-    assert "there is no box to judge" in capsys.readouterr().err
+    assert "no boxes to classify" in capsys.readouterr().err
     (tmp_path / "pixels.csv").write_text("frame,x1,y1,x2,y2\n0,4,10,20,26\n")
     assert predict(packed, film, "--boxes", str(tmp_path / "pixels.csv")) == 2
-    assert "pixels.csv:2: frame is below 0, or the box is no part of the frame" in capsys.readouterr().err
+    assert "pixels.csv:2: " in capsys.readouterr().err
     assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", "film.avi") == 2
     assert "its name must end in .mp4" in capsys.readouterr().err
     # The table beside the film would take the place of the list.

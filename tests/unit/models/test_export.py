@@ -10,16 +10,15 @@ import numpy as np
 import onnxruntime
 import pytest
 import torch
-from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification
+from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, training_specification, write_video
 
+from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.configuration.data import FrameFormat
 from pipeline_lib.configuration.objective_settings import Model
 from pipeline_lib.configuration.objectives import MotionDistillation
-from pipeline_lib.evaluation.experiment import load
-from pipeline_lib.evaluation.prediction import _write_frames
 from pipeline_lib.models.exporting import window_weights
 from pipeline_lib.training.networks import build_network
 from pipeline_lib.training.weights import load_weights, save_weights
@@ -75,7 +74,7 @@ def test_an_export_holds_the_network_its_card_and_checked_onnx(
 def _run_the_cards_code(out: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (out / "README.md").read_text(), re.DOTALL)
     assert len(blocks) == 2
-    _write_frames(frames_of(1, 12, HEIGHT, WIDTH), 25.0, out / "video.mkv")
+    write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, out / "video.mkv")
     code = "\n".join(blocks).replace("video.mp4", "video.mkv")
     environment = {"PYTHONPATH": str(Path(__file__).parents[3]), "PATH": str(Path(sys.executable).parent)}
     done = subprocess.run(
@@ -137,8 +136,8 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
     card = (out / "README.md").read_text()
     assert "pooled features: the network has no classifier" in card
     (call,) = re.findall(r"^print\((network\..*)\)$", card, re.MULTILINE)
-    found = load(out / "model.safetensors")
-    _write_frames(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
+    found = load_model(out / "model.safetensors")
+    write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
     assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"network": found})[0] == 1
 
 
@@ -151,7 +150,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
     card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
-    assert "The video at 8 frames a second." in card and 'load("model.safetensors")' in card
+    assert "The video at 8 frames a second." in card and 'load_model("model.safetensors")' in card
 
 
 def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

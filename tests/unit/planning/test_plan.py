@@ -14,8 +14,8 @@ from pipeline_lib.configuration.experiments import Ensemble
 from pipeline_lib.configuration.specification import ReportSpecification
 from pipeline_lib.configuration.training import LEAST_BATCH, LEAST_SHARED_BATCH
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.prediction import find_weights
 from pipeline_lib.generation.stage import generate
+from pipeline_lib.inference.load import find_weights
 from pipeline_lib.manifests.build import build_manifest
 from pipeline_lib.planning.current import differences, reconcile
 from pipeline_lib.planning.expectations import training_lists

@@ -128,8 +128,8 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification
 
 
 def test_a_detector_does_not_name_whole_videos(packed, specification):
-    from pipeline_lib import load
+    from pipeline_lib import load_model
 
     path = packed.layout.weights("tiny", "1", "0")
-    with pytest.raises(UserError, match="was not trained to tell classes"):
-        load(path).predict(np.zeros((12, 36, 64, 3), np.uint8))
+    with pytest.raises(UserError, match="not a video classifier"):
+        load_model(path).predict(np.zeros((12, 36, 64, 3), np.uint8))

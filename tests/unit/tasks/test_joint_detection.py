@@ -10,7 +10,7 @@ from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 from torchvision.ops import box_iou
 
-from pipeline_lib import load
+from pipeline_lib import load_model
 from pipeline_lib.clips.batches import to_network_input
 from pipeline_lib.clips.index import build_index
 from pipeline_lib.configuration.specification import (
@@ -19,9 +19,9 @@ from pipeline_lib.configuration.specification import (
     TrainingSpecification,
 )
 from pipeline_lib.configuration.training import Recipe
-from pipeline_lib.evaluation import boxed_film
 from pipeline_lib.evaluation.features import store_features
 from pipeline_lib.evaluation.runner import evaluate
+from pipeline_lib.inference import detection
 from pipeline_lib.models.region_proposals import detect
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.training.batch_norm import freeze
@@ -178,12 +178,13 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
     assert figures["num_boxes"] == len(own.corners) > 2
     # In a film it shows those of which it is sure.
     index = build_index(packed.layout, packed.name, specification.frame_format, None, 2, 1, "validation")
-    experiment = load(packed.layout.weights("tiny", "1", "0"))
-    monkeypatch.setattr(boxed_film, "SURE", float(np.median(own.proposal)))
-    shown = boxed_film.judge_boxes(experiment, index, boxed_film.whole_frames(index, 0.08))
-    assert [one.placed.frame for one in shown] == [1, 3, 5]
-    assert sum(len(one.placed.corners) for one in shown) > 0
-    for placed, probabilities in shown:
-        assert len(placed.corners) == len(placed.scores) == len(probabilities)
-        assert (placed.scores >= boxed_film.SURE).all() and probabilities.shape[1] == 3
+    experiment = load_model(packed.layout.weights("tiny", "1", "0"))
+    monkeypatch.setattr(detection, "MIN_ACTION_SCORE", float(np.median(own.proposal)))
+    whole_frames = [detection.Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in (1, 3, 5)]
+    shown = detection.classify_boxes(experiment.trained, index, whole_frames)
+    assert [one.frame for one in shown] == [1, 3, 5]
+    assert sum(len(one.boxes) for one in shown) > 0
+    for _, boxes, scores, probabilities in shown:
+        assert len(boxes) == len(scores) == len(probabilities)
+        assert (scores >= detection.MIN_ACTION_SCORE).all() and probabilities.shape[1] == 3
     assert (own.corners >= 0).all() and (own.corners <= 1).all() and (own.proposal == own.scores.max(axis=1)).all()

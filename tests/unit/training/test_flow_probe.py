@@ -9,8 +9,10 @@ import numpy as np
 import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_training
+from small_tree import write_video
 from torch.utils.flop_counter import FlopCounterMode
 
+from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.configuration.experiments import Protocol
 from pipeline_lib.configuration.objective_settings import Model
@@ -22,8 +24,6 @@ from pipeline_lib.configuration.specification import (
     TrainingSpecification,
 )
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.experiment import load
-from pipeline_lib.evaluation.prediction import _write_frames as write_frames
 from pipeline_lib.evaluation.runner import evaluate
 from pipeline_lib.reporting.drawings.predicted_flow import rows_of
 from pipeline_lib.reporting.report import write_report
@@ -129,7 +129,7 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     random = np.random.default_rng(0)
     background = random.integers(0, 255, (36, 80, 3)).astype(np.uint8)
     frames = np.stack([background[:, 2 * t : 2 * t + 48] for t in range(10)])
-    write_frames(frames, 25.0, video)
+    write_video(frames, 25.0, video)
     arguments = ["predict-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
     assert main([*arguments, "--out", str(picture), "--moments", "2"]) == 0
     assert "probe at MaxPool_3a_3x3: end-point error" in capsys.readouterr().out
@@ -137,21 +137,21 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     assert main([*arguments, "--out", str(film), "--clips", "all_frames"]) == 0
     with av.open(str(film)) as container:
         assert sum(1 for _ in container.decode(video=0)) == 5
-    found = load("probe", packed.root).flow(frames)
+    found = load_model("probe", packed.root).flow(frames)
     assert found.predicted.shape == found.reference.shape == (4, 2, 4, 4)
     # The whole picture moves to the left by 2 pixels a frame.
     assert np.median(found.reference[:, 0]) == pytest.approx(-2.0, abs=0.3)
     # Of a video that is shorter than the clip each step of the decoder stands beside its own frame.
-    short = load("probe", packed.root).flow(frames[:3])
+    short = load_model("probe", packed.root).flow(frames[:3])
     steps = np.arange(len(short.seconds), dtype=np.float32).reshape(-1, 1, 1, 1)
     numbered = short._replace(predicted=np.broadcast_to(steps, short.predicted.shape))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pipeline_lib.reporting.drawings.predicted_flow.flow_to_rgb", lambda field, _: field[0, 0, 0])
         assert rows_of([numbered], 1.0)[2][1] == steps.ravel().tolist()
-    with pytest.raises(UserError, match="not trained to tell classes"):
-        load("probe", packed.root).predict(frames)
-    with pytest.raises(UserError, match="no decoder of flow"):
-        load("tiny", packed.root).flow(frames)
+    with pytest.raises(UserError, match="not a video classifier"):
+        load_model("probe", packed.root).predict(frames)
+    with pytest.raises(UserError, match="no flow decoder"):
+        load_model("tiny", packed.root).flow(frames)
 
 
 @pytest.mark.parametrize(("freeze", "trains"), [(True, 0), (False, 1)])

@@ -1,0 +1,152 @@
+"""Create models by name, and find and load their weights."""
+
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.configuration.experiments import IMPORTED, PUBLISHERS, refuse_imported
+from pipeline_lib.configuration.objective_settings import Model
+from pipeline_lib.errors import UserError
+from pipeline_lib.evaluation.results import read_metrics
+from pipeline_lib.evaluation.trained import load_trained
+from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.models.catalog import list_models
+from pipeline_lib.models.importing.availability import fetched, unfetchable
+from pipeline_lib.models.importing.sources import find_source
+from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.training.networks import build_model, initialize
+from pipeline_lib.training.public_weights import import_checkpoint
+
+
+def load_model(
+    name: str | Path,
+    root: str | Path = "output",
+    *,
+    split: int = 1,
+    seed: int = 0,
+    device: str = "auto",
+    num_threads: int = 1,
+) -> Predictor:
+    """Load a trained or pretrained model for inference.
+
+    Args:
+        name: The name of a trained experiment, the path of a ``.safetensors`` file, or a pretrained source such as
+            ``torchvision/r2plus1d_18``, which is downloaded on first use.
+        root: The output root that holds experiments and downloads.
+        split: The dataset split of the experiment's run.
+        seed: The seed of the experiment's run.
+        device: ``auto``, ``cpu`` or ``cuda``.
+        num_threads: CPU threads for video decoding and optical flow.
+
+    Raises:
+        UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded.
+
+    Example:
+        >>> from pipeline_lib import load_model
+        >>> predictor = load_model("d3d_demo", device="cpu")
+        >>> len(predictor.predict("video.mp4").topk(3))
+        3
+        >>> predictor.model.training
+        False
+    """
+    layout, path = Layout(Path(root)), Path(name)
+    is_file, is_pretrained = path.suffix == ".safetensors", str(name).startswith((*PUBLISHERS, IMPORTED))
+    if (is_file or is_pretrained) and (split, seed) != (1, 0):
+        raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
+    if is_file:
+        if not path.is_file():
+            raise UserError(f"{path} is missing.")
+    elif path.is_file():
+        raise UserError(
+            f"{path} is not a .safetensors file. Convert a third-party checkpoint with `python -m pipeline_lib "
+            "weights import SOURCE FILE` (docs/models.md); `weights list` shows the sources."
+        )
+    else:
+        path = find_imported(layout, str(name)) if is_pretrained else find_weights(layout, str(name), split, seed)
+    trained = load_trained(path, device)
+    if trained.config.frame_format is None:
+        raise UserError(f"{path} does not record its frame format. Train the model again.")
+    return Predictor(trained, num_threads)
+
+
+def create_model(
+    name: str,
+    *,
+    pretrained: bool = False,
+    num_classes: int = 400,
+    in_channels: int = 3,
+    root: str | Path = "output",
+    **options: Any,
+) -> VideoNetwork:
+    """Create a trainable model on the CPU.
+
+    Args:
+        name: One of :func:`pipeline_lib.list_models`.
+        pretrained: Load Kinetics-400 weights, downloading them on first use. The classifier stays randomly
+            initialized unless ``num_classes`` is 400.
+        num_classes: Number of logits.
+        in_channels: 3 for RGB, 2 for optical flow.
+        root: The output root that pretrained weights are cached in.
+        **options: Options of the architecture, such as ``depth_multiplier`` (docs/models.md).
+
+    Returns:
+        An ``nn.Module`` that maps float32 clips (B, in_channels, T, H, W) in [-1, 1] to logits (B, num_classes).
+
+    Raises:
+        UserError: If the name or an option is unknown, or the pretrained weights are unavailable or do not fit.
+
+    Example:
+        >>> import torch
+        >>> from pipeline_lib import create_model
+        >>> model = create_model("s3dg_slim", num_classes=10, depth_multiplier=0.25)
+        >>> model(torch.zeros(2, 3, 8, 64, 64)).shape
+        torch.Size([2, 10])
+    """
+    model = build_model(Model(name=name, options=options), num_classes, in_channels)
+    if pretrained:
+        if name not in (available := list_models(pretrained=True)):
+            raise UserError(f"{name} has no pretrained weights. These models do: {', '.join(available)}.")
+        initialize(model, find_imported(Layout(Path(root)), name))
+    return model
+
+
+def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path:
+    """Return the weights file of a run, or raise a ``UserError`` that lists the trained runs."""
+    path = layout.weights(experiment, split, seed)
+    if path.is_file():
+        return path
+    refuse_imported(experiment)
+    for metrics in map(read_metrics, layout.evaluated(experiment, split, seed)):
+        # Each member is NAME/SPLIT-SEED.
+        members = [str(layout.weights(*run.replace("-", "/").split("/"))) for run in metrics.get("members", [])]
+        if members:
+            flag = " --average logits" if metrics.get("average") == "logits" else ""
+            raise UserError(
+                f"{experiment} is an ensemble and has no weights of its own. Average its members with "
+                f"`predict VIDEO --weights {' '.join(members)}{flag}`."
+            )
+    raise UserError(
+        f"{path} is missing: {experiment} {split}-{seed} has not been trained. "
+        f"Trained below {layout.root}: {', '.join(layout.trained()) or 'none'}."
+    )
+
+
+def find_imported(layout: Layout, name: str) -> Path:
+    """Return the weights file of ``imported/NAME`` or of a pretrained source, which is imported if necessary."""
+    name = name.removeprefix(IMPORTED)
+    path = layout.imported(name)
+    if path.is_file():
+        return path
+    if not name.startswith(PUBLISHERS):
+        raise UserError(
+            f"{path} is missing. Create it with `python -m pipeline_lib weights import SOURCE FILE --out {path}`."
+        )
+    source = find_source(name)
+    if (problem := unfetchable(name, source, layout)) is not None:
+        remedies = problem.with_ways_out(
+            f"pass a file of your own (a .safetensors path or imported/NAME) instead of {name}",
+            "load a trained experiment by its name",
+        )
+        raise UserError(f"The weights `{name}` are missing, and {remedies}")
+    import_checkpoint(name, fetched(name, source, layout, path), path)
+    return path
