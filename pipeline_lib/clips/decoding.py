@@ -7,16 +7,16 @@ import cv2
 import numpy as np
 import simplejpeg
 
+from pipeline_lib.clips.index import FrameSource
 from pipeline_lib.clips.sampling import PADDING, ClipRequest, Cut
 from pipeline_lib.errors import UserError
 from pipeline_lib.media.motion_frames import padded, unstack_channels
-from pipeline_lib.media.shards import Shard
 
 Encoded: TypeAlias = Sequence[memoryview | None]
 """The JPEGs of a clip in order, with None for padded frames (``past_end: pad``)."""
 
 
-def read_encoded(shard: Shard, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
+def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
     """Read the JPEGs for clips of one video, with one contiguous read per clip.
 
     A frame that occurs more than once is read once and returned as the same object.

@@ -3,7 +3,7 @@
 import itertools
 import math
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import ClassVar
 
@@ -220,8 +220,13 @@ class ProtocolClips(Dataset[Batch]):
         """Load all clips at once, which avoids a collation copy."""
         return self._reader.read([self.of(row)[clip] for row, clip in places])
 
-    def loader(self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]) -> "PlacedLoader":
+    def loader(
+        self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
+    ) -> Iterable[tuple[list[Place], Batch]]:
         """Return a loader over (places, batch) pairs. With ``num_workers=0`` it decodes in the main process."""
+        if self.index.in_memory:
+            # For a single video, setting up a DataLoader would be a large part of the latency.
+            return ((places, self.__getitems__(places)) for places in self.reads(is_done))
         return PlacedLoader(self, num_workers, device, is_done)
 
 

@@ -1,6 +1,5 @@
 """Parallel probing in killable worker processes, since a malicious file can hang or crash a decoder."""
 
-import json
 import math
 import multiprocessing
 import os
@@ -145,24 +144,6 @@ def run_alone(script: str, arguments: Sequence[str], seconds: float) -> "subproc
     return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
 
 
-def probe_alone(path: Path, seconds: float) -> Probe:
-    """Fully decode and probe one file or frame directory in a fresh interpreter, with a timeout of ``seconds``."""
-    script = "import sys; from pipeline_lib.manifests import pool; pool.print_probe(sys.argv[1])"
-    try:
-        process = run_alone(script, [os.fspath(path)], seconds)
-        return Probe(**json.loads(process.stdout))
-    except subprocess.TimeoutExpired:
-        return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", passing=True)
-    except ValueError:
-        return _crashed(process.returncode)
-
-
-def print_probe(path: str) -> None:
-    """Print the probe of a file as JSON. This is the subprocess entry point of ``probe_alone``."""
-    limit_resources()
-    print(json.dumps(_guarded(probe_file, path, decode=True).to_json()))
-
-
 def _crashed(status: int) -> Probe:
     """Return the probe for a worker that died. It is marked transient because the cause may be the OOM killer."""
     if status == -signal.SIGALRM:
@@ -181,7 +162,7 @@ def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def _guarded(probe: ProbeFunction, path: str, decode: bool) -> Probe:
+def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     """Run ``probe``, converting exceptions to failed probes."""
     try:
         return probe(Path(path), decode)
@@ -205,6 +186,6 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
         except EOFError:
             return
         signal.alarm(math.ceil(max(seconds, _LONGEST_SECONDS)) + 5)
-        result = _guarded(probe, path, decode)
+        result = guarded_probe(probe, path, decode)
         signal.alarm(0)
         pipe.send(result)

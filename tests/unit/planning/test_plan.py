@@ -15,7 +15,7 @@ from pipeline_lib.configuration.experiments import Ensemble
 from pipeline_lib.configuration.specification import ReportSpecification
 from pipeline_lib.configuration.training import LEAST_BATCH, LEAST_SHARED_BATCH
 from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.prediction import find_weights
+from pipeline_lib.inference.load import find_weights
 from pipeline_lib.planning.plan import Plan
 from pipeline_lib.planning.reruns import Reruns, differences
 from pipeline_lib.training import inputs
