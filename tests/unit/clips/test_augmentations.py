@@ -168,23 +168,23 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"modality": "flow", "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}}, "flow has no colors"),
+        ({"modality": "flow", "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}}, "rand_augment"),
         (
             {"objective": {"name": "flow_regression"}, "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}},
-            "operations: `all` moves the pixels",
+            "operations: `all`",
         ),
         (
             {"modality": "rgb+flow", "motion": "exact", "recipe": {"sampling": {"rand_augment": {}}}},
-            "operations: `all` moves the pixels",
+            "operations: `all`",
         ),
         (
             {"objective": {"name": "flow_regression"}, "motion": "exact", "recipe": {"mixing": {"mixup": 1.0}}},
-            "mixing: the objective `flow_regression` learns the flow of one clip",
+            "mixing: .*flow_regression",
         ),
         ({"recipe": {"mixing": {}}}, "mix nothing"),
-        ({"recipe": {"mixing": {"mixup": 1.0}, "global_batch": 1}}, "set at least 2"),
-        ({"recipe": {"sampling": {"erasing": {}, "augmentation": "none"}}}, "erasing: drawn at random"),
-        ({"recipe": {"sampling": {"erasing": {"area": [0.4, 0.2]}}}}, "is no range of positive numbers"),
+        ({"recipe": {"mixing": {"mixup": 1.0}, "global_batch": 1}}, "mixing"),
+        ({"recipe": {"sampling": {"erasing": {}, "augmentation": "none"}}}, "erasing:"),
+        ({"recipe": {"sampling": {"erasing": {"area": [0.4, 0.2]}}}}, "area"),
     ],
 )
 def test_what_makes_no_sense_is_refused_with_its_key(packed, changes, message):

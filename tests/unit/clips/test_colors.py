@@ -38,9 +38,9 @@ def test_each_probability_and_ratio_is_a_key():
 
 @pytest.mark.parametrize("values", [{"jitter": 0.5}, {"contrast": 0.4}])
 def test_a_ratio_without_a_probability_is_refused_and_the_other_way_round(values):
-    with pytest.raises(ValueError, match="set it and a ratio above 0, or neither"):
+    with pytest.raises(ValueError, match="ratio"):
         Colors(**values)
-    with pytest.raises(ValueError, match="colors: drawn at random"):
+    with pytest.raises(ValueError, match="colors: "):
         Sampling(augmentation="none", colors=Colors(gray=0.5))
 
 

@@ -103,9 +103,9 @@ def test_a_size_is_set_one_way_and_holds_the_crop():
     assert Sampling().short_side == (256, 256) and Sampling().resize is None
     assert Sampling(short_side=None).short_side == (256, 256)
     assert S3DG.short_side is None
-    with pytest.raises(ValueError, match=r"resize: \[128, 171\] and short_side \[128, 128\] exclude each other"):
+    with pytest.raises(ValueError, match=r"resize: \[128, 171\].*short_side"):
         Sampling(crop=112, resize=(128, 171), short_side=(128, 128))
-    with pytest.raises(ValueError, match=r"crop: 130 does not fit into resize, \[128, 171\]"):
+    with pytest.raises(ValueError, match=r"crop: 130.*\[128, 171\]"):
         Sampling(crop=130, resize=(128, 171))
     # From a file, as strictly as the configuration is read.
     read = Sampling.model_validate_json('{"crop": 112, "resize": [128, 171]}', strict=True)

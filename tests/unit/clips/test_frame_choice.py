@@ -76,7 +76,7 @@ def test_frames_lie_at_the_rounded_times_that_the_paper_prints(numerator, denomi
 
 
 def test_a_stride_in_seconds_needs_the_video_s_rate():
-    with pytest.raises(UserError, match=r"video v: .*sampling\.fps: 30` .*null"):
+    with pytest.raises(UserError, match=r"sampling\.fps: 30"):
         stored_stride(8, 30.0, video(rate=0.0))
     assert stored_stride(8, None, video(rate=0.0)) == 8.0
 

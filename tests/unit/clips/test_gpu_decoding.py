@@ -92,10 +92,10 @@ def test_damaged_frames_are_named(packed: PackedSet) -> None:
     _, sends = readers(packed)
     batch = sends.read([REQUESTS["as stored"]])
     batch["rgb_jpegs"][50 : int(batch["rgb_sizes"][0])] = 0
-    with pytest.raises(UserError, match="decode_on_gpu: false"):
+    with pytest.raises(UserError, match="decode_on_gpu"):
         to_network_input(batch, torch.device("cpu"))
     encoded = EncodedClips(1, 1, (8, 8))
-    with pytest.raises(UserError, match=r"000\.h5: v1: a stored frame is not a JPEG"):
+    with pytest.raises(UserError, match=r"000\.h5: v1"):
         encoded.add([0], [[memoryview(b"no picture")]], [REQUESTS["smaller"]], (36, 64), "000.h5: v1")
 
 

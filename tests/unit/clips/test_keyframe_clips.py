@@ -104,7 +104,7 @@ def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
     moved = clips(jitter=BoxJitter())
     same = [np.array_equal(moved.people(sample).corners, plain.people(sample).corners) for sample in range(8)]
     assert not any(same) and np.array_equal(moved.people(5).corners, clips(jitter=BoxJitter()).people(5).corners)
-    with pytest.raises(UserError, match="has a score of 0\\.99 or more"):
+    with pytest.raises(UserError, match=r"0\.99"):
         clips(proposals="found", min_score=0.99)
 
 

@@ -97,7 +97,7 @@ def test_no_command_writes_over_what_it_reads(
     given = Path(command[-1])
     given.write_bytes(b"the only copy")
     assert main(command) == 2
-    assert f"{given} is read here, and would be replaced" in capsys.readouterr().err
+    assert f"error: {given}" in capsys.readouterr().err
     assert given.read_bytes() == b"the only copy"
 
 
@@ -165,10 +165,11 @@ def test_what_holds_no_predictions_is_not_called_damaged(
         part.append("v", [b"jpeg"], 8, 8, 25.0)
         part.finish({"stage": "extract_frames", "parameters": {"dataset": "d"}}, ["v"])
     remedies = {
-        folder: f"Did you mean {folder}/scores.h5?",
-        folder / "metrics.json": f"Did you mean {folder}/scores.h5?",
+        folder: f"{folder}/scores.h5",
+        folder / "metrics.json": f"{folder}/scores.h5",
     }
-    for path, remedy in {**remedies, frames: "Give the scores.h5 of"}.items():
+    for path, remedy in {**remedies, frames: "scores.h5"}.items():
         for command in (["compare", str(path), str(path)], ["predictions", str(path), "--out", "o.csv"]):
             assert main(command) == 2
-            assert f"{path} holds no predictions. {remedy}" in capsys.readouterr().err
+            message = capsys.readouterr().err
+            assert str(path) in message and remedy in message

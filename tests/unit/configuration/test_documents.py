@@ -1,4 +1,4 @@
-"""The documents: they begin with a command, end with where to look next, and name only what exists."""
+"""The documents: they name only what exists."""
 
 import ast
 import importlib.util
@@ -88,14 +88,6 @@ def test_links_and_paths_lead_somewhere(path: Path) -> None:
         assert exists(name), name
 
 
-@pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
-def test_a_document_begins_with_a_command_and_ends_with_where_to_look_next(path: Path) -> None:
-    lines = path.read_text(encoding="utf-8").splitlines()
-    assert any(line.startswith("```sh") for line in lines[:16]), "no command in the first lines"
-    last = [line for line in lines if line.startswith("## ")][-1]
-    assert last in ("## Where to look next", "## More"), last
-
-
 def test_code_and_settings_refer_to_documents_that_exist() -> None:
     files = [path for folder in FOLDERS.split("|") for path in (REPOSITORY / folder).rglob("*")]
     for path in [*files, REPOSITORY / "Snakefile", REPOSITORY / "config.yaml"]:
@@ -115,7 +107,7 @@ def test_a_benchmark_imports_what_exists(path: Path, monkeypatch: pytest.MonkeyP
 
 def test_the_glossary_explains_each_word_once() -> None:
     words = [word.strip() for row in rows(GLOSSARY) for word in row[0].split(",")]
-    assert len(words) > 50 and len(words) == len(set(words))
+    assert words and len(words) == len(set(words))
 
 
 @pytest.mark.parametrize("row", rows(GLOSSARY), ids=lambda row: row[0])

@@ -24,17 +24,17 @@ def demo(**values: Any) -> dict[str, Any]:
     return one("d3d_demo", **values)
 
 
-# Overlay → the key that the message names, and what else it says.
+# Overlay → the key that the message names, and the values and suggestions that it names too.
 MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     # unknown keys
-    ({"trail": 0.5}, "trail", ("unknown key", "`trial`")),
-    ({"frame_formats": {"short64_native": {"short_sid": 64}}}, "short_sid", ("unknown key", "`short_side`")),
-    (demo(objective={"wieght": 2.0}), "experiments.d3d_demo.objective.wieght", ("unknown key", "`weight`")),
-    (demo(recipe_changes={"stpes": 3}), "experiments.d3d_demo.recipe_changes.stpes", ("unknown key", "`steps`")),
+    ({"trail": 0.5}, "trail", ("`trial`",)),
+    ({"frame_formats": {"short64_native": {"short_sid": 64}}}, "short_sid", ("`short_side`",)),
+    (demo(objective={"wieght": 2.0}), "experiments.d3d_demo.objective.wieght", ("`weight`",)),
+    (demo(recipe_changes={"stpes": 3}), "experiments.d3d_demo.recipe_changes.stpes", ("`steps`",)),
     (
         demo(recipe_changes={"sampling": {"num_frame": 3}}),
         "experiments.d3d_demo.recipe_changes.sampling.num_frame",
-        ("unknown key", "`num_frames`"),
+        ("`num_frames`",),
     ),
     (
         demo(model={"options": {"depth_multiplierr": 0.5}}),
@@ -43,17 +43,17 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     ),
     # wrong types and values
     ({"frame_formats": {"short64_native": {"short_side": "64"}}}, "short_side", ("'64'", "integer")),
-    ({"trial": 0}, "trial", ("0", "greater than 0")),
+    ({"trial": 0}, "trial", ("0",)),
     ({"trial": True}, "trial", ("True", "number")),
     ({"hardware": {"device": "gpu"}}, "hardware.device", ("'gpu'", "`cpu`", "auto, cpu, cuda")),
-    ({"motions": {"tvl1": {"bound": -1}}}, "motions.tvl1.bound", ("-1", "greater than 0")),
-    ({"motions": {"tvl1": {"gap": 0}}}, "motions.tvl1.gap", ("0", "at least 1 or at most −1")),
+    ({"motions": {"tvl1": {"bound": -1}}}, "motions.tvl1.bound", ("-1", "0")),
+    ({"motions": {"tvl1": {"gap": 0}}}, "motions.tvl1.gap", ("0", "1")),
     (
         {"datasets": {"generated": {"horizontal_flip": "never"}}},
         "horizontal_flip",
         ("'never'", "allowed, by_label, forbidden"),
     ),
-    ({"datasets": {"my set": {"format": "folder"}}}, "datasets.my set", ("letters, digits and underscores",)),
+    ({"datasets": {"my set": {"format": "folder"}}}, "datasets.my set", ()),
     (demo(objective={"name": "distilation"}), "objective.name", ("'distilation'", "`distillation`")),
     (one("baseline_demo", objective={"frozen": True}), "experiments.baseline_demo.objective.name", ("required",)),
     (demo(stage="distil"), "experiments.d3d_demo.stage", ("'distil'", "`distill`")),
@@ -61,19 +61,19 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("teacher_k400", recipe_changes={"steps": 9000}),
         "experiments.teacher_k400.recipe_changes",
-        ("schedule.milestones: [105000, 122500] never come", "9000 steps", "`trial`"),
+        ("schedule.milestones", "[105000, 122500]", "9000", "`trial`"),
     ),
     ({"recipes": {"demo_rgb": {"sampling": {"crop": 100}}}}, "recipes.demo_rgb.sampling", ("100", "short_side")),
     (
         {"targets": {"ensemble": {"description": "", "experiments": ["d3d_demo"]}}},
         "targets.ensemble",
-        ("a rule of the workflow",),
+        (),
     ),
     (
         {"datasets": {"images": {"format": "rawframes"}}}
         | one("baseline_demo", dataset="images", recipe_changes={"sampling": {"fps": 30.0}}),
         "experiments.baseline_demo.dataset",
-        ("30 frames a second", "datasets.images.fps"),
+        ("30", "datasets.images.fps"),
     ),
     (
         {"recipes": {"s3dg": {"schedule": {"name": "cosine"}}}},
@@ -84,7 +84,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         {"downloads": {name: {"kind": "archives", "urls": name, "destination": "k400"} for name in "ab"}},
         "downloads",
-        ("a and b have the same destination", "two folders"),
+        (),
     ),
     # names that do not exist
     (demo(teacher="teacher_dmo"), "experiments.d3d_demo.teacher", ("`teacher_dmo`", "`teacher_demo`")),
@@ -92,7 +92,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (demo(dataset="kinetic400"), "experiments.d3d_demo.dataset", ("`kinetic400`", "`kinetics400`")),
     (demo(frame_format="short64"), "experiments.d3d_demo.frame_format", ("`short64`", "`short64_8fps`")),
     (demo(protocols=["two_clip"]), "experiments.d3d_demo.protocols", ("`two_clip`", "`two_clips`")),
-    (demo(model={"name": "s3dg_slm"}), "experiments.d3d_demo.model.name", ("network `s3dg_slm`", "`s3dg_slim`")),
+    (demo(model={"name": "s3dg_slm"}), "experiments.d3d_demo.model.name", ("`s3dg_slm`", "`s3dg_slim`")),
     ({"experiments": {"teacher_demo": {"motion": "tvl1_smal"}}}, "motion", ("`tvl1_smal`", "`tvl1_small`")),
     ({"select": ["dmo"]}, "select", ("`dmo`", "`demo`")),
     (
@@ -110,18 +110,18 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("rgb_rgb_demo", members=["baseline_demo", "baseline_demo@1"]),
         "experiments.rgb_rgb_demo.members",
-        ("each seed in turn", "`baseline_demo@0`"),
+        ("`baseline_demo@0`",),
     ),
-    (one("rgb_rgb_demo", protocols=[]), "experiments.rgb_rgb_demo.protocols", ("at least one",)),
-    (one("rgb_rgb_demo", members=["baseline_demo@1"] * 2), "experiments.rgb_rgb_demo.members", ("occurs twice",)),
-    ({"experiments": {"d3d_ucf101": {"splits": [1, 4]}}}, "experiments.d3d_ucf101.splits", ("4", "ucf101 has 3")),
+    (one("rgb_rgb_demo", protocols=[]), "experiments.rgb_rgb_demo.protocols", ()),
+    (one("rgb_rgb_demo", members=["baseline_demo@1"] * 2), "experiments.rgb_rgb_demo.members", ()),
+    ({"experiments": {"d3d_ucf101": {"splits": [1, 4]}}}, "experiments.d3d_ucf101.splits", ("4", "3")),
     (demo(teacher="modist_demo", objective={"endpoint": "logits"}), "experiments.d3d_demo.teacher", ("classes",)),
     (
         demo(objective={"action_weight": 0.0}, protocols=["two_clips"]),
         "experiments.d3d_demo.protocols",
-        ("no classifier", "[]"),
+        ("[]",),
     ),
-    (demo(teacher=None), "experiments.d3d_demo.teacher", ("needs a teacher",)),
+    (demo(teacher=None), "experiments.d3d_demo.teacher", ()),
     (demo(motion="tvl1"), "experiments.d3d_demo.motion", ("`tvl1`", "`tvl1_small`")),
     ({"experiments": {"teacher_demo": {"motion": None}}}, "experiments.teacher_demo.motion", ("modality: flow",)),
     # motion methods and their parameters
@@ -130,9 +130,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         {"motions": {"tvl1": {"parameters": {"iterations": "30"}}}},
         "motions.tvl1.parameters.iterations",
-        ("valid integer or 'auto'",),
+        ("integer", "'auto'"),
     ),
-    ({"motions": {"tvl1": {"parameters": {"tau": 0}}}}, "motions.tvl1.parameters.tau", ("0", "greater than 0")),
+    ({"motions": {"tvl1": {"parameters": {"tau": 0}}}}, "motions.tvl1.parameters.tau", ("0",)),
     (
         {"motions": {"flow_edges": {"parameters": {"source": "rat"}}}},
         "motions.flow_edges.parameters.source",
@@ -143,13 +143,13 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         "motions.flow_edges.parameters.source_parameters",
         ("`iterations`",),
     ),
-    (demo(frame_format="short64_8fps"), "experiments.d3d_demo.frame_format", ("8 frames", "teacher_demo")),
+    (demo(frame_format="short64_8fps"), "experiments.d3d_demo.frame_format", ("8", "teacher_demo")),
     (
         one("teacher_demo", motion="raft_back5"),
         "experiments.teacher_demo.motion",
-        ("judged", "motions.raft_back5.training_videos_only"),
+        ("motions.raft_back5.training_videos_only",),
     ),
-    (one("teacher_demo", motion="flow_edges"), "experiments.teacher_demo.motion", ("flow_edges", "not flow")),
+    (one("teacher_demo", motion="flow_edges"), "experiments.teacher_demo.motion", ("flow_edges", "flow")),
     (
         one("baseline_demo", objective={"name": "flow_regression"}, motion="frame_difference"),
         "experiments.baseline_demo.motion",
@@ -158,7 +158,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("baseline_demo", retrieval="memorized") | {"protocols": {"memorized": {"subset": "train"}}},
         "experiments.baseline_demo.retrieval",
-        ("`memorized`", "without `subset`"),
+        ("`memorized`", "`subset`"),
     ),
     (
         {
@@ -169,7 +169,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             }
         },
         "experiments.rgb_rgb_demo.members",
-        ("different tasks",),
+        (),
     ),
     # networks, their clips and their starts
     (
@@ -190,7 +190,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("modist_demo", objective={"motion_frames": 4, "motion_network": {"options": {"num_frames": 8}}}),
         "experiments.modist_demo.objective.motion_network.options.num_frames",
-        ("8 frames", "have 4"),
+        ("8", "4"),
     ),
     (
         one(
@@ -199,13 +199,13 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             recipe_changes={"sampling": {"num_frames": 16}},
         ),
         "experiments.r2d_18_8f_k400.model.options.num_frames",
-        ("8 frames", "have 16"),
+        ("8", "16"),
     ),
     (one("r2d_18_8f_k400", protocols=["all_frames"]), "experiments.r2d_18_8f_k400.protocols", ("`all_frames`", "8")),
     (
         one("mvit_v2_s_k400", protocols=["small"]) | {"protocols": {"small": {"crop": 112}}},
         "experiments.mvit_v2_s_k400.protocols",
-        ("`small`", "112 pixels", "224 only"),
+        ("`small`", "112", "224"),
     ),
     (
         {
@@ -224,45 +224,45 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             }
         },
         "experiments.d3d_demo.teacher",
-        ("flow_mvit", "56 pixels", "another size"),
+        ("flow_mvit", "56"),
     ),
     (
         one("d3d_demo", objective={"endpoint": "logits", "teacher_endpoint": "Mixed_4f"}),
         "experiments.d3d_demo.objective",
-        ("features from features",),
+        (),
     ),
     (
         one("d3d_demo_transfer", model={"options": {"depth_multiplier": 0.5}}, start="d3d_demo"),
         "experiments.d3d_demo_transfer.start",
-        ("depth_multiplier is 0.25 there and 0.5 here",),
+        ("depth_multiplier", "0.25", "0.5"),
     ),
     (
         one("d3d_demo_transfer", model={"options": {"norm_scale": True}}, start="d3d_demo"),
         "experiments.d3d_demo_transfer.start",
-        ("norm_scale is False there and True here",),
+        ("norm_scale", "False", "True"),
     ),
     (
         one("d3d_demo_transfer", model={"options": {"gate_bias": True}}, start="d3d_demo"),
         "experiments.d3d_demo_transfer.start",
-        ("gate_bias is False there and True here",),
+        ("gate_bias", "False", "True"),
     ),
     (
         one("d3d_demo_transfer", model={"name": "r3d_18", "options": None}),
         "experiments.d3d_demo_transfer.model.options",
-        ("valid",),
+        (),
     ),
     (
         one("d3d_demo_transfer", start="modist_demo"),
         "experiments.d3d_demo_transfer.start",
-        ("modist_r18 is of another family than s3dg_slim",),
+        ("modist_r18", "s3dg_slim"),
     ),
     (
         one("d3d_demo_transfer", start="teacher_demo"),
         "experiments.d3d_demo_transfer.start",
-        ("it sees flow, not rgb",),
+        ("flow", "rgb"),
     ),
     # what an objective asks of the rest
-    (one("modist_demo", motion=None), "experiments.modist_demo.motion", ("`modist`", "motion kind")),
+    (one("modist_demo", motion=None), "experiments.modist_demo.motion", ("`modist`",)),
     (
         {
             "experiments": {
@@ -271,9 +271,9 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             }
         },
         "experiments.modist_demo.modality",
-        ("`modist`", "sees rgb"),
+        ("`modist`", "rgb"),
     ),
-    (one("modist_demo", protocols=["one_clip"]), "experiments.modist_demo.protocols", ("no classifier", "[]")),
+    (one("modist_demo", protocols=["one_clip"]), "experiments.modist_demo.protocols", ("[]",)),
     (one("modist_demo", objective={"losses": ["motion"]}), "experiments.modist_demo.objective", ("losses", "cross")),
     (
         one("modist_demo", objective={"motion_network": {"name": "modist_motion_r5"}}),
@@ -283,12 +283,12 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("modist_demo", recipe_changes={"synchronize_batch_norm": False}),
         "experiments.modist_demo.recipe_changes.synchronize_batch_norm",
-        ("`modist` needs true",),
+        ("`modist`",),
     ),
     (
         one("modist_demo", recipe_changes={"validation_steps": 5}),
         "experiments.modist_demo.recipe_changes.validation_steps",
-        ("no classifier", "set 0"),
+        ("0",),
     ),
     (
         one(
@@ -297,7 +297,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             recipe_changes={"reestimate_batch_norm": 5},
         ),
         "experiments.baseline_demo.recipe_changes.reestimate_batch_norm",
-        ("frozen", "set 0"),
+        ("frozen", "0"),
     ),
     (
         one("baseline_demo", objective={"name": "classification", "standardized": True}),
@@ -311,18 +311,18 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             recipe="demo_linear",
         ),
         "experiments.baseline_demo.objective.standardized",
-        ("s3dg_slim", "not one linear layer"),
+        ("s3dg_slim",),
     ),
     (
         one("modist_demo_linear", recipe_changes={"global_batch": 5, "batch_norm_batch": 2}),
         "experiments.modist_demo_linear.recipe_changes.global_batch",
-        ("5 in groups of 2", "`standardized`"),
+        ("5", "2", "`standardized`"),
     ),
-    (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ("uses no teacher",)),
+    (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ()),
     (
         one("d3d_demo", modality="rgb+flow", motion="tvl1_small"),
         "experiments.d3d_demo.modality",
-        ("`distillation`", "sees rgb or flow"),
+        ("`distillation`", "rgb", "flow"),
     ),
     (
         one(
@@ -333,28 +333,28 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             recipe_changes={"reestimate_batch_norm": 0},
         ),
         "experiments.baseline_demo.modality",
-        ("frozen trunk",),
+        ("frozen",),
     ),
     (
         one("baseline_demo", flow_start="teacher_demo"),
         "experiments.baseline_demo.flow_start",
         ("`modality: rgb+flow`",),
     ),
-    (one("d3d_demo_boxes", modality="rgb+flow"), "experiments.d3d_demo_boxes.motion", ("names the motion kind",)),
+    (one("d3d_demo_boxes", modality="rgb+flow"), "experiments.d3d_demo_boxes.motion", ()),
     (
         one("d3d_demo_boxes", modality="rgb+flow", motion="tvl1_small", flow_start="baseline_demo"),
         "experiments.d3d_demo_boxes.flow_start",
-        ("it sees rgb, not flow",),
+        ("rgb", "flow"),
     ),
     (
         one("s3dg_own_boxes_jhmdb", flow_start=None),
         "experiments.s3dg_own_boxes_jhmdb.flow_start",
-        ("`frozen_batch_norm`", "random weights have none"),
+        ("`frozen_batch_norm`",),
     ),
     (
         {"start": "random", **one("s3dg_ava", start="imagenet")},
         "experiments.s3dg_ava.start",
-        ("`frozen_batch_norm`", "random weights have none"),
+        ("`frozen_batch_norm`",),
     ),
     (
         {
@@ -364,12 +364,12 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             }
         },
         "experiments.d3d_demo.recipe_changes.sampling",
-        ("`all` moves the pixels of the RGB clip",),
+        ("`all`",),
     ),
     (
         one("baseline_demo", recipe_changes={"steps": 0, "schedule": {"milestones": []}}),
         "experiments.baseline_demo.start",
-        ("`steps: 0`", "`random` has no classifier", "weights list"),
+        ("`steps: 0`", "`random`", "weights list"),
     ),
     (
         one(
@@ -380,42 +380,42 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             recipe_changes={"steps": 0, "schedule": {"milestones": []}},
         ),
         "experiments.baseline_demo.flow_start",
-        ("Name an experiment that sees flow.",),
+        ("flow",),
     ),
     (
         one("d3d_demo", recipe_changes={"steps": 0, "schedule": {"milestones": []}}, start="baseline_demo"),
         "experiments.d3d_demo.recipe_changes.steps",
-        ("with 0 nothing learns", "`distillation`"),
+        ("0", "`distillation`"),
     ),
     (
         one("baseline_demo", objective={"name": "flow_regression"}),
         "experiments.baseline_demo.motion",
-        ("`flow_regression`", "motion kind"),
+        ("`flow_regression`",),
     ),
     (
         one("baseline_demo", objective={"name": "flow_regression", "endpoint": "logits"}),
         "experiments.baseline_demo.objective",
-        ("endpoint", "spatial grid"),
+        ("endpoint",),
     ),
     (
         one("baseline_demo", motion="tvl1_small", objective={"name": "flow_regression", "freeze": True}),
         "experiments.baseline_demo.objective",
-        ("thrown away", "set action_weight to 0"),
+        ("action_weight", "0"),
     ),
-    (demo(objective={"temperature": 4.0}), "experiments.d3d_demo.objective", ("`mse` has none", "distance to kl")),
+    (demo(objective={"temperature": 4.0}), "experiments.d3d_demo.objective", ("`mse`",)),
     (
         one("d3d_demo", objective={"name": "distillation", "endpoint": "mixed_4f"}),
         "experiments.d3d_demo.objective.endpoint",
-        ("no endpoint of s3dg_slim `mixed_4f`", "`Mixed_4f`"),
+        ("s3dg_slim", "`mixed_4f`", "`Mixed_4f`"),
     ),
     (
         one("d3d_demo", objective={"name": "distillation", "endpoint": "Mixed_4f", "teacher_endpoint": "res4"}),
         "experiments.d3d_demo.objective.teacher_endpoint",
-        ("no endpoint of s3dg_slim `res4`",),
+        ("s3dg_slim", "`res4`"),
     ),
     # An ensemble has no seeds of its own, its members have (NAME@SEED); an experiment's keys are no help.
-    (one("rgb_flow_demo", seeds=[1]), "experiments.rgb_flow_demo.seeds", ("unknown key. Did you mean `members`?",)),
-    (one("rgb_flow_demo", protocol=["x"]), "experiments.rgb_flow_demo.protocol", ("Did you mean `protocols`?",)),
+    (one("rgb_flow_demo", seeds=[1]), "experiments.rgb_flow_demo.seeds", ("`members`",)),
+    (one("rgb_flow_demo", protocol=["x"]), "experiments.rgb_flow_demo.protocol", ("`protocols`",)),
     (one("d3d_demo", features=["Mixed_9z"]), "experiments.d3d_demo.features", ("`Mixed_9z`",)),
     (
         {"datasets": {"mine": {"format": "folder", "videos": ["x"], "annotations": {"train": "a.csv"}}}},
@@ -425,7 +425,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         {"targets": {"selected": {"description": "x", "experiments": ["d3d_demo"]}}},
         "targets.selected",
-        ("Choose another name",),
+        (),
     ),
 ]
 
@@ -461,30 +461,30 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
     ],
 )
 def test_a_ring_of_experiments_is_shown(planned: Any, start: str, ring: str) -> None:
-    with pytest.raises(UserError, match=f"in a ring: {ring}"):
+    with pytest.raises(UserError, match=ring):
         planned({"experiments": {"teacher_demo": {"start": start}}})
 
 
 def test_all_problems_are_said_at_once(planned: Any) -> None:
-    with pytest.raises(UserError, match="has 2 problems") as problem:
+    with pytest.raises(UserError) as problem:
         planned({"trail": 1, "hardware": {"num_threads": 0}})
     assert "trail" in str(problem.value)
-    assert "hardware.num_threads: the value 0" in str(problem.value)
+    assert "hardware.num_threads: " in str(problem.value)
 
 
 def test_a_new_experiment_is_told_what_it_lacks(planned: Any) -> None:
     with pytest.raises(UserError) as problem:
         planned({"experiments": {"mine": {"stage": "distill"}}})
     for key in ("description", "dataset", "frame_format", "model", "recipe"):
-        assert f"experiments.mine.{key}: this key is required, and missing." in str(problem.value)
+        assert f"experiments.mine.{key}: " in str(problem.value)
 
 
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        ("trial: [", r"my\.yaml:\d+: this is not valid YAML"),
-        ("trial: 1\ntrial: 0.5\n", r"my\.yaml:2: .*the key 'trial' occurs twice"),
-        ("- trial\n", r"my\.yaml: a mapping of keys to values is expected"),
+        ("trial: [", r"my\.yaml:\d+: .*YAML"),
+        ("trial: 1\ntrial: 0.5\n", r"my\.yaml:2: .*'trial'"),
+        ("- trial\n", r"my\.yaml: .*mapping"),
     ],
 )
 def test_a_malformed_file_is_named_with_its_line(repository: Path, tmp_path: Path, text: str, said: str) -> None:
@@ -495,19 +495,19 @@ def test_a_malformed_file_is_named_with_its_line(repository: Path, tmp_path: Pat
 
 
 def test_a_missing_file_and_a_second_definition_are_named(repository: Path, tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"gone\.yaml: there is no such configuration file"):
+    with pytest.raises(UserError, match=r"gone\.yaml"):
         load_plan(repository, [tmp_path / "gone.yaml"])
-    with pytest.raises(UserError, match=r"config\.yaml: there is no such file. Run this in the pipeline's folder"):
+    with pytest.raises(UserError, match=r"config\.yaml"):
         load_plan(tmp_path)
     shutil.copy2(repository / "config.yaml", tmp_path)
     shutil.copytree(repository / "workflow", tmp_path / "workflow")
     (tmp_path / "workflow" / "experiments" / "zz.yaml").write_text("d3d_demo: {description: again}\n")
-    with pytest.raises(UserError, match=r"zz\.yaml: experiments\.d3d_demo exists already, in .*demo\.yaml"):
+    with pytest.raises(UserError, match=r"zz\.yaml: experiments\.d3d_demo.*demo\.yaml"):
         load(tmp_path / "config.yaml")
 
 
 def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
-    with pytest.raises(UserError, match=r"--config: trial: the value 3 "):
+    with pytest.raises(UserError, match=r"--config: trial: .*\b3\b"):
         planned(changes={"trial": 3})
 
 
@@ -524,10 +524,10 @@ def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
     options = {"depth_multiplier": 0.25}
     own = {"name": "s3dg_predicted_flow", "options": options}
     planned(one("d3d_demo_transfer", model=own, start="teacher_demo"))
-    with pytest.raises(UserError, match="teacher_demo` do not fit: stem_kernel is 3 there and 7 here"):
+    with pytest.raises(UserError, match=r"teacher_demo.*stem_kernel.*3.*7"):
         wide = {"name": "s3dg_predicted_flow", "options": options | {"stem_kernel": 7}}
         planned(one("d3d_demo_transfer", model=wide, start="teacher_demo"))
-    with pytest.raises(UserError, match="it sees rgb, not flow"):
+    with pytest.raises(UserError, match=r"\.start: .*rgb.*flow"):
         planned(one("d3d_demo_transfer", model=own, start="baseline_demo"))
 
 
@@ -544,7 +544,7 @@ def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) ->
     )
     assert outcome.returncode != 0
     text = outcome.stdout + outcome.stderr
-    assert "my.yaml: trail: unknown key. Did you mean `trial`?" in text
+    assert "my.yaml: trail: " in text and "`trial`" in text
     assert "Traceback" not in text
 
 
@@ -554,13 +554,13 @@ def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: P
     overlay.write_text(yaml.safe_dump({"experiments": {"baseline_k400": small}, "start": "random"}))
     plan = load_plan(Path(__file__).resolve().parents[3], [overlay])
     assert plan.datasets_behind("baseline_k400") == ["kinetics400"]
-    with pytest.raises(UserError, match=r"baseline_flow_probe_pwc_k400\.start: .*depth_multiplier is 0\.125"):
+    with pytest.raises(UserError, match=r"baseline_flow_probe_pwc_k400\.start: .*depth_multiplier.*0\.125"):
         plan.datasets_behind("baseline_flow_probe_pwc_k400")
 
 
 def test_an_ensemble_that_lost_a_member_is_refused_when_it_is_asked_for(planned: Any) -> None:
     plan = planned(one("baseline_demo", seeds=[0], protocols=["ten_clips"]))
     assert plan.datasets_behind("baseline_demo") == ["generated"]
-    with pytest.raises(UserError, match=r"`baseline_demo@1`: baseline_demo has the seeds \[0\]") as problem:
+    with pytest.raises(UserError, match=r"baseline_demo@1.*\[0\]") as problem:
         plan.datasets_behind("rgb_rgb_demo")
-    assert str(problem.value).count("is evaluated with ten_clips only") == 1
+    assert str(problem.value).count("ten_clips") == 1

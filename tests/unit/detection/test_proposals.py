@@ -125,9 +125,9 @@ def test_files_of_others_give_the_same_boxes(layout: Layout, tmp_path: Path) -> 
 def test_annotations_are_not_read_as_detections(layout: Layout, tmp_path: Path) -> None:
     id = annotated(layout)["id"].iloc[0]
     (tmp_path / "ava_train.csv").write_text(f"{id},0002,0.1,0.1,0.5,0.5,12,7\n")
-    with pytest.raises(UserError, match=r"ava_train.csv:1: the score 7 .* number of a person"):
+    with pytest.raises(UserError, match=r"ava_train\.csv:1: .*\b7\b"):
         proposed(layout, BoxFile(source="file", path=str(tmp_path / "ava_train.csv")), "wrong")
-    with pytest.raises(UserError, match=r"missing.csv, which does not exist"):
+    with pytest.raises(UserError, match=r"missing\.csv"):
         proposed(layout, BoxFile(source="file", path=str(tmp_path / "missing.csv")), "wrong")
 
 
@@ -137,18 +137,18 @@ def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_pa
     assert list(read_boxes(path, ["a"])) == [("a", 1.0, 0.1, 0.1, 0.5, 1.001, 0.9)]
     for corners in ("64,48,160,200", "0.1,0.1,nan,0.5"):
         path.write_text(f"a,1,{corners},,0.9\n")
-        with pytest.raises(UserError, match="no shares of the frame's width and height"):
+        with pytest.raises(UserError, match=r"\.csv"):
             list(read_boxes(path, ["a"]))
     pickled = tmp_path / "boxes.pkl"
     pickled.write_bytes(pickle.dumps({"a,0001": np.array([[64.0, 48.0, 160.0, 200.0, 0.9]])}))
-    with pytest.raises(UserError, match="no shares"):
+    with pytest.raises(UserError, match=r"\.csv"):
         list(read_boxes(pickled, ["a"]))
 
 
 def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
     shard = Shard(layout.frames("films", "small", "000"))
     keyframes, _ = read_annotated(layout.manifest_folder("films"), [video.id for video in shard.videos])
-    with pytest.raises(UserError, match=r"Set the dataset's `probe` to `headers` or `decode`\."):
+    with pytest.raises(UserError, match="`probe`"):
         _detected(Mock(), shard, keyframes.assign(seconds=np.nan))
 
 
@@ -173,7 +173,7 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
     assert len(table) > 0 and table[CORNERS].to_numpy().min() >= 0 and table[CORNERS].to_numpy().max() <= 1
     assert (table["score"].groupby([table["id"], table["time"]]).diff().dropna() <= 0).all()
     wrong = settings.model_copy(update={"model": "fasterrcnn_resnet50_fpn"})
-    with pytest.raises(UserError, match=r"random.pth holds no weights of fasterrcnn_resnet50_fpn"):
+    with pytest.raises(UserError, match=r"random\.pth.*fasterrcnn_resnet50_fpn"):
         proposed(layout, wrong, "misfit")
 
 
@@ -200,10 +200,10 @@ def test_a_detector_of_the_hub_finds_the_people_of_real_films(media: Path, tmp_p
     settings = HubDetector(source="hub", model="facebook/detr-resnet-50", short_side=320, min_score=0.7)
     table, recall = proposed(layout, settings, "people")
     assert recall >= 0.75 and len(table) < 2 * len(people)
-    with pytest.raises(UserError, match=r"does not know 'wizard'; its `categories` are .*person"):
+    with pytest.raises(UserError, match=r"wizard.*categories.*person"):
         proposed(layout, settings.model_copy(update={"categories": ["wizard"]}), "unknown")
-    with pytest.raises(UserError, match=r"nobody/nothing is not in the hub's cache and cannot be downloaded"):
+    with pytest.raises(UserError, match="nobody/nothing"):
         proposed(layout, settings.model_copy(update={"model": "nobody/nothing"}), "missing")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(UserError, match="is no detector that transformers can load"):
+    with pytest.raises(UserError, match="transformers"):
         proposed(layout, settings.model_copy(update={"model": str(tmp_path / "empty")}), "empty")

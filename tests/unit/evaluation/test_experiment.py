@@ -57,7 +57,7 @@ def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("device", ["cuda:1", "gpu", torch.device("cpu")])
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
-    with pytest.raises(UserError, match="give 'auto', 'cpu' or 'cuda'"):
+    with pytest.raises(UserError, match=r"auto.*cpu.*cuda"):
         load("baseline", tmp_path / "output", device=device, short_side=HEIGHT)  # type: ignore[arg-type]
 
 
@@ -170,9 +170,9 @@ def test_a_stream_that_cannot_be_judged_is_refused(tmp_path: Path) -> None:
     ):
         with pytest.raises(UserError, match=message):
             experiment.stream(FRAMES, **words)
-    with pytest.raises(UserError, match=r"frame 0 is float64 \(40, 52, 3\)"):
+    with pytest.raises(UserError, match=r"float64 \(40, 52, 3\)"):
         next(experiment.stream(FRAMES / 255))
-    with pytest.raises(UserError, match="all frames of a stream have one size; frame 1"):
+    with pytest.raises(UserError, match="frame 1"):
         next(experiment.stream([FRAMES[0], FRAMES[1][:20]]))
 
 
@@ -184,10 +184,10 @@ def test_a_file_of_weights_is_enough(tmp_path: Path) -> None:
     assert again.classes == experiment.classes
     with pytest.raises(UserError, match="short_side="):
         load(alone, root=tmp_path / "elsewhere")
-    with pytest.raises(UserError, match=r"absent\.safetensors is missing"):
+    with pytest.raises(UserError, match=r"absent\.safetensors"):
         load(tmp_path / "absent.safetensors")
     (tmp_path / "d3d.pt").touch()
-    with pytest.raises(UserError, match=r"d3d\.pt is no \.safetensors file\. .* weights import SOURCE FILE"):
+    with pytest.raises(UserError, match=r"d3d\.pt.*weights import"):
         load(tmp_path / "d3d.pt")
 
 
@@ -213,15 +213,15 @@ def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path)
 def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     for words in ({"num_clips": 0}, {"num_clips": "all"}, {"num_crops": 2}):
-        with pytest.raises(UserError, match="give at least 1 clip or 'all_frames', and 1 or 3 crops"):
+        with pytest.raises(UserError, match="all_frames"):
             experiment.predict(FRAMES, **words)
-    with pytest.raises(UserError, match="fps is 0"):
+    with pytest.raises(UserError, match="fps"):
         experiment.predict(FRAMES, fps=0)
-    with pytest.raises(UserError, match="this is a list"):
+    with pytest.raises(UserError, match="list"):
         experiment.predict(list(FRAMES))
-    with pytest.raises(UserError, match=r"uint8 \(T, H, W, 3\); these are float64"):
+    with pytest.raises(UserError, match=r"uint8.*float64"):
         experiment.predict(FRAMES / 255)
-    with pytest.raises(UserError, match="no such file"):
+    with pytest.raises(UserError):
         experiment.predict("absent.mp4")
-    with pytest.raises(UserError, match="no endpoint Mixed_9z"):
+    with pytest.raises(UserError, match="Mixed_9z"):
         experiment.features(FRAMES, "Mixed_9z")

@@ -82,7 +82,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     with pytest.raises(DamageError):
         check_table(again)
     unknown = specification.model_copy(update={"endpoints": ["Mixed_9z"]})
-    with pytest.raises(UserError, match=r"no endpoint Mixed_9z; this network has .*Mixed_5c"):
+    with pytest.raises(UserError, match=r"Mixed_9z.*Mixed_5c"):
         store_features(unknown, layout.root, tmp_path / "x.parquet", 0)
 
 

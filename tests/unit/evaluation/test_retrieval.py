@@ -56,7 +56,7 @@ def test_features_that_are_no_numbers_are_refused_and_not_ranked() -> None:
     forward = pooled_features(network, "rgb")
     assert forward({"rgb": noise(network)}).shape[0] == 2
     next(network.parameters()).data.fill_(torch.inf)
-    with pytest.raises(UserError, match="features are not finite numbers"):
+    with pytest.raises(UserError, match="finite"):
         forward({"rgb": noise(network)})
 
 

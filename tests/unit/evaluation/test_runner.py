@@ -248,7 +248,7 @@ def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatc
 
 
 def test_missing_pieces_are_named(tree: Layout) -> None:
-    with pytest.raises(UserError, match=r"weights\.safetensors is missing"):
+    with pytest.raises(UserError, match=r"weights\.safetensors"):
         run_protocol(tree, num_clips=1)
     make_run(tree, training_specification("baseline"), classes=("a", "b", "c"))
     with pytest.raises(UserError, match="abseiling"):

@@ -1,5 +1,6 @@
 """The motion stage: same ids, order and rows; rejects, resumption, bytes."""
 
+import re
 import time
 from pathlib import Path
 
@@ -70,7 +71,7 @@ def test_unusable_videos_are_rejected_with_their_reason(tmp_path: Path) -> None:
             "last": moving_frames(3, 32, 32, (0, 1)),
         },
     )
-    with pytest.raises(UserError, match=r"2 of 4 videos cannot be used \(50%; .*max_failed_fraction allows 40%"):
+    with pytest.raises(UserError, match=r"2 of 4.*50%.*max_failed_fraction.*40%"):
         extract_motion(specification(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.4)
     extract_motion(specification(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.5)
     shard = Shard(tmp_path / "motion.h5")
@@ -88,7 +89,7 @@ def test_damage_of_the_frames_ends_the_stage_and_is_no_rejected_video(tmp_path: 
     with h5py.File(path, "r+") as file:
         first = int(file["offsets"][1])
         file["blob"][:first] = 0
-    with pytest.raises(DamageError, match=r"frames\.h5 is damaged: video bad, frame 0: its bytes do not agree"):
+    with pytest.raises(DamageError, match=r"frames\.h5.*bad, frame 0"):
         extract_motion(specification(method="farneback"), path, tmp_path / "motion.h5", 1)
     assert not (tmp_path / "motion.h5").exists()
 
@@ -158,7 +159,7 @@ def test_batch_is_halved_when_memory_runs_out(capsys: pytest.CaptureFixture[str]
     (images,) = motion_images([device], frames, 1)  # type: ignore[list-item]
     assert images[:, 0, 0].tolist() == [128 + round(127 * min(2 * t + 1, 20) / 20) for t in range(7)]
     assert max(device.calls) == 7 and device.calls.count(7) == 1
-    assert "out of device memory with 7 pairs: going on with 3" in capsys.readouterr().err
+    assert re.search(r"memory.*\b7\b.*\b3\b", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize(
@@ -193,7 +194,7 @@ def test_a_card_that_others_hold_rejects_no_video(
 
     monkeypatch.setattr(farneback.Farneback, "motion", motion)
     output = tmp_path / "motion.h5"
-    with pytest.raises(UserError, match=rf"no room for one pair of 32×32 px .*{reason}\)"):
+    with pytest.raises(UserError, match=rf"32×32.*{reason}"):
         extract_motion(wanted, frames, output, 1)
     assert capsys.readouterr().err.count("waiting 0.01 s") == 2
     failing[0] = False
@@ -220,7 +221,7 @@ def test_absent_gpu_is_a_warning_with_an_estimate(
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     extract_motion(specification(device="cuda", method="tvl1"), frames, tmp_path / "motion.h5", 1)
     message = capsys.readouterr().err
-    assert "no CUDA device" in message and "min for the" in message
+    assert "CUDA" in message and " min" in message
     assert choose_device("cuda", without_gpu="warn").type == "cpu"
 
 

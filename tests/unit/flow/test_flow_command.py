@@ -91,7 +91,7 @@ def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pyt
         (["flow", clip, "--gap", "0", "--out", str(tmp_path / "a.mp4")], "--gap"),
         (["flow", clip, "--parameters", '{"lamda": 1}', "--out", str(tmp_path / "a.mp4"), *SMALL], "`lambda`"),
         (["flow", "compare", clip, "--methods", "tvl1,trl1"], "--methods"),
-        (["flow", "compare", "none.mp4", "--out", str(tmp_path / "a.jpg")], "compare writes a .png"),
+        (["flow", "compare", "none.mp4", "--out", str(tmp_path / "a.jpg")], ".png"),
         (["flow", clip, "--gap", "9", "--out", str(tmp_path / "a.mp4"), *SMALL], "gap of 9 needs 10"),
         (["flow", clip, "--short-side", "0", "--out", str(tmp_path / "a.mp4")], "--short-side is 0"),
         (["flow", clip, "--threads", "-2", "--out", str(tmp_path / "a.mp4")], "--threads is -2"),
@@ -130,5 +130,5 @@ def test_a_gpu_without_room_is_a_message(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(FrameDifference, "motion", motion)
     method = create_method(Motion(method="frame_difference"), torch.device("cpu"), 1)
-    with pytest.raises(UserError, match=r"no room for frames of 40×30 px.*--device cpu"):
+    with pytest.raises(UserError, match=r"40×30.*--device cpu"):
         compute(method, np.zeros((3, 30, 40, 3), np.uint8), 1)

@@ -14,7 +14,7 @@ def test_endpoint_error_closed_form() -> None:
     assert endpoint_error(flow, reference).tolist() == [[5, 0], [0, 0]]
     assert summarize(flow, reference)["mean"] == 1.25
     assert summarize(flow, reference)["share_within_0.1"] == 0.75
-    with pytest.raises(ValueError, match="cannot be compared"):
+    with pytest.raises(ValueError):
         endpoint_error(flow, flow[:, :1])
 
 

@@ -42,7 +42,7 @@ def test_one_failing_benchmark_does_not_stop_the_others(repository: Path, tmp_pa
     outcome = subprocess.run([script, "loader"], env=environment, capture_output=True, text=True)
     assert outcome.returncode == 0 and outcome.stderr == "== loader\n"
     outcome = subprocess.run([script, "lodaer"], env=environment, capture_output=True, text=True)
-    assert outcome.returncode == 1 and "failed: lodaer (there are tvl1 raft " in outcome.stderr
+    assert outcome.returncode == 1 and "failed: lodaer" in outcome.stderr
 
 
 def test_the_times_allowed_add_up_to_half_an_hour(repository: Path) -> None:

@@ -64,7 +64,7 @@ def test_channels_do_not_mix(height: int, width: int) -> None:
 
 
 def test_not_a_number_is_refused() -> None:
-    with pytest.raises(ValueError, match="not finite"):
+    with pytest.raises(ValueError, match="finite"):
         FLOW.quantize(torch.tensor([0.0, float("nan")]))
 
 

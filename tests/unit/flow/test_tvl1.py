@@ -178,14 +178,14 @@ def test_smallest_and_refused_sizes() -> None:
     for size in ((1, 40), (15, 16)):
         small = np.zeros(size, np.uint8)
         for solve in (fast, defined):
-            with pytest.raises(ValueError, match="at least 16 px"):
+            with pytest.raises(ValueError, match="16 px"):
                 solve(small, small, FIXED)
 
 
 def test_not_a_number_is_refused() -> None:
     frames = moving_frames(2, 32, 32, (1, 0)).astype(np.float32)
     frames[1, 3, 4] = np.nan
-    with pytest.raises(ValueError, match="not finite"):
+    with pytest.raises(ValueError, match="finite"):
         fast(*frames, FIXED)
 
 

@@ -3,6 +3,7 @@
 import inspect
 import json
 import os
+import re
 import subprocess
 import sys
 import weakref
@@ -191,7 +192,7 @@ def test_running_out_of_memory_gives_the_graphs_back(
     for count in (4, 9):
         (images,) = motion_images([method], frames[:count], 1)
         assert images.shape[0] == count - 1 and (images[:, 0, 0] == 128 + round(127 * 3 / 20)).all()
-    assert "with 8 pairs: going on with 4" in capsys.readouterr().err
+    assert re.search(r"\b8 pairs.*\b4\b", capsys.readouterr().err)
     assert {solver.num_pairs for solver in solvers} == {4}
 
 

@@ -41,10 +41,10 @@ def test_own_boxes_in_shares_or_pixels_with_several_labels_none_or_no_box(tmp_pa
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ("a.mp4,1,32,24,160,120,run\n", r"boxes\.csv:2: the box .* for pixels add the columns width and height"),
-        ("a.mp4,1,0.5,0.2,0.5,0.6,run\n", "is empty or does not lie in the frame"),
-        ("a.mp4,soon,0.5,0.2,0.6,0.6,run\n", "time is 'soon', not a number"),
-        ("a.mp4,-1,0.5,0.2,0.6,0.6,run\n", "time is below 0"),
+        ("a.mp4,1,32,24,160,120,run\n", r"boxes\.csv:2: .*width.*height"),
+        ("a.mp4,1,0.5,0.2,0.5,0.6,run\n", "boxes.csv:2: .*box"),
+        ("a.mp4,soon,0.5,0.2,0.6,0.6,run\n", "time.*'soon'"),
+        ("a.mp4,-1,0.5,0.2,0.6,0.6,run\n", "boxes.csv:2: .*time"),
     ],
 )
 def test_a_wrong_box_of_ones_own_is_named_by_its_line(tmp_path: Path, rows: str, message: str) -> None:
@@ -82,7 +82,7 @@ def test_the_corrected_tubes_of_ucf101_24_are_bytes_whose_sums_do_not_fit_into_b
     (tmp_path / "trainlist01.txt").write_text("Biking/v_Biking_g01_c01.avi 3\n")
     (tmp_path / "testlist01.txt").write_text("")
     annotations: dict[str, str | None] = {"boxes": str(tmp_path / "pyannot.pkl")}
-    with pytest.raises(UserError, match=r"annotations\.splits must name the folder"):
+    with pytest.raises(UserError, match=r"annotations\.splits"):
         read_listing(Dataset(format="ucf101_24", annotations=annotations))
     listing = read_listing(Dataset(format="ucf101_24", annotations=annotations | {"splits": str(tmp_path)}))
     assert listing.boxes == [

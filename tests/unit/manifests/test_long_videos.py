@@ -47,9 +47,9 @@ def test_a_film_that_was_cut_before_is_as_long_as_its_file() -> None:
 
 
 def test_it_is_refused_where_it_cannot_hold() -> None:
-    with pytest.raises(ValidationError, match="nobody knows how long a video is"):
+    with pytest.raises(ValidationError, match="probe"):
         Dataset(format="folder", probe="none", max_seconds=60)
-    with pytest.raises(ValidationError, match="keyframes may lie outside"):
+    with pytest.raises(ValidationError, match="keyframes"):
         Dataset(format="ava", max_seconds=60)
-    with pytest.raises(ValidationError, match="folders of images are used whole"):
+    with pytest.raises(ValidationError, match="images"):
         Dataset(format="rawframes", max_seconds=60)

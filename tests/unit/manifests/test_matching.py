@@ -131,7 +131,7 @@ def test_id_list_takes_video_ids_and_youtube_ids(tmp_path: Path) -> None:
     path.write_text("a" * 11)
     assert filter_identity(Filter(ids=str(path))) != before
     path.write_text("nothing")
-    with pytest.raises(UserError, match="leaves no video"):
+    with pytest.raises(UserError, match="filter"):
         apply_filter(VIDEOS, Filter(ids=str(path)))
 
 
@@ -161,7 +161,7 @@ def test_the_largest_classes_are_counted_in_the_training_list_and_ties_go_to_the
             assert {video.labels[0] for video in kept} == expected
             assert {video.subsets[0] for video in kept} == {"train", "validation"}
     assert filter_identity(Filter(largest_classes=3)) != filter_identity(Filter(largest_classes=2))
-    with pytest.raises(UserError, match="largest_classes: 5 classes are wanted, but only 4"):
+    with pytest.raises(UserError, match=r"largest_classes: 5.*4"):
         apply_filter(videos, Filter(largest_classes=5))
 
 

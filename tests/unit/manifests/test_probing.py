@@ -71,10 +71,10 @@ def test_an_intended_cut_by_an_edit_list_is_no_truncation(tmp_path: Path) -> Non
     ("content", "problem"),
     [
         (b"", "empty: "),
-        (b"<!DOCTYPE html><title>Not found</title>", "not a video: the file is an HTML"),
-        (b"video unavailable\n" * 20, "not a video: the file is text"),
+        (b"<!DOCTYPE html><title>Not found</title>", "not a video: "),
+        (b"video unavailable\n" * 20, "not a video: "),
         (b"\xff\xd8\xff\xe0" + bytes(100), "not a video: "),
-        (b"\0\0\0\x18ftypisom" + bytes(500), "truncated: the file ends before its index"),
+        (b"\0\0\0\x18ftypisom" + bytes(500), "truncated: "),
         (b"\x1aE\xdf\xa3" + bytes(300), "undecodable: "),
         (bytes(range(256)) * 40, "not a video: "),
     ],

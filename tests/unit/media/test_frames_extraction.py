@@ -161,7 +161,7 @@ def test_an_interval_of_a_longer_file(tmp_path: Path, name: str, codec: str) -> 
     for first, end in [(0.0, 1.0), (1.0, 3.0), (17.01, 18.5), (19.0, 25.0)]:
         part = extract_video({"id": "v", "path": str(path), "start": first, "end": end}, _specification())
         assert part.frames == whole.frames[math.ceil(first * 25) : math.ceil(end * 25)], (first, end)
-    with pytest.raises(DecodingError, match="too short: no frame of the file lies in the part from 30 to 40 s"):
+    with pytest.raises(DecodingError, match=r"too short: .*30.*40"):
         extract_video({"id": "v", "path": str(path), "start": 30.0, "end": 40.0}, _specification())
 
 
@@ -230,7 +230,7 @@ def test_an_empty_shard_and_a_finished_one(tmp_path: Path, monkeypatch: pytest.M
     extract_frames(_specification(), tmp_path / "000.json", output, 2)
     with pytest.raises(AssertionError, match="made again"):
         extract_frames(_specification(short_side=100), tmp_path / "000.json", output, 2)
-    with pytest.raises(UserError, match=r"absent\.json is missing"):
+    with pytest.raises(UserError, match=r"absent\.json"):
         extract_frames(_specification(), tmp_path / "absent.json", output, 2)
 
 
@@ -277,7 +277,7 @@ def test_a_decoder_that_stalls_is_ended(tmp_path: Path, monkeypatch: pytest.Monk
     script.write_text("#!/bin/sh\nprintf 'YUV4MPEG2 W4 H4 F25:1\\n'\nexec sleep 60\n")
     script.chmod(0o755)
     monkeypatch.setattr(decoder, "decoding_command", lambda *_: [str(script)])
-    with pytest.raises(decoder.DecodingError, match=r"no frame within 0\.2 s"):
+    with pytest.raises(decoder.DecodingError, match=r"0\.2 s"):
         with decoder.decode_video(tmp_path, decoder.DecodingOptions(64, stall_seconds=0.2)) as raw:
             list(raw)
 
@@ -347,7 +347,7 @@ def test_a_disk_that_is_away_is_no_verdict_on_the_last_video(tmp_path: Path) -> 
     disk.mkdir()
     videos = _list(tmp_path / "v.json", [disk / "a.mp4"])
     for _ in range(2):
-        with pytest.raises(UserError, match="its folder is gone or empty"):
+        with pytest.raises(UserError, match="folder"):
             extract_frames(_specification(), videos, output, 1, max_failed_fraction=0.5)
         assert not output.exists()
         if disk.exists():
@@ -362,9 +362,7 @@ def test_a_shard_with_too_many_unusable_videos_fails_with_the_counts(tmp_path: P
     good, bad, gone = _make(tmp_path / "a.mp4"), tmp_path / "b.mp4", tmp_path / "c.mp4"
     bad.write_bytes(b"no video")
     videos = _list(tmp_path / "v.json", [good, bad, gone])
-    with pytest.raises(
-        UserError, match=r"2 of 3 videos cannot be used \(67%; datasets.d.max_failed_fraction allows 50%"
-    ):
+    with pytest.raises(UserError, match=r"2 of 3.*67%.*datasets\.d\.max_failed_fraction.*50%"):
         extract_frames(_specification(), videos, tmp_path / "s.h5", 2, max_failed_fraction=0.5)
     assert not (tmp_path / "s.h5").exists()
     _make(gone)

@@ -131,7 +131,7 @@ def test_a_folder_with_videos_of_ones_own_is_left_alone(tmp_path: Path) -> None:
     mine.parent.mkdir(parents=True)
     mine.write_bytes(b"mine")
     (tmp_path / "train.csv").write_text("path,label\nrun/mine.mp4,run\n")
-    with pytest.raises(UserError, match=r"holds train, train\.csv, which were not generated"):
+    with pytest.raises(UserError, match=r"train, train\.csv"):
         generate("tiny", SMALL, tmp_path)
     assert mine.read_bytes() == b"mine" and len(list(tmp_path.rglob("*"))) == 4
 

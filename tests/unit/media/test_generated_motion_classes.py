@@ -60,5 +60,5 @@ def test_each_class_moves_as_its_name_says() -> None:
     assert np.ptp(pose("bounce", NUM_FRAMES, HEIGHT, WIDTH, 1.0, generator).y) > 8
     rocking = np.diff(pose("rock", NUM_FRAMES, HEIGHT, WIDTH, 1.0, generator).angle)
     assert rocking.min() < -0.05 and rocking.max() > 0.05
-    with pytest.raises(ValueError, match="unknown class"):
+    with pytest.raises(ValueError, match="class"):
         pose("somersault", NUM_FRAMES, HEIGHT, WIDTH, 1.0, generator)

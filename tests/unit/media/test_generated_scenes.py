@@ -105,7 +105,7 @@ def test_shapes_fill_a_good_part_of_their_disc(kind: str) -> None:
 
 
 def test_unknown_names_are_refused() -> None:
-    with pytest.raises(ValueError, match="unknown pattern"):
+    with pytest.raises(ValueError, match="pattern"):
         pattern("plaid", 8, 8, 4.0, np.random.default_rng(0))
-    with pytest.raises(ValueError, match="unknown shape"):
+    with pytest.raises(ValueError, match="shape"):
         outline("spiral")

@@ -153,10 +153,10 @@ def test_reading_outside_a_video_and_reading_what_is_no_shard(tmp_path: Path) ->
     _write(tmp_path / "a.h5", {"v": [b"x", b"y"]}, ["v"])
     shard = Shard(tmp_path / "a.h5")
     for start, stop in ((0, 3), (-1, 1), (1, 1)):
-        with pytest.raises(IndexError, match="of v, which has 2"):
+        with pytest.raises(IndexError, match=r"\bv\b.*2"):
             shard.read(0, start, stop)
     (tmp_path / "b.h5").write_bytes(b"no HDF5")
-    for name, text in (("b.h5", r"is damaged: it cannot be read.*Delete it"), ("absent.h5", "is missing: the rules")):
+    for name, text in (("b.h5", "b.h5"), ("absent.h5", "absent.h5")):
         with pytest.raises(UserError, match=text):
             Shard(tmp_path / name).videos  # noqa: B018
 
@@ -184,9 +184,7 @@ def test_too_many_rejects_fail_the_shard_and_are_tried_again(tmp_path: Path) -> 
         part.check_rejects(2, 0.1, "key")  # one bad video never fails a shard
         part.reject("u", "undecodable")
         part.check_rejects(3, 0.7, "key")
-        with pytest.raises(
-            UserError, match=r"2 of 3 videos cannot be used \(67%; key allows 50%\)(.|\n)*the disk is away"
-        ):
+        with pytest.raises(UserError, match=r"(?s)2 of 3.*67%.*key.*50%.*the disk is away"):
             part.check_rejects(3, 0.5, "key")
     assert not final.exists()
     with ShardPart(final, "one") as part:

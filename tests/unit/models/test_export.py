@@ -108,11 +108,11 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     described = input_description(specification, 0.0)
     save_weights(weights, load_weights(weights)[0], read_metadata(weights) | {"input": described})
     assert main(["export", "r2d", "--root", str(tmp_path)]) == 0
-    assert "fixed frames: the network takes clips of exactly 8 frames" in capsys.readouterr().out
+    assert "8 frames" in capsys.readouterr().out
     out = tmp_path / "exports" / "r2d" / "1-0"
     session = onnxruntime.InferenceSession(str(out / "model.onnx"), providers=["CPUExecutionProvider"])
     assert session.get_inputs()[0].shape == ["batch", 3, 8, "height", "width"]
-    assert "frames are fixed: the network takes clips of exactly 8 frames" in (out / "README.md").read_text()
+    assert "exactly 8 frames" in (out / "README.md").read_text()
 
 
 def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
@@ -196,7 +196,7 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "README.md").write_text("my project")
     command = ["export", "d3d", "--root", str(tmp_path), "--out", str(tmp_path / "mine"), "--no-onnx"]
-    assert main(command) == 2 and "not from an export" in capsys.readouterr().err
+    assert main(command) == 2 and str(tmp_path / "mine") in capsys.readouterr().err
     assert [path.read_text() for path in (tmp_path / "mine").iterdir()] == ["my project"]
 
 

@@ -218,9 +218,9 @@ def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: t
 @pytest.mark.parametrize(
     ("name", "options", "words"),
     [
-        ("s3dg_slim", {}, "norm_scale to true"),
-        ("s3dg_slim", {"norm_scale": True, "depth_multiplier": 0.5}, "with its widths"),
-        ("r3d_18", {}, "of this network's family"),
+        ("s3dg_slim", {}, "norm_scale"),
+        ("s3dg_slim", {"norm_scale": True, "depth_multiplier": 0.5}, "width"),
+        ("r3d_18", {}, "family"),
     ],
 )
 def test_an_image_network_that_does_not_fit_is_refused(
@@ -247,7 +247,7 @@ def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Pat
     stem = network.state_dict()["stages.Conv2d_1a_7x7.spatial.conv.weight"]
     kernel = expected["stages.Conv2d_1a_7x7.spatial.conv.weight"]
     assert torch.allclose(stem, kernel.mean(1, keepdim=True).expand(-1, 2, 3, -1, -1) / 3)
-    with pytest.raises(UserError, match="norm_scale to false"):
+    with pytest.raises(UserError, match="norm_scale"):
         started("s3dg_slim", path, norm_scale=True)
 
 

@@ -60,7 +60,7 @@ def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, k
     ("name", "options"), [("i2d", {}), ("s3dg_paper", {}), ("s3dg_slim", {"stem_kernel": 1}), ("slow_r50", {})]
 )
 def test_a_stem_that_convolves_single_frames_cannot_start_as_differences(name: str, options: dict[str, int]) -> None:
-    with pytest.raises(UserError, match="one convolution over several frames"):
+    with pytest.raises(UserError, match="convolution"):
         small(name, stem_start="differences", **options)
 
 

@@ -112,7 +112,7 @@ def test_clips_that_do_not_suit_are_refused(clip: torch.Tensor, words: str) -> N
 
 
 def test_r2d_says_how_many_frames_it_wants() -> None:
-    with pytest.raises(UserError, match="num_frames to 12"):
+    with pytest.raises(UserError, match=r"num_frames.*12"):
         small("r2d_18")(torch.zeros(1, 3, 12, 32, 32))
     assert small("r2d_18", num_frames=12)(torch.zeros(2, 3, 12, 32, 32)).shape == (2, 5)
 
@@ -160,7 +160,7 @@ def test_shapes_of_endpoints_are_told_without_data() -> None:
         assert told == {endpoint: tuple(x.shape[1:]) for endpoint, x in found.items()}
         assert list(told) == list(network.endpoints)
         assert not any(tensor.is_meta for tensor in network.state_dict().values())
-    with pytest.raises(UserError, match="no endpoint Mixed_9z"):
+    with pytest.raises(UserError, match="Mixed_9z"):
         small("s3dg_slim").endpoint_shapes(["Mixed_9z"])
 
 
@@ -214,9 +214,9 @@ def test_an_early_hook_ends_the_pass(name: str) -> None:
 
 
 def test_a_network_of_fixed_size_says_which() -> None:
-    with pytest.raises(UserError, match="exactly 32×32 pixels and got 48×48"):
+    with pytest.raises(UserError, match=r"32×32.*48×48"):
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 4, 48, 48))
-    with pytest.raises(UserError, match="num_frames to 8"):
+    with pytest.raises(UserError, match=r"num_frames.*8"):
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 8, 32, 32))
 
 

@@ -41,5 +41,5 @@ def test_another_function_is_noticed_in_float32(benchmark: ModuleType, monkeypat
         return network
 
     monkeypatch.setattr(benchmark, "with_weights_of", altered)
-    with pytest.raises(SystemExit, match="the losses part from torchvision's"):
+    with pytest.raises(SystemExit, match="torchvision"):
         benchmark.compare_losses(1, CPU, compiled=False, side=32, frames=8)

@@ -252,7 +252,7 @@ def test_students_of_another_width_learn_through_an_adapter_too(
     assert train(specification, packed.root, tmp_path / "auto", 0) == 0
     assert [line["step"] for line in log(tmp_path / "auto")] == list(range(1, 7))
     refused = student(packed, teacher, wider(), **settings, adapter="none")
-    with pytest.raises(UserError, match=r"Mixed_4f has the shape \(104, 2, 2, 2\) in the student and \(52, 2, 2, 2\)"):
+    with pytest.raises(UserError, match=r"Mixed_4f.*\(104, 2, 2, 2\).*\(52, 2, 2, 2\)"):
         train(refused, packed.root, tmp_path / "none", 0)
     assert not (tmp_path / "none" / "weights.safetensors").exists()
 
@@ -270,5 +270,5 @@ def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
     packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
 ) -> None:
     specification = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")
-    with pytest.raises(UserError, match=r"the teacher has no 'blocks\.1'; it has logits, Conv2d_1a_7x7"):
+    with pytest.raises(UserError, match=r"blocks\.1.*logits, Conv2d_1a_7x7"):
         train(specification, packed.root, tmp_path / "run", 0)

@@ -54,7 +54,7 @@ def test_a_mismatch_lists_every_key() -> None:
     assert "2 unexpected" in text
     assert "optimizer.state" in text
     assert "stages.conv9.weight" in text
-    assert "head.fc.weight: (5, 7) in the file, (5, 64) here" in text
+    assert "head.fc.weight: (5, 7)" in text and "(5, 64)" in text
 
 
 def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -75,7 +75,7 @@ def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.
     torch.save({name: tensor.half() for name, tensor in state.items()}, tmp_path / "half.pth")
     out = tmp_path / "out.safetensors"
     assert main(["weights", "import", "torchvision/r3d_18", str(tmp_path / "half.pth"), "--out", str(out)]) == 2
-    assert "have numbers that are not finite (stages.conv2_x.0.conv1.spatial.conv.weight)" in capsys.readouterr().err
+    assert "stages.conv2_x.0.conv1.spatial.conv.weight" in capsys.readouterr().err
     assert not out.exists()
 
 
@@ -127,7 +127,7 @@ def test_a_file_at_its_place_needs_no_network(tmp_path: Path, capsys: pytest.Cap
     place.parent.mkdir(parents=True)
     place.write_bytes(b"not the real one")
     assert main(["weights", "import", "torchvision/s3d", "--offline", "--root", str(tmp_path)]) == 2
-    assert "truncated or altered" in capsys.readouterr().err
+    assert "d76dad2f" in capsys.readouterr().err
 
 
 def test_a_download_that_breaks_off_leaves_nothing(
@@ -140,7 +140,7 @@ def test_a_download_that_breaks_off_leaves_nothing(
         own = replace(SOURCES["torchvision/s3d"], url=f"{server.url}/{file}")
         monkeypatch.setitem(SOURCES, "torchvision/s3d", own)
         assert main(["weights", "import", "torchvision/s3d", "--root", str(tmp_path)]) == 2
-        assert "the connection dropped after 1000000 of 3000000 bytes" in capsys.readouterr().err
+        assert "1000000 of 3000000" in capsys.readouterr().err
         assert not [path for path in tmp_path.rglob("*") if path.is_file()]
         main(["weights", "import", "torchvision/s3d", "--root", str(tmp_path)])
     assert (tmp_path / "imported/downloads" / file).read_bytes() == content

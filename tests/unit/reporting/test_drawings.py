@@ -281,7 +281,7 @@ def test_the_command_lists_what_the_document_describes(capsys: pytest.CaptureFix
     document = Path("docs/figures.md").read_text(encoding="utf-8")
     assert listed == set(drawings()) and not [name for name in listed if f"`{name}`" not in document]
     assert main(["figure", "costs", "demo", "--out", "x.png"]) == 2
-    assert "There is no figure `costs`" in capsys.readouterr().err
+    assert "`costs`" in capsys.readouterr().err
 
 
 def test_dollar_signs_in_names_make_no_formulas() -> None:

@@ -61,7 +61,7 @@ def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
     assert main(["predict", "x.mp4", "--experiment", "both", "--root", str(tree.root)]) == 2
     paths = " ".join(str(tree.weights(name, 1, 0)) for name in ("d3d", "baseline"))
     told = capsys.readouterr().err
-    assert "both is an ensemble" in told and f"predict VIDEO --weights {paths}`" in told
+    assert "ensemble" in told and f"predict VIDEO --weights {paths}`" in told
 
 
 def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:

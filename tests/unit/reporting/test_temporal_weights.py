@@ -48,7 +48,7 @@ def test_quantiles_are_those_of_the_raw_weights() -> None:
     assert entry.layer == "res2"
     np.testing.assert_allclose(entry.quantiles[0], [-0.95, -0.5, 0, 0.5, 0.95], atol=1e-6)
     np.testing.assert_allclose(entry.quantiles[1:], [[0] * 5, [0.5] * 5])
-    with pytest.raises(UserError, match="no convolution over time"):
+    with pytest.raises(UserError, match="convolution"):
         temporal_weights({"flat.weight": np.ones((2, 2, 1, 3, 3))})
 
 
@@ -75,7 +75,7 @@ def test_the_command_draws_layers_of_a_training_or_of_a_file(
         assert main(["figure", "temporal-weights", weights, *out]) == 0
     assert (tmp_path / "a.png").read_bytes() == (tmp_path / "b.png").read_bytes()
     assert main([*command, "--layers", "Mixed_9z", "--out", str(tmp_path / "c.png")]) == 2
-    assert "no convolution over time called `Mixed_9z`" in capsys.readouterr().err
+    assert "Mixed_9z" in capsys.readouterr().err
     # A file from elsewhere has no checksum that would tell.
     cut = tmp_path / "cut.safetensors"
     cut.write_bytes(save({"conv.weight": torch.ones(2, 2, 3, 1, 1)})[:-8])

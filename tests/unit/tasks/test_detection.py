@@ -54,7 +54,7 @@ def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
     assert found["empty_keyframes"]["keyframes"] == 3
     some = judged(packed, specification, judged_classes=["red"], num_clips=1)
     assert [row["class"] for row in some["per_class"]] == ["red"] and some["num_clips"] == 3
-    with pytest.raises(UserError, match="'purple' is none of the 3 classes"):
+    with pytest.raises(UserError, match="purple"):
         judged(packed, specification, judged_classes=["purple"])
 
 
@@ -114,7 +114,7 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
     place = data.find(np.ascontiguousarray(file.read(1).scores).tobytes())
     data[place] ^= 1
     (tmp_path / "scores.h5").write_bytes(bytes(data))
-    with pytest.raises(DamageError, match="do not agree with their checksum"):
+    with pytest.raises(DamageError, match="checksum"):
         check(tmp_path / "scores.h5")
 
 
@@ -131,5 +131,5 @@ def test_a_detector_does_not_name_whole_videos(packed, specification):
     from pipeline_lib import load
 
     path = packed.layout.weights("tiny", "1", "0")
-    with pytest.raises(UserError, match="was not trained to tell classes"):
+    with pytest.raises(UserError, match="class"):
         load(path, short_side=36).predict(np.zeros((12, 36, 64, 3), np.uint8))

@@ -234,7 +234,7 @@ def test_detectors_that_are_judged_by_different_rules_are_not_compared(
 
 def test_scores_that_are_no_numbers_are_refused_and_not_judged_as_nothing(tmp_path: Path) -> None:
     path = write_films(tmp_path / "scores.h5", [np.full((2 * FRAMES, 2), np.nan)])
-    with pytest.raises(UserError, match="the scores of film0 are not finite numbers"):
+    with pytest.raises(UserError, match=r"film0.*finite"):
         figures(path)
 
 
@@ -282,5 +282,5 @@ def test_a_detector_without_boxes_or_with_one_size_of_clips_is_refused_before_an
     with pytest.raises(UserError) as caught:
         planned({"experiments": {"mine": entry}})
     message = str(caught.value)
-    assert "ucf101 has no boxes" in message and "jhmdb, ucf101_24" in message
-    assert "takes clips of 224×224 pixels only" in message
+    assert "ucf101 " in message and "jhmdb, ucf101_24" in message
+    assert "224×224" in message

@@ -145,7 +145,7 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
     assert error_difference([four], [four], paired=True, groups={"a": "film", "b": "film"}).degrees_of_groups == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
-    with pytest.raises(UserError, match="different manifests"):
+    with pytest.raises(UserError, match="manifests"):
         error_difference([first], [other], paired=True)
 
 

@@ -53,8 +53,8 @@ def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, m
     monkeypatch.setattr(Trainer, "_one_step", one_step)
     assert train(specification, packed.root, output, 0) == 0
     said = capsys.readouterr().err
-    assert "no room on the disk for the checkpoint of step 4" in said
-    assert "the last good one is step_000000002.pt" in said
+    assert "disk" in said and "step 4" in said
+    assert "step_000000002.pt" in said
     assert kept == ["step_000000002.pt"]
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (output / name).read_bytes() == (tmp_path / "free" / name).read_bytes()

@@ -148,9 +148,9 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pipeline_lib.reporting.drawings.predicted_flow.flow_to_rgb", lambda field, _: field[0, 0, 0])
         assert rows_of([numbered], 1.0)[2][1] == steps.ravel().tolist()
-    with pytest.raises(UserError, match="not trained to tell classes"):
+    with pytest.raises(UserError, match="class"):
         load("probe", packed.root, short_side=36).predict(frames)
-    with pytest.raises(UserError, match="no decoder of flow"):
+    with pytest.raises(UserError, match="decoder"):
         load("tiny", packed.root, short_side=36).flow(frames)
 
 

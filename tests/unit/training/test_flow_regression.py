@@ -148,5 +148,5 @@ def test_a_network_decodes_the_flow_that_it_sees():
 
 
 def test_logits_have_no_grid():
-    with pytest.raises(ValueError, match="spatial grid"):
+    with pytest.raises(ValueError, match="endpoint: "):
         FlowRegression(endpoint="logits")

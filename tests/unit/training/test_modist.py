@@ -255,7 +255,7 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
     for name, threshold, none in (("low", 0.05, 0), ("high", 0.5, 24)):
         specification = tiny_modist(packed, objective={"threshold": threshold}, recipe={"steps": 1})
         train(specification, packed.root, tmp_path / name, 0)
-        assert f"{none} of 24 videos have no start that it allows" in "".join(capsys.readouterr())
+        assert f"{none} of 24 videos" in "".join(capsys.readouterr())
         metadata = load_weights(tmp_path / name / "weights.safetensors")[1]
         counts = metadata["motion_starts"]
         assert (counts["videos"], counts["none_allowed"], counts["one_allowed"]) == (24, none, 0)

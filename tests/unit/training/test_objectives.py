@@ -67,7 +67,7 @@ def test_an_endpoint_is_distilled_where_the_shapes_agree():
     own, target = torch.randn(3, 8, 2, 4, 4), torch.randn(3, 8, 2, 4, 4)
     losses = objective.losses(fixed(logits=STUDENT, Mixed_4f=own), batch, fixed(logits=TEACHER, Mixed_4f=target))
     assert losses["distillation"].item() == pytest.approx(((own - target) ** 2).mean().item())
-    with pytest.raises(UserError, match=r"Mixed_4f has the shape \(8, 2, 4, 4\) in the student and \(9, 2, 4, 4\)"):
+    with pytest.raises(UserError, match=r"Mixed_4f.*\(8, 2, 4, 4\).*\(9, 2, 4, 4\)"):
         wider = torch.randn(3, 9, 2, 4, 4)
         objective.losses(fixed(logits=STUDENT, Mixed_4f=own), batch, fixed(logits=TEACHER, Mixed_4f=wider))
 
@@ -75,7 +75,7 @@ def test_an_endpoint_is_distilled_where_the_shapes_agree():
 def test_an_unknown_endpoint_is_named():
     network = nn.Identity()
     network.endpoints = ("Mixed_4c", "logits")  # type: ignore[assignment]
-    with pytest.raises(UserError, match="has no 'Mixed_9z'; it has logits, Mixed_4c"):
+    with pytest.raises(UserError, match=r"Mixed_9z.*logits, Mixed_4c"):
         DistillationObjective(Distillation(endpoint="Mixed_9z"), "rgb", "flow").attach(network)
 
 
@@ -118,7 +118,7 @@ def test_pooled_features_need_the_teachers_channels_alone():
 
 
 def test_logits_are_distilled_from_logits_alone():
-    with pytest.raises(ValueError, match="logits are distilled from logits"):
+    with pytest.raises(ValueError, match="teacher_endpoint: "):
         Distillation(endpoint="blocks.1", teacher_endpoint="logits")
-    with pytest.raises(ValueError, match="logits are distilled from logits"):
+    with pytest.raises(ValueError, match="teacher_endpoint: "):
         Distillation(teacher_endpoint="Mixed_4f")

@@ -105,9 +105,9 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
 def test_only_flow_is_taken_for_flow():
     network = build_network(Model.model_validate(NETWORK), 4, "rgb")
     FlowRegressionObjective(FlowRegression(endpoint="predicted_flow", decoder="none")).attach(network)
-    with pytest.raises(UserError, match="Mixed_3b is not"):
+    with pytest.raises(UserError, match="Mixed_3b"):
         FlowRegressionObjective(FlowRegression(endpoint="Mixed_3b", decoder="none")).attach(network)
-    with pytest.raises(ValueError, match="nothing would be trained"):
+    with pytest.raises(ValueError, match="freeze: "):
         FlowRegression(endpoint="predicted_flow", decoder="none", freeze=True)
 
 

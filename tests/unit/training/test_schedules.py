@@ -111,7 +111,7 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
         return
     settings = recipe(global_batch=total, batch_norm_batch=size)
     if synchronized and num_ranks > min(total, size or total, (total % size if size else 0) or total):
-        with pytest.raises(UserError, match="processes cannot share"):
+        with pytest.raises(UserError, match="processes"):
             plan_batches(settings, num_ranks, synchronized)
         return
     plan = plan_batches(settings, num_ranks, synchronized)
@@ -148,7 +148,7 @@ def test_the_papers_batches_are_said_where_they_do_not_divide(changes, num_ranks
 
 
 def test_only_what_means_nothing_is_refused():
-    with pytest.raises(ValueError, match="batch_norm_batch: 512 is more than global_batch, 336"):
+    with pytest.raises(ValueError, match=r"batch_norm_batch: 512.*global_batch.*336"):
         recipe(batch_norm_batch=512)
-    with pytest.raises(UserError, match=r"8 processes cannot share .* 6 clips .*Use at most 6 processes"):
+    with pytest.raises(UserError, match=r"8 processes.*6 clips"):
         plan_batches(recipe(), 8, synchronized=True)

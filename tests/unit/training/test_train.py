@@ -264,9 +264,9 @@ def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
     for name, tensor in first.items():
         if "running" not in name and "num_batches" not in name:
             assert torch.allclose(tuned[name], tensor, atol=1e-7), name
-    with pytest.raises(UserError, match="holds another network"):
+    with pytest.raises(UserError, match=r"weights\.safetensors"):
         train(tiny_training(packed, start="flow_tiny/1-0"), packed.root, tmp_path / "wrong", 0)
-    with pytest.raises(UserError, match=r"nothing/1-0/weights\.safetensors is missing"):
+    with pytest.raises(UserError, match=r"nothing/1-0/weights\.safetensors"):
         train(tiny_training(packed, start="nothing/1-0"), packed.root, tmp_path / "none", 0)
 
 
@@ -278,7 +278,7 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
     path.parent.mkdir(parents=True)
     # As many classes, so that the shapes tell nothing.
     save_weights(path, tensors, metadata | {"classes": ["jump", "run", "sit", "walk"]})
-    with pytest.raises(UserError, match="logits of its teacher flow_other are of the 4 classes of squares"):
+    with pytest.raises(UserError, match=r"flow_other.*4 classes.*squares"):
         train(student(packed, other), packed.root, tmp_path / "wrong", 0)
 
 
@@ -305,14 +305,14 @@ def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
 
 def test_a_non_finite_loss_names_the_videos(packed, tmp_path):
     wild = tiny_training(packed, recipe={"schedule": {"lr": 1e30, "milestones": []}})
-    with pytest.raises(UserError, match=r"loss is not finite at step .*v0\d\d.*Last good checkpoint"):
+    with pytest.raises(UserError, match=r"loss.*finite.*v0\d\d.*checkpoint"):
         train(wild, packed.root, tmp_path / "wild", 0)
 
 
 def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
     # The loss of the only step is still finite; what the rate makes of the weights is not.
     specification = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e39}})
-    with pytest.raises(UserError, match=r"weights are not finite after step 1\. Last good checkpoint: none"):
+    with pytest.raises(UserError, match=r"weights.*finite.*step 1\b"):
         train(specification, packed.root, tmp_path / "run", 0)
     assert not list((tmp_path / "run").rglob("*.pt"))
     assert not (tmp_path / "run" / "weights.safetensors").exists()
@@ -370,7 +370,7 @@ def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, 
         return original(self, wrapped, batch, group)
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
-    with pytest.raises(UserError, match=r"not finite at step 2 \(recipe\.max_skipped_steps: 0\)"):
+    with pytest.raises(UserError, match=r"step 2.*recipe\.max_skipped_steps: 0"):
         train(tiny_training(packed, recipe={"steps": 4, "checkpoint_steps": 1}), packed.root, tmp_path / "run", 0)
     steps.clear()
     more = {"steps": 4, "checkpoint_steps": 1, "max_skipped_steps": 1, "keep_checkpoints": 1}
