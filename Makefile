@@ -6,6 +6,8 @@ CORES ?= all
 PROCESSES ?= 3
 BIN := .venv/bin
 STAMP := .venv/.installed
+# A crashed worker ends the run, because xdist can wait forever for its replacement.
+PYTEST = PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
 
 $(STAMP): constraints.txt pyproject.toml
 	@# pip comes last: without it .venv is left from an attempt that failed (Debian without python3-venv).
@@ -48,12 +50,16 @@ check: lint ## lint, and the documents' code blocks
 	$(BIN)/python -m pytest --quiet tests/unit/configuration/test_document_blocks.py
 
 .PHONY: pytest
-pytest: $(STAMP) ## every test but the soak tests, in PROCESSES processes (3)
-	@# A process that crashed ends the run: xdist can wait for ever for the one that it starts in its place.
-	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --numprocesses $(PROCESSES) --dist loadscope --max-worker-restart 0
+pytest: $(STAMP) ## the fast tests, in PROCESSES processes (3)
+	@$(PYTEST) -m "not slow and not soak"
 
 .PHONY: test
-test: lint pytest ## lint, then every test but the soak tests
+test: lint pytest ## lint and the fast tests, as CI runs them; at most 12 minutes on 2 cores
+
+.PHONY: test-all
+test-all: lint ## lint and all tests but the soak tests; for the SLURM tests, run tests/slurm/start.sh first
+	@sinfo > /dev/null 2>&1 || echo "The SLURM tests will be skipped. To run them, start SLURM as root: tests/slurm/start.sh" >&2
+	@$(PYTEST) -m "not soak"
 
 .PHONY: soak
 soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); hours
