@@ -1,0 +1,413 @@
+"""Check that no stage changes its output without a new version in ``pipeline_lib/stages.lock``.
+
+Finished results are reused as long as a stage's version is unchanged. After an intended change, bump the version and
+run ``UPDATE_GOLDEN=1 pytest tests/unit/test_golden_outputs.py``.
+
+One record serves all CPUs, so nothing here may amplify rounding errors: losses and gradients are taken at fixed
+weights, and optimizer updates at fixed gradients. No stage reads another stage's output, so a change to one stage never
+forces a version bump of the next.
+"""
+
+import json
+import os
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import av
+import h5py
+import numpy as np
+import pytest
+import simplejpeg
+import torch
+from packed_boxes import make_packed_boxes, tiny_detector
+from packed_set import (
+    MODIST_COLORS,
+    PackedSet,
+    make_packed_set,
+    measure_strengths,
+    tiny_modist,
+    tiny_teacher,
+    tiny_training,
+)
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+import pipeline_lib
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.clips.colors import change_colors, draw_colors
+from pipeline_lib.configuration.data import Dataset, FrameFormat, Generated, Motion
+from pipeline_lib.configuration.experiments import Protocol
+from pipeline_lib.configuration.specification import (
+    EvaluationSpecification,
+    FramesSpecification,
+    ManifestSpecification,
+    MotionSpecification,
+    TrainingSpecification,
+)
+from pipeline_lib.configuration.training import Colors
+from pipeline_lib.evaluation.runner import evaluate
+from pipeline_lib.flow.motion_stage import extract_motion
+from pipeline_lib.generation.stage import generate
+from pipeline_lib.generation.videos import draw_scene, render
+from pipeline_lib.manifests.build import build_manifest
+from pipeline_lib.media.ffmpeg import ffmpeg_executable
+from pipeline_lib.media.frames_stage import extract_frames
+from pipeline_lib.media.shards import Shard, ShardPart
+from pipeline_lib.training.run import train
+from pipeline_lib.training.weights import load_weights, save_weights
+
+GOLDEN = Path(__file__).parents[1] / "golden" / "stage_outputs.json"
+LOCK = Path(pipeline_lib.__file__).with_name("stages.lock")
+
+Output = dict[str, Any]
+
+
+def stage_version(stage: str) -> int:
+    """Sum the stage's own version and those of all modules (dotted keys)."""
+    versions = json.loads(LOCK.read_text())["versions"]
+    return versions[stage] + sum(version for key, version in versions.items() if "." in key)
+
+
+def sketch(arrays: Iterable[Any]) -> list[float]:
+    """Return the L2 norm and four Gaussian projections, each of which moves about as far as the values do."""
+    values = np.concatenate([np.asarray(array, np.float64).ravel() for array in arrays])
+    # Unlike Generator, RandomState keeps its stream across NumPy versions.
+    random = np.random.RandomState(0)
+    projections = [values @ random.standard_normal(values.size) for _ in range(4)]
+    return [float(f"{value:.7g}") for value in (np.linalg.norm(values), *projections)]
+
+
+def differing_keys(output: Output, recorded: Output, tolerances: dict[str, float]) -> list[str]:
+    """List the keys that differ. Tolerances go by a key's first word and are relative to its largest value."""
+
+    def matches(key: str) -> bool:
+        tolerance = tolerances.get(key.split()[0])
+        if tolerance is None:
+            return output[key] == recorded[key]
+        return output[key] == pytest.approx(recorded[key], abs=tolerance * np.abs(recorded[key]).max())
+
+    return sorted(output.keys() ^ recorded.keys()) + [key for key in output if key in recorded and not matches(key)]
+
+
+def check_golden(stage: str, case: str, output: Output, path: Path = GOLDEN, **tolerances: float) -> None:
+    """Compare an output with its record, or update the record if UPDATE_GOLDEN is set and the version allows it."""
+    name, version, output = f"{stage}/{case}", stage_version(stage), json.loads(json.dumps(output))
+    records = json.loads(path.read_text()) if path.exists() else {}
+    record = records.get(name)
+    changed = differing_keys(output, record["output"], tolerances) if record else []
+    if record and version <= record["version"]:
+        details = "".join(f"\n  {key}: {record['output'].get(key)} -> {output.get(key)}" for key in changed)
+        assert not changed, (
+            f"The output of {name} changed, so finished results would be reused wrongly. If the change is intended, "
+            f"bump the version in stages.lock, then UPDATE_GOLDEN=1 pytest {__file__}{details}"
+        )
+        if version == record["version"]:
+            return
+    # A record left at an old version could later be overwritten without a bump.
+    assert os.environ.get("UPDATE_GOLDEN"), (
+        f"{name} has no record at version {version}: UPDATE_GOLDEN=1 pytest {__file__}"
+    )
+    records[name] = {"version": version, "output": record["output"] if record and not changed else output}
+    lines = [f"{json.dumps(key)}: {json.dumps(records[key])}" for key in sorted(records)]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def test_a_record_changes_only_with_the_version(tmp_path, monkeypatch):
+    def check(loss: float, version: int, update: str) -> None:
+        monkeypatch.setitem(globals(), "stage_version", lambda stage: version)
+        monkeypatch.setenv("UPDATE_GOLDEN", update)
+        check_golden("train", "case", {"loss": [loss]}, tmp_path / "golden.json", loss=1e-3)
+
+    check(1.0, version=1, update="1")
+    check(1.0005, version=1, update="")
+    for update in ("", "1"):
+        with pytest.raises(AssertionError, match=r"stages\.lock"):
+            check(1.01, version=1, update=update)
+    with pytest.raises(AssertionError, match="UPDATE_GOLDEN"):
+        check(1.0, version=2, update="")
+    check(1.01, version=2, update="1")
+    check(1.01, version=2, update="")
+
+
+# train
+
+RESNET = {"name": "r2plus1d_18", "options": {"width": 8}}
+# With seeded weights, the gates of S3D-G would shrink the signal until the output no longer depends on the input.
+UNGATED = {"name": "s3d_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 4}}
+OBJECTIVES: dict[str, dict[str, Any]] = {
+    "classification": {"name": "classification"},
+    "classification_r2plus1d": {"name": "classification", "label_smoothing": 0.1},
+    "distillation_logits": {"name": "distillation"},
+    "distillation_mixed_4f": {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0},
+    "distillation_kl": {"name": "distillation", "distance": "kl", "temperature": 2.0},
+    "distillation_pooled": {"name": "distillation", "endpoint": "Mixed_5c", "pooled": True, "weight": 50.0},
+    "without_action_loss": {"name": "distillation", "action_weight": 0.0},
+    "flow_regression": {"name": "flow_regression", "unit": "bound", "decoder_width": 0.25},
+    "modist": {"name": "modist"},
+    "detection": {"name": "detection"},
+}
+UPDATES: dict[str, dict[str, Any]] = {
+    "sgd": {"optimizer": {"weight_decay": 0.1}, "schedule": {"lr": 0.1, "milestones": [2]}},
+    "nesterov_ema": {"optimizer": {"nesterov": True, "weight_decay": 0.1, "weight_decay_norm": 0.0}, "ema_decay": 0.5},
+    "adamw_cosine": {
+        "optimizer": {"name": "adamw", "weight_decay": 0.1},
+        "schedule": {"name": "cosine", "lr": 0.01, "milestones": [], "warmup_steps": 2},
+        "reestimate_batch_norm": 2,
+    },
+}
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+@contextmanager
+def fixed_weights() -> Iterator[list[list[float]]]:
+    """Sketch each step's gradients and drop them, so that the optimizer changes no weight."""
+    gradients = []
+
+    def record_and_drop(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        gradients.append(sketch(weight.grad for weight in parameters_of(optimizer) if weight.grad is not None))
+        optimizer.zero_grad(set_to_none=True)
+
+    with register_optimizer_step_pre_hook(record_and_drop):
+        yield gradients
+
+
+@contextmanager
+def fixed_gradients() -> Iterator[list[list[float]]]:
+    """Replace each step's gradients with seeded noise and sketch the optimizer's update."""
+    updates, before, random = [], [], np.random.RandomState(1)
+
+    def replace(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        before[:] = [weight.detach().clone() for weight in parameters_of(optimizer)]
+        for weight in parameters_of(optimizer):
+            weight.grad.copy_(torch.from_numpy(random.normal(0, 0.1, weight.shape)))
+
+    def record(optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        updates.append(sketch(new.detach() - old for new, old in zip(parameters_of(optimizer), before, strict=True)))
+
+    with register_optimizer_step_pre_hook(replace), register_optimizer_step_post_hook(record):
+        yield updates
+
+
+def make_seeded_run(spec: TrainingSpecification, packed: PackedSet) -> None:
+    """Write a finished run whose weights are seeded noise, independent of the trainer and of the initialization."""
+    path = packed.layout.weights(spec.experiment, spec.split, spec.seed)
+    train(spec, packed.root, path.parent, 0)
+    state, metadata = load_weights(path)
+    random = np.random.RandomState(2)
+    for name, tensor in sorted(state.items()):
+        if name.endswith("weight") and tensor.ndim > 1:
+            tensor.copy_(torch.from_numpy(random.normal(0, (2 / tensor[0].numel()) ** 0.5, tensor.shape)))
+        elif name.endswith(("weight", "running_var")):
+            tensor.copy_(torch.from_numpy(random.uniform(0.5, 1.0, tensor.shape)))
+        elif name.endswith(("bias", "running_mean")):
+            tensor.copy_(torch.from_numpy(random.normal(0, 0.02, tensor.shape)))
+    save_weights(path, state, metadata)
+
+
+@pytest.fixture(scope="module")
+def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
+    packed = make_packed_set(tmp_path_factory.mktemp("golden"), num_train=8, num_validation=4, lengths=(12, 15))
+    measure_strengths(packed)
+    return packed
+
+
+@pytest.fixture(scope="module")
+def boxes(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
+    return make_packed_boxes(tmp_path_factory.mktemp("golden_boxes"), num_train=4, num_validation=2)
+
+
+@pytest.fixture(scope="module")
+def teacher(packed: PackedSet) -> TrainingSpecification:
+    spec = tiny_teacher(packed, model=UNGATED, recipe={"steps": 1})
+    make_seeded_run(spec, packed)
+    return spec
+
+
+@pytest.mark.parametrize("case", OBJECTIVES)
+def test_losses_and_gradients_at_fixed_weights(case, packed, boxes, teacher, tmp_path):
+    objective = OBJECTIVES[case]
+    # MoDist's first loss is zero, because its memory bank is empty.
+    changes = {"objective": objective, "recipe": {"steps": 3 if case == "modist" else 2}, "motion": "exact"}
+    if objective["name"] == "distillation":
+        changes["teacher"] = teacher
+    if case == "modist":
+        # Color jitter truncates to uint8, which turns a rounding error into a gray level. It has its own record.
+        changes["recipe"]["sampling"] = {"num_frames": 4, "stride": 2, "crop": 32, "short_side": [36, 40]}
+    if case == "classification_r2plus1d":
+        changes["model"] = RESNET
+    data = boxes if case == "detection" else packed
+    spec = {"modist": tiny_modist, "detection": tiny_detector}.get(case, tiny_training)(data, **changes)
+    with fixed_weights() as gradients:
+        train(spec, data.root, tmp_path, 0)
+    output = {"loss": [json.loads(line)["total"] for line in (tmp_path / "metrics.jsonl").read_text().splitlines()]}
+    output |= {f"gradients {step}": values for step, values in enumerate(gradients)}
+    check_golden("train", case, output, loss=1e-4, gradients=5e-3)
+
+
+@pytest.mark.parametrize("case", UPDATES)
+def test_optimizer_updates_at_fixed_gradients(case, packed, tmp_path):
+    with fixed_gradients() as updates:
+        train(tiny_training(packed, model=RESNET, recipe={"steps": 4, **UPDATES[case]}), packed.root, tmp_path, 0)
+    state, _ = load_weights(tmp_path / "weights.safetensors")
+    output = {f"update {step}": values for step, values in enumerate(updates)}
+    for suffix in ("weight", "bias", "running_mean", "running_var"):
+        output[f"saved {suffix}"] = sketch(state[name] for name in sorted(state) if name.endswith(suffix))
+    check_golden("train", case, output, update=1e-4, saved=1e-4)
+
+
+def test_color_jitter():
+    random = np.random.default_rng(0)
+    colors = torch.tensor([draw_colors(random, Colors(**MODIST_COLORS)) for _ in range(16)])
+    clips = torch.from_numpy(moving_waves(32, 16, 16)).reshape(16, 2, 16, 16, 3)
+    change = change_colors(clips, colors).double() - clips
+    check_golden("train", "color_jitter", {"change": sketch([change])}, change=0.02)
+
+
+# evaluate
+
+PROTOCOLS = {
+    "three_crops": Protocol(num_clips=2, num_crops=3),
+    "all_frames_flow": Protocol(num_clips="all_frames", reverse=True),
+    "detection": Protocol(num_clips="all_frames"),
+}
+
+
+@pytest.mark.parametrize("case", PROTOCOLS)
+def test_evaluate(case, packed, boxes, teacher, tmp_path):
+    data, task = (boxes, "detection") if case == "detection" else (packed, "classification")
+    training = teacher
+    if case != "all_frames_flow":
+        recipe = {"steps": 1}
+        training = (
+            tiny_detector(data, recipe=recipe) if data is boxes else tiny_training(data, model=RESNET, recipe=recipe)
+        )
+        make_seeded_run(training, data)
+    spec = EvaluationSpecification(task=task, training=training, protocol_name=case, protocol=PROTOCOLS[case])
+    metrics = evaluate(spec, data.root, tmp_path, 0)["metrics"]
+    output = {f"metric {name}": [value] for name, value in metrics.items() if isinstance(value, float)}
+    with h5py.File(tmp_path / "scores.h5") as file:
+        scores = file["boxes/scores" if case == "detection" else "clips/logits"][:]
+    # Most of a score is the same for all clips, which would hide a change of the input.
+    output |= {"scores": sketch([scores]), "centered": sketch([scores - scores.mean(axis=0)])}
+    check_golden("evaluate", case, output, metric=1e-4, scores=1e-4, centered=1e-3)
+
+
+# generate
+
+
+@pytest.mark.parametrize(("family", "num_objects"), [("directions", 1), ("trajectories", 1), ("motions", 2)])
+def test_generate(family, num_objects, tmp_path):
+    config = Generated(family=family, num_objects=num_objects, num_train=2, num_validation=1, num_frames=6, seed=1)
+    generate("golden", config, tmp_path / "videos")
+    output = {path.name: path.read_text().splitlines() for path in sorted((tmp_path / "videos").glob("*.csv"))}
+    for path in sorted(tmp_path.rglob("*.mp4")):
+        with av.open(str(path)) as container:
+            frames = np.stack([frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)])
+        # The codec's noise depends on the CPU, so only the rendered frames below get a tight tolerance.
+        pooled = torch.nn.functional.avg_pool2d(torch.from_numpy(frames).permute(0, 3, 1, 2).double(), 8)
+        name = path.relative_to(tmp_path)
+        output |= {f"shape {name}": frames.shape, f"pixels {name}": sketch([pooled - pooled.mean()])}
+    rendered = render(draw_scene(config, "train", 0))
+    output["rendered"] = sketch([rendered - rendered.mean()])
+    check_golden("generate", family, output, pixels=0.25, rendered=0.02)
+
+
+# manifest, extract_frames
+
+
+def moving_waves(num_frames: int, height: int, width: int) -> np.ndarray:
+    """Render uint8 RGB frames (T, H, W, 3) of a texture that moves 1.5 px right and 0.5 px up per frame."""
+    t, y, x, channel = np.ogrid[:num_frames, :height, :width, :3]
+    x, y = x - 1.5 * t, y + 0.5 * t
+    waves = np.sin(x / 3 + channel) * np.cos(y / 4) + np.sin((x + 2 * y) / 7 - channel) + 0.3 * np.sin(x - 0.8 * y)
+    return np.round(128 + 50 * waves).astype(np.uint8)
+
+
+@pytest.fixture(scope="module")
+def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Write two lossless videos, an unreadable one, and a list that also names a missing one."""
+    folder = tmp_path_factory.mktemp("golden_videos")
+    for name, (height, width), fps in (("wide", (48, 64), 25), ("tall", (72, 40), 30)):
+        planes = moving_waves(10, height, width).transpose(0, 3, 1, 2) // 2 + 64
+        source = ["-f", "rawvideo", "-pix_fmt", "yuv444p", "-s", f"{width}x{height}", "-r", str(fps), "-i", "-"]
+        command = [ffmpeg_executable(), "-v", "error", *source, "-c:v", "libx264", "-qp", "0", folder / f"{name}.mp4"]
+        subprocess.run(command, input=planes.tobytes(), check=True)
+    (folder / "broken.mp4").write_bytes(b"not a video")
+    (folder / "train.csv").write_text("path,label\nwide.mp4,walk\nbroken.mp4,run\nmissing.mp4,run\n")
+    (folder / "validation.csv").write_text("path,label\ntall.mp4,run\n")
+    return folder
+
+
+def make_manifest(videos: Path, root: Path, **options: Any) -> Layout:
+    annotations = {subset: str(videos / f"{subset}.csv") for subset in ("train", "validation")}
+    dataset = Dataset(format="table", annotations=annotations, videos=[str(videos)], max_reject_fraction=0.9, **options)
+    build_manifest(ManifestSpecification(name="golden", dataset=dataset), Layout(root).manifest_folder("golden"), 1)
+    return Layout(root)
+
+
+def describe_shard(path: Path, colorspace: str) -> Output:
+    """Describe each video of a shard by its shape, its JPEG bytes and its pixels."""
+    shard = Shard(path)
+    output: Output = {"rejected": sorted(shard.rejected)}
+    for index, video in enumerate(shard.videos):
+        jpegs = shard.read(index, 0, video.num_frames)
+        output[f"shape {video.id}"] = [video.num_frames, video.height, video.width, video.fps]
+        output[f"bytes {video.id}"] = [sum(map(len, jpegs))]
+        output[f"pixels {video.id}"] = sketch(simplejpeg.decode_jpeg(jpeg, colorspace) - 128.0 for jpeg in jpegs)
+    shard.close()
+    return output
+
+
+@pytest.mark.parametrize("probe", ["headers", "decode"])
+def test_manifest(probe, videos, tmp_path):
+    layout = make_manifest(videos, tmp_path, probe=probe, num_shards=4)
+    columns = ["id", "labels", "subset_1", "shard", "status", "group", "num_frames", "fps", "height", "width"]
+    output = read_table(layout.manifest("golden")).select(columns).to_pydict()
+    check_golden("manifest", probe, output | {"classes": json.loads(layout.summary("golden").read_text())["classes"]})
+
+
+@pytest.mark.parametrize(("case", "fps"), [("native_fps", None), ("resampled", 10.0)])
+def test_extract_frames(case, fps, videos, tmp_path):
+    # The manifest only lists the files here: this stage decodes them itself.
+    layout = make_manifest(videos, tmp_path, num_shards=1)
+    frames = FrameFormat(short_side=32, fps=fps)
+    spec = FramesSpecification(dataset="golden", frame_format="small", frames=frames, on_decode_error="reject")
+    extract_frames(spec, layout.shard_list("golden", "000"), tmp_path / "frames.h5", 1, 0.0)
+    check_golden("extract_frames", case, describe_shard(tmp_path / "frames.h5", "RGB"), bytes=0.01, pixels=0.02)
+
+
+# extract_motion, motion_strength
+
+MOTIONS = {
+    "tvl1": Motion(method="tvl1", bound=4.0),
+    "farneback": Motion(method="farneback", gap=2, bound=4.0),
+    "flow_edges": Motion(method="flow_edges", gap=-2, bound=1.0, parameters={"source": "farneback"}),
+    "frame_difference": Motion(method="frame_difference", gap=-1, bound=255.0),
+}
+
+
+@pytest.mark.parametrize("case", [*MOTIONS, pytest.param("raft", marks=pytest.mark.media)])
+def test_extract_motion(case, weights, tmp_path):
+    height, width = (128, 136) if case == "raft" else (48, 64)
+    frames = moving_waves(4, height, width)
+    # A static right half gives the flow an edge.
+    frames[:, :, width // 2 :] = frames[0, :, width // 2 :]
+    with ShardPart(tmp_path / "frames.h5", "test") as part:
+        part.append("waves", [simplejpeg.encode_jpeg(frame, 95) for frame in frames], height, width, 25.0)
+        part.finish({"digest": "test", "parameters": {}}, ["waves"])
+    raft = {"model": "small", "weights": str(weights / "raft-small.pth")}
+    motion = MOTIONS.get(case) or Motion(method="raft", bound=4.0, parameters=raft)
+    spec = MotionSpecification(dataset="golden", frame_format="small", motion=case, motion_kind=motion, device="cpu")
+    extract_motion(spec, tmp_path / "frames.h5", tmp_path / "motion.h5", 1, 0.0)
+    check_golden("extract_motion", case, describe_shard(tmp_path / "motion.h5", "GRAY"), bytes=0.02, pixels=0.02)
+
+
+def test_motion_strength(packed):
+    table = read_table(packed.layout.strength(packed.name, "short36", "exact", "000")).to_pydict()
+    check_golden("motion_strength", "flow", {"id": table["id"], "strength": sketch(table["strength"])}, strength=1e-4)
