@@ -8,6 +8,7 @@ import urllib.parse
 from pathlib import Path
 
 import huggingface_hub
+import huggingface_hub.constants
 
 from pipeline_lib.errors import UserError
 

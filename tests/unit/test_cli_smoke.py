@@ -1,0 +1,234 @@
+"""Run every command on tiny inputs, each in a fresh process.
+
+In-process tests share their imports, which hides a command that forgets one. Here the commands form one small
+pipeline: a case first runs the cases whose outputs it reads, and each runs only once.
+"""
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+import torchvision
+from loopback_server import Resource, loopback_server
+from safetensors.torch import save_file
+
+from pipeline_lib.__main__ import command_names, main
+from pipeline_lib.generation.stage import video_path
+from pipeline_lib.planning.plan import load_plan
+
+OVERLAY = """
+datasets:
+  generated: {generated: {num_train: 8, num_validation: 8, num_frames: 10, short_side: 48}, num_shards: 1}
+  generated_boxes: {generated: {num_train: 2, num_validation: 1, num_frames: 8, short_side: 48}, num_shards: 1}
+frame_formats:
+  short64_native: {short_side: 48}
+recipes:
+  smoke:
+    source: smoke test
+    optimizer: {name: sgd}
+    schedule: {name: cosine, lr: 0.01}
+    steps: 2
+    global_batch: 2
+    sampling: {num_frames: 8, crop: 32, short_side: [48, 48]}
+experiments:
+  rgb: &rgb
+    description: RGB baseline
+    stage: train_baseline
+    dataset: generated
+    frame_format: short64_native
+    model: {name: r2plus1d_18, options: {width: 8}}
+    recipe: smoke
+    protocols: [two_clips]
+    seeds: [0]
+  other: *rgb
+  probe:
+    <<: *rgb
+    motion: farneback
+    objective: {name: flow_regression, endpoint: conv2_x, decoder: simple, action_weight: 0.0}
+  both: {description: Ensemble, members: [rgb, other], protocols: [two_clips]}
+"""
+CONFIG = "--configfile smoke.yaml"
+RUN = f"--experiment rgb {CONFIG} --loader-workers 0"
+
+
+@dataclass(frozen=True)
+class Case:
+    """One command line, with ``{name}`` placeholders for ``Project.values``.
+
+    Attributes:
+        arguments: what follows the command's name.
+        needs: commands whose outputs it reads.
+        writes: glob of a file that it must write.
+        prints: text that it must print.
+        prepare: command lines that make further inputs; they run in the test's process, which is faster.
+    """
+
+    arguments: str
+    needs: tuple[str, ...] = ()
+    writes: str = ""
+    prints: str = ""
+    prepare: tuple[str, ...] = ()
+
+
+CASES = {
+    "generate": Case("--specification {generate} --output {media}", writes="{video}"),
+    "manifest": Case("build --specification {manifest} --output {manifest_dir}", ("generate",), "{shard_list}"),
+    "extract-frames": Case(
+        "--specification {frames} --videos {shard_list} --output {frames_shard}", ("manifest",), "{frames_shard}"
+    ),
+    "extract-motion": Case(
+        "--specification {motion} --frames {frames_shard} --output {motion_shard}",
+        ("extract-frames",),
+        "{motion_shard}",
+    ),
+    "motion-strength": Case("--motion {motion_shard} --output strength.parquet", ("extract-motion",), "strength.*"),
+    "propose": Case(
+        "--specification {proposals} --frames boxes.h5 --manifest boxes --output proposals.parquet",
+        writes="proposals.parquet",
+        prepare=(
+            "generate --specification {generate_boxes} --output {media_boxes}",
+            "manifest build --specification {manifest_boxes} --output boxes",
+            "extract-frames --specification {frames_boxes} --videos boxes/shards/000.json --output boxes.h5",
+        ),
+    ),
+    "train": Case(RUN, ("extract-frames",), "{weights}"),
+    "evaluate": Case(RUN, ("train",), "{scores}"),
+    "retrieve": Case(f"{RUN} --protocol two_clips --output retrieval.json", ("train",), "retrieval.json"),
+    "features": Case(f"{RUN} --endpoints conv3_x --output features.h5", ("train",), "features.h5"),
+    "explain": Case(RUN, ("train",), "{gradcam}"),
+    "ensemble": Case(
+        "--specification {ensemble} --root output",
+        ("evaluate",),
+        "{ensemble_scores}",
+        prepare=tuple(f"{name} --experiment other {CONFIG} --loader-workers 0" for name in ("train", "evaluate")),
+    ),
+    "report": Case(
+        "--specification {report} --root output --output report.html", ("evaluate", "explain"), "report.html"
+    ),
+    "results": Case(f"rgb {CONFIG}", ("evaluate",), prints="rgb"),
+    "figure": Case(f"temporal-weights rgb {CONFIG} --out figure.png", ("train",), "figure*.png"),
+    "compare": Case("{scores} {ensemble_scores} --json", ("ensemble",), prints="{{"),
+    "predictions": Case("{scores} --out predictions.csv", ("evaluate",), "predictions.csv"),
+    "provenance": Case("{scores}", ("evaluate",), prints="extract_frames"),
+    "verify": Case("output", ("evaluate",)),
+    "predict": Case("{video} --experiment rgb --clips 1 --out predict.json", ("train",), "predict.json"),
+    "gradcam": Case("{video} --experiment rgb --moments 2 --out gradcam.png", ("train",), "gradcam.png"),
+    "predict-flow": Case(
+        "{video} --experiment probe --moments 2 --out probe.png",
+        ("extract-motion",),
+        "probe.png",
+        prepare=(f"train --experiment probe {CONFIG} --loader-workers 0",),
+    ),
+    "export": Case("rgb --no-onnx --out exported", ("train",), "exported/model.safetensors"),
+    "flow": Case("{video} --method farneback --frames 3 --out flow.mp4", ("generate",), "flow.mp4"),
+    "weights": Case("import timm/resnet18 --offline --out resnet18.safetensors", writes="resnet18.safetensors"),
+    "download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
+    "init": Case("{media} --list {media}/train.csv --name mine --out mine.yaml", ("generate",), "mine.yaml"),
+    "plan": Case(f"--target rgb {CONFIG}", prints="train"),
+    "experiments": Case("d3d_demo", prints="teacher_demo"),
+    "tables": Case("d3d_table2", prints="d3d_"),
+    "models": Case("r2d_18", prints="r2d_18"),
+    "schema": Case("", prints="schemas"),
+}
+
+
+class Project:
+    """A working directory with the repository's configuration and a tiny overlay."""
+
+    def __init__(self, folder: Path, repository: Path, url: str) -> None:
+        self.folder = folder
+        self.results: dict[str, subprocess.CompletedProcess[str]] = {}
+        for name in ("config.yaml", "workflow"):
+            (folder / name).symlink_to(repository / name)
+        (folder / "smoke.yaml").write_text(OVERLAY)
+        (folder / "urls.txt").write_text(f"{url}\n")
+        self.environment = os.environ | {"PYTHONPATH": str(repository), "HF_HUB_CACHE": str(folder / "hub")}
+        plan = load_plan(folder, [folder / "smoke.yaml"])
+        layout, run, frames = plan.layout, plan.run("rgb"), ("generated", "short64_native")
+        specs = {
+            "generate": plan.generate("generated"),
+            "generate_boxes": plan.generate("generated_boxes"),
+            "manifest": plan.manifest("generated"),
+            "manifest_boxes": plan.manifest("generated_boxes"),
+            "frames": plan.frames(*frames),
+            "frames_boxes": plan.frames("generated_boxes", "short64_native"),
+            "motion": plan.motion(*frames, "farneback"),
+            "proposals": plan.proposals("generated_boxes", "short64_native", "jittered"),
+            "ensemble": plan.run("both").ensemble("two_clips"),
+            "report": plan.report("rgb"),
+        }
+        download = {"kind": "files", "urls": "urls.txt", "destination": "downloaded", "min_free_gigabytes": 0.0}
+        self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
+            "download": json.dumps({"name": "smoke", "download": download}),
+            "media": layout.media_folder("generated"),
+            "media_boxes": layout.media_folder("generated_boxes"),
+            "video": layout.media_folder("generated") / video_path("train", 0),
+            "manifest_dir": layout.manifest_folder("generated"),
+            "shard_list": layout.shard_list("generated", "000"),
+            "frames_shard": layout.frames(*frames, "000"),
+            "motion_shard": layout.motion(*frames, "farneback", "000"),
+            "weights": run.weights,
+            "gradcam": run.gradcam,
+            "scores": run.scores("two_clips"),
+            "ensemble_scores": plan.run("both").scores("two_clips"),
+        }
+
+    def words(self, line: str) -> list[str]:
+        return [word.format(**self.values) for word in line.split()]
+
+    def run(self, command: str) -> str:
+        """Run a command's case unless it has run already, and return its standard output."""
+        case = CASES[command]
+        if command not in self.results:
+            for needed in case.needs:
+                self.run(needed)
+            with contextlib.chdir(self.folder):
+                for line in case.prepare:
+                    assert main(self.words(line)) == 0, line
+            self.results[command] = subprocess.run(
+                [sys.executable, "-m", "pipeline_lib", command, *self.words(case.arguments)],
+                cwd=self.folder,
+                env=self.environment,
+                capture_output=True,
+                text=True,
+                check=False,
+            )
+        result = self.results[command]
+        assert result.returncode == 0 and "Traceback" not in result.stderr, f"{command}: {result.stdout}{result.stderr}"
+        return result.stdout
+
+
+def cache_resnet18(cache: Path) -> None:
+    """Put a random ResNet-18 into a Hugging Face cache, so that its import needs no network."""
+    model, revision = cache / "models--timm--resnet18.a1_in1k", "0" * 40
+    snapshot = model / "snapshots" / revision
+    snapshot.mkdir(parents=True)
+    (model / "refs").mkdir()
+    (model / "refs" / "main").write_text(revision)
+    (snapshot / "config.json").write_text("{}")
+    save_file(torchvision.models.resnet18().state_dict(), snapshot / "model.safetensors")
+
+
+@pytest.fixture(scope="module")
+def project(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Project]:
+    folder = tmp_path_factory.mktemp("smoke")
+    cache_resnet18(folder / "hub")
+    with loopback_server({"/clip.mp4": Resource(b"video" * 100)}) as server:
+        yield Project(folder, repository, f"{server.url}/clip.mp4")
+
+
+def test_every_command_has_a_case():
+    assert sorted(CASES) == command_names()
+
+
+@pytest.mark.parametrize("command", CASES)
+def test_command_runs_in_a_fresh_process(command, project):
+    case = CASES[command]
+    assert case.prints.format() in project.run(command)
+    assert not case.writes or list(project.folder.glob(case.writes.format(**project.values)))
