@@ -1,5 +1,6 @@
 """Fixtures for all tests: where the real media lie, and what is not run without them."""
 
+import gc
 import os
 from pathlib import Path
 
@@ -9,6 +10,9 @@ from hypothesis import settings
 # As the command line does, and before torch is loaded: threads that wait must not spin, because the tests' processes
 # share the cores. The tests of networks take 40 % of the time with it.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+# Importing torch and loading a configuration create millions of objects, which the default threshold scans many times.
+gc.set_threshold(50_000)
 
 # The same examples on every run: what a submission is judged by must not depend on luck.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
@@ -33,6 +37,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.skip(reason="runs in make soak"))
         if "media" in item.keywords and not MEDIA.is_dir():
             item.add_marker(pytest.mark.skip(reason=f"no real media at {MEDIA}; set PIPELINE_MEDIA"))
+
+
+def pytest_collection_finish() -> None:
+    """Hide the imported modules from the garbage collector."""
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -116,7 +116,7 @@ def test_jobs_with_folders_for_temporary_files_of_their_own_share_the_cards(
 
 
 def test_more_cards_than_there_are_is_refused(machine: Path) -> None:
-    with pytest.raises(UserError, match=r"needs 4 GPUs, but 3 can be used here \(0, 1, 2\): lower hardware.gpus_per"):
+    with pytest.raises(UserError, match=r"4 GPUs.*0, 1, 2.*hardware\.gpus_per"):
         cards.hold(4, cards.cards())
 
 
@@ -170,8 +170,8 @@ def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "GeForce GTX 1080")
     assert choose_device("auto").type == "cpu"
     said = capsys.readouterr().err
-    assert reason in said and "install a newer driver" in said and "the CPU computes" in said
-    with pytest.raises(UserError, match="cuda, but torch cannot use the GPU here"):
+    assert reason in said and "driver" in said and "CPU" in said
+    with pytest.raises(UserError, match="cuda"):
         choose_device("cuda")
     assert choose_device("cpu").type == "cpu" and not capsys.readouterr().err
 

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 # Each round writes 128 MiB, which are 32,768 pages.
 SCRIPT = """
 import resource
@@ -23,5 +25,6 @@ def page_faults(first: str) -> int:
     return int(subprocess.run([sys.executable, "-c", script], check=True, capture_output=True, text=True).stdout)
 
 
+@pytest.mark.slow
 def test_freed_memory_is_not_mapped_again() -> None:
     assert page_faults("keep_freed_memory()") < 0.05 * page_faults("")

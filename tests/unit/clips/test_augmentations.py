@@ -141,6 +141,7 @@ def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed)
     assert float(mixed["share"]) == pytest.approx(1 - float(inside.float().mean()))
 
 
+@pytest.mark.slow
 def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packed, tmp_path, monkeypatch):
     sampling = {"rand_augment": {}, "erasing": {"probability": 0.5}}
     recipe = {"steps": 4, "mixing": {"mixup": 0.8, "cutmix": 1.0}, "batch_norm_batch": 2, "sampling": sampling}

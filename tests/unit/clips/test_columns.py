@@ -85,6 +85,7 @@ def test_the_digest_is_that_of_all_rows_at_once(
     assert again.digest == plain.digest
 
 
+@pytest.mark.slow
 def test_a_process_that_is_started_anew_reads_the_same_index(index: ClipIndex, tmp_path: Path) -> None:
     (tmp_path / "index").write_bytes(pickle.dumps(index))
     program = (
@@ -114,6 +115,7 @@ def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipInd
     assert printed == "1 36\n" and not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_the_files_of_a_killed_process_go_with_the_next_one_and_those_of_a_living_one_stay(tmp_path: Path) -> None:
     program = (
         "import sys; import numpy as np; from pipeline_lib.clips.columns import SharedArrays\n"

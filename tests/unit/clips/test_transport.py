@@ -59,6 +59,7 @@ def test_fewer_large_batches_wait_in_memory(gigabytes: int, waiting: int) -> Non
     assert loader._loader.prefetch_factor == waiting
 
 
+@pytest.mark.slow
 def test_workers_end_when_the_main_process_is_killed() -> None:
     """Also those of a fork server, which stands between the two where flow was computed before."""
     script = (
@@ -78,6 +79,7 @@ def test_workers_end_when_the_main_process_is_killed() -> None:
         time.sleep(0.1)
 
 
+@pytest.mark.slow
 def test_batches_arrive_whole_where_shared_memory_has_no_room() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t; t.check_batches()"

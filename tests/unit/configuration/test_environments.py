@@ -161,6 +161,7 @@ def test_the_package_requires_what_it_imports() -> None:
     assert imported_by(PACKAGE_FOLDER.rglob("*.py")) - parts <= required
 
 
+@pytest.mark.slow
 def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:
     shutil.copy(REPOSITORY / "Makefile", tmp_path)
     (tmp_path / "constraints.txt").touch()

@@ -108,6 +108,7 @@ def test_a_trusted_list_needs_no_videos(planned: Any, tmp_path: Path) -> None:
     check_data("The target distill_k400", ["kinetics400"], plan.configuration.datasets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wanted", "message"),
     [
@@ -129,6 +130,7 @@ def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted:
     assert "Traceback" not in outcome.stderr and "Exception" not in outcome.stderr
 
 
+@pytest.mark.slow
 def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> None:
     command = [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
     outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
@@ -136,6 +138,7 @@ def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> Non
     assert len(said) == 1 and "distil_k400" in said[0] and "`distill_k400`" in said[0]
 
 
+@pytest.mark.slow
 def test_the_targets_that_people_ask_for_are_listed_and_experiments_are_rules_too(
     repository: Path, planned: Any
 ) -> None:

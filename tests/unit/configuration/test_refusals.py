@@ -430,7 +430,14 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
 ]
 
 
-@pytest.mark.parametrize(("overlay", "key", "said"), MISTAKES, ids=[key for _, key, _ in MISTAKES])
+# Each case loads the whole configuration, so only every third is in the fast set.
+@pytest.mark.parametrize(
+    ("overlay", "key", "said"),
+    [
+        pytest.param(*case, id=case[1], marks=pytest.mark.slow if index % 3 else ())
+        for index, case in enumerate(MISTAKES)
+    ],
+)
 def test_a_mistake_is_one_line_with_file_key_and_remedy(
     planned: Any, overlay: dict[str, Any], key: str, said: tuple[str, ...]
 ) -> None:

@@ -152,6 +152,7 @@ def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
         _detected(Mock(), shard, keyframes.assign(seconds=np.nan))
 
 
+@pytest.mark.slow
 def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_path: Path) -> None:
     torch.manual_seed(0)
     name = "fasterrcnn_mobilenet_v3_large_320_fpn"
@@ -177,6 +178,7 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
         proposed(layout, wrong, "misfit")
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_a_detector_of_the_hub_finds_the_people_of_real_films(media: Path, tmp_path: Path) -> None:
     """DETR at the first frame of twelve clips of JHMDB, whose people are annotated by hand."""

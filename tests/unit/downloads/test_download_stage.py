@@ -275,6 +275,7 @@ def test_a_full_disk_stops_cleanly_and_is_no_failure_of_the_videos(tmp_path):
         assert fetch(tmp_path, settings(tmp_path, urls=urls))["done"] == 3
 
 
+@pytest.mark.slow
 def test_a_disk_that_fills_up_while_writing(tmp_path):
     disk = tmp_path / "disk"
     disk.mkdir()

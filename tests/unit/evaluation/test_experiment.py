@@ -36,6 +36,7 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
     return load(name, root, device="cpu", short_side=HEIGHT), network
 
 
+@pytest.mark.slow
 def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
     (code,) = [block for block in blocks if "import load" in block]

@@ -5,6 +5,7 @@ import signal
 import time
 from pathlib import Path
 
+import pytest
 from real_processes import run_command, start
 from small_tree import make_run, make_tree, training_specification
 
@@ -27,6 +28,7 @@ def journal_lines(output: Path) -> int:
     return path.read_bytes().count(b"\n") if path.is_file() else 0
 
 
+@pytest.mark.slow
 def test_kill_in_the_middle(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", num_videos=60)
     make_run(layout, training_specification("baseline"))

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import nbformat
+import pytest
 from small_tree import make_run, training_specification
 
 from pipeline_lib.artifacts.layout import Layout
@@ -29,6 +30,7 @@ for number in plt.get_fignums():
 """
 
 
+@pytest.mark.slow
 def test_the_notebook_runs_and_is_kept_without_outputs(repository: Path, tmp_path: Path) -> None:
     book = nbformat.read(repository / NOTEBOOK, as_version=4)
     nbformat.validate(book)

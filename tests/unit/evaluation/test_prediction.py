@@ -287,6 +287,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
     assert out.read_text() == before
 
 
+@pytest.mark.slow
 def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))

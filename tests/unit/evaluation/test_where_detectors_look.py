@@ -93,6 +93,7 @@ def test_a_box_thinner_than_a_pixel_is_drawn() -> None:
     assert boxed_film.draw(np.zeros((36, 64, 3), np.uint8), judged, ["run"], 1).any()
 
 
+@pytest.mark.slow
 def test_worse_boxes_find_less(packed: PackedSet) -> None:
     (best, every), (worse, some), (worst, few) = (judged_in(packed, shift) for shift in (0.0, 0.3, 0.49))
     assert best > 0.8 and every == 1.0
@@ -118,6 +119,7 @@ def predict(packed: PackedSet, film: Path, *more: str) -> int:
     return main([*words, "--device", "cpu", "--threads", "1", *more])
 
 
+@pytest.mark.slow
 def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film: Path, tmp_path: Path) -> None:
     out = tmp_path / "shown.mp4"
     assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1") == 0
@@ -135,6 +137,7 @@ def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film:
     assert np.abs(middle - COLORS["blue"]).max() < 30 < np.abs(edge - COLORS["blue"]).max()
 
 
+@pytest.mark.slow
 def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
     packed: PackedSet, film: Path, tmp_path: Path
 ) -> None:
@@ -145,6 +148,7 @@ def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
         assert {row["second"] for row in csv.DictReader(file)} == {"0.120", "0.320"}
 
 
+@pytest.mark.slow
 def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.csv").write_text("frame,x1,y1,x2,y2\n")
     assert predict(packed, film, "--boxes", str(tmp_path / "empty.csv")) == 2
@@ -160,6 +164,7 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: P
     assert "boxes.csv" in capsys.readouterr().err and (tmp_path / "boxes.csv").read_text() == given
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     film, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"

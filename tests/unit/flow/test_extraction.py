@@ -102,6 +102,7 @@ def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
     assert (tmp_path / "one.h5").read_bytes() == (tmp_path / "two.h5").read_bytes()
 
 
+@pytest.mark.slow
 def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
     videos = {f"v{index:02d}": moving_frames(8, 96, 128, (1, 0), seed=index) for index in range(16)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)

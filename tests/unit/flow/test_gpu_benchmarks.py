@@ -51,6 +51,7 @@ def test_the_times_allowed_add_up_to_half_an_hour(repository: Path) -> None:
     assert len(seconds) == text.count("\nmeasure ") > 0 and sum(seconds) <= 1800
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_raft_is_measured_against_torchvisions(repository: Path, media: Path, weights: Path) -> None:
     command = [sys.executable, repository / "benchmarks" / "raft.py", "--clip", media / "clips" / "abseiling.mp4"]

@@ -123,6 +123,7 @@ def test_look_ups_are_torchvisions_also_outside() -> None:
     assert found.abs().max() > 1
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("backend", ["eager", pytest.param("inductor", marks=pytest.mark.soak)])
 def test_compiled_is_the_same_flow(

@@ -61,6 +61,7 @@ def noisy(frames: np.ndarray) -> torch.Tensor:
     return torch.from_numpy(frames) // 2 + noise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gap", [1, -2])
 def test_kernels_in_the_interpreter_equal_the_definition(tmp_path: Path, gap: int) -> None:
     """Tiles of 16 px with halos of 3 and 1 (4 iterations) on a frame of 3 × 3 tiles: seams and borders would show.
@@ -73,6 +74,7 @@ def test_kernels_in_the_interpreter_equal_the_definition(tmp_path: Path, gap: in
     torch.testing.assert_close(flow, wanted, atol=2e-3, rtol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tile", [TILES[0], *(pytest.param(tile, marks=pytest.mark.soak) for tile in TILES[1:])], ids=str
 )
@@ -85,6 +87,7 @@ def test_the_tiles_that_a_gpu_runs_equal_the_definition(tmp_path: Path, tile: Ti
     torch.testing.assert_close(flow, wanted, atol=2e-3, rtol=0)
 
 
+@pytest.mark.slow
 def test_only_pairs_that_move_far_get_all_iterations(tmp_path: Path) -> None:
     """``iterations: auto`` on a still pair and one that jumps by 9 px: neither changes the other's planes."""
     far = moving_frames(2, 32, 40, (9, 0), seed=3)
@@ -126,6 +129,7 @@ print(re.search(r"(\\d+) bytes spill stores", outcome.stderr)[1])
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capability", [80, 90])
 @pytest.mark.parametrize("kernel", ["iterate_tiles", "prepare_warp"])
 def test_kernels_fit_the_registers_of_a_gpu(kernel: str, capability: int) -> None:
@@ -160,6 +164,7 @@ except UserError as error:
 """
 
 
+@pytest.mark.slow
 def test_a_machine_without_a_compiler_is_told_so(tmp_path: Path) -> None:
     """Triton compiles the start of its kernels in C, where it has not done so before."""
     environment = {key: value for key, value in os.environ.items() if key not in ("CC", "TRITON_INTERPRET")}

@@ -229,6 +229,7 @@ def test_command_line_and_table(sample: Path, tmp_path: Path) -> None:
         check_table(tmp_path)
 
 
+@pytest.mark.slow
 def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) -> None:
     dataset = Dataset(
         format="kinetics", annotations={"train": None, "validation": "/nowhere/val.csv"}, videos=["/nowhere"]

@@ -169,6 +169,7 @@ def test_ids_stay_unique_where_a_listed_id_looks_like_that_of_a_duplicate() -> N
     assert [video.reason == "" for video in reject_unusable(videos, 1, None)] == [True, True, False, False, False, True]
 
 
+@pytest.mark.slow
 def test_braces_in_a_lists_name_are_one_message(tmp_path: Path, repository: Path) -> None:
     clip = _clip(tmp_path / "{v}/a.mp4")
     (tmp_path / "{v}/list.csv").write_text(f"path,label\n{clip.name},run\n")
@@ -247,6 +248,7 @@ def test_a_worker_that_ends_and_a_file_without_rights_are_passing(tmp_path: Path
         assert probe.passing and probe.problem == "unreadable: Permission denied"
 
 
+@pytest.mark.slow
 def test_a_finite_limit_of_the_address_space_changes_nothing(tmp_path: Path) -> None:
     videos = [_clip(tmp_path / f"{name}.mp4") for name in ("a", "b")]
     script = (

@@ -234,6 +234,7 @@ def test_an_empty_shard_and_a_finished_one(tmp_path: Path, monkeypatch: pytest.M
         extract_frames(_specification(), tmp_path / "absent.json", output, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiting_bytes", [10**9, 1000])
 def test_videos_come_in_their_order_until_many_bytes_wait(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waiting_bytes: int
@@ -247,6 +248,7 @@ def test_videos_come_in_their_order_until_many_bytes_wait(
     assert (ids == sorted(ids)) == (waiting_bytes > 1000)
 
 
+@pytest.mark.slow
 def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: Path) -> None:
     files = [_make(tmp_path / f"{i}.mp4", "-c:v", "libx264", size="640x360", seconds=3) for i in range(6)]
     shard_list = _list(tmp_path / "000.json", files)

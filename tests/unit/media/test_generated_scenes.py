@@ -5,6 +5,7 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from markers import slow_except
 
 from pipeline_lib.configuration.data import Generated
 from pipeline_lib.generation.motion_classes import CLASSES
@@ -12,7 +13,7 @@ from pipeline_lib.generation.textures import PATTERNS, SHAPES, mask, outline, pa
 from pipeline_lib.generation.videos import draw_scene, label_index, render, render_frame, true_flow
 
 
-@pytest.mark.parametrize("family", CLASSES)
+@pytest.mark.parametrize("family", slow_except(CLASSES, ["motions"]))
 def test_true_flow_warps_each_frame_onto_the_one_before(family: str) -> None:
     generated = Generated(family=family)
     ratios = []

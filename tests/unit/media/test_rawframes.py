@@ -64,6 +64,7 @@ def packed(tree: Path, root: Path, frames: FrameFormat | None = None, **changes:
     return layout
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_a_tree_of_frames_and_flow_trains_teacher_and_student_without_a_video(tree, tmp_path):
     lists = {

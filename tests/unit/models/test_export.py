@@ -43,6 +43,7 @@ def trained(root: Path, **sampling: object) -> torch.nn.Module:
     return network
 
 
+@pytest.mark.slow
 def test_an_export_holds_the_network_its_card_and_checked_onnx(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -96,6 +97,7 @@ def test_what_a_traced_head_weighs_is_the_mean_over_its_windows(size: int) -> No
     torch.testing.assert_close((values[0, 0] * window_weights(size, 7)).sum(), windows)
 
 
+@pytest.mark.slow
 def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -152,6 +154,7 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
     assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"network": found})[0] == 1
 
 
+@pytest.mark.slow
 def test_the_card_says_at_which_rate_the_training_saw_videos(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trained(tmp_path)
     frames = FrameFormat(short_side=HEIGHT, fps=8.0)
@@ -164,6 +167,7 @@ def test_the_card_says_at_which_rate_the_training_saw_videos(tmp_path: Path, mon
     assert eval(call, {"load": load}).frame_format.fps == 8.0
 
 
+@pytest.mark.slow
 def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_card(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
@@ -200,6 +204,7 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
     assert [path.read_text() for path in (tmp_path / "mine").iterdir()] == ["my project"]
 
 
+@pytest.mark.slow
 def test_the_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
@@ -211,6 +216,7 @@ def test_the_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
     assert "30–100 % of a frame" in card and "px for training" not in card
 
 
+@pytest.mark.slow
 def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_path: Path) -> None:
     def card(name: str, **sampling: object) -> str:
         trained(tmp_path / name, **sampling)

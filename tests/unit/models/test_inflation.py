@@ -88,6 +88,7 @@ def test_an_import_of_an_image_network_is_one_file_of_its_2d_form(googlenet: tup
     assert all(tensor.shape[2] == 1 for tensor in tensors.values() if tensor.dim() == 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["torchvision/googlenet", "torchvision/resnet18"])
 def test_an_image_network_is_imported_for_no_network_and_no_modality(
     source: str, imported: Imported, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -104,6 +105,7 @@ def test_an_image_network_is_imported_for_no_network_and_no_modality(
 CAPTURED = {"Conv2d_2c_3x3": "conv3", "Mixed_3c": "inception3b", "Mixed_4f": "inception4e", "Mixed_5c": "inception5b"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "edge"),
     [
@@ -156,6 +158,7 @@ def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Import
     assert torch.allclose(found, expected, rtol=1e-5, atol=1e-5 * float(expected.abs().max()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "name", "options"),
     [
@@ -208,6 +211,7 @@ def test_frames_that_are_channels_get_the_images_filter_each(in_channels: int, i
     assert torch.allclose(found.squeeze(2), expected, atol=1e-4 * float(expected.abs().max()))
 
 
+@pytest.mark.slow
 def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: tuple[nn.Module, Path]) -> None:
     first, second = (started("s3dg_slim", googlenet[1], norm_scale=True) for _ in range(2))
     assert any(".gate." in name for name in first[1])
@@ -230,6 +234,7 @@ def test_an_image_network_that_does_not_fit_is_refused(
         started(name, googlenet[1], **options)
 
 
+@pytest.mark.slow
 def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Path) -> None:
     torch.manual_seed(0)
     expected = {key: torch.randn_like(tensor) for key, tensor in weights_of(built("i2d")).items()}
@@ -251,6 +256,7 @@ def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Pat
         started("s3dg_slim", path, norm_scale=True)
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_public_weights_see_in_a_still_film_what_timm_sees_in_its_picture(media: Path, tmp_path: Path) -> None:
     """Real weights of ImageNet, fetched, inflated, and compared with timm's own network on a frame of a real film."""

@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from markers import slow_except
 from small_networks import built, small
 
 from pipeline_lib.errors import UserError
@@ -139,7 +140,7 @@ def test_a_separable_stem_is_a_spatial_and_a_temporal_convolution() -> None:
     assert slim.spatial.conv.kernel_size == (3, 7, 7) and slim.temporal is None
 
 
-@pytest.mark.parametrize("k", range(11))
+@pytest.mark.parametrize("k", slow_except(range(11), [4]))
 @pytest.mark.parametrize("side", ["top", "bottom"])
 def test_both_families_of_figure_4_have_temporal_windows_of_one_length(side: str, k: int) -> None:
     with torch.device("meta"):

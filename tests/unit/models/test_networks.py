@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from markers import slow_except
 from small_networks import built, noise, small
 
 from pipeline_lib.errors import UserError
@@ -26,6 +27,7 @@ FEW = [
     "modist_motion_r50",
 ]
 FEW += ["s3dg_predicted_flow", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
+FAMILIES = ["s3dg_slim", "rmc4_18", "modist_r18", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
 
 
 def test_the_catalog_has_every_network_of_the_papers() -> None:
@@ -40,7 +42,7 @@ def test_the_catalog_has_every_network_of_the_papers() -> None:
     assert expected <= set(NAMES)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", slow_except(NAMES, FAMILIES))
 def test_every_network_gives_logits_and_endpoints(name: str) -> None:
     with torch.device("meta"):
         network = built(name).eval()
@@ -61,7 +63,7 @@ def test_endpoints_have_the_papers_names() -> None:
         assert "NonLocal_5b" in built("nl_s3dg").endpoints
 
 
-@pytest.mark.parametrize("name", FEW)
+@pytest.mark.parametrize("name", slow_except(FEW, FAMILIES))
 def test_clips_of_other_lengths_and_sizes_work(name: str) -> None:
     network = small(name, in_channels=2).eval()
     for frames, height, width in ((16, 56, 56), (7, 32, 44), (1, 16, 16)):
@@ -71,7 +73,7 @@ def test_clips_of_other_lengths_and_sizes_work(name: str) -> None:
         assert logits.isfinite().all()
 
 
-@pytest.mark.parametrize("name", FEW)
+@pytest.mark.parametrize("name", slow_except(FEW, FAMILIES))
 def test_training_reaches_every_parameter(name: str) -> None:
     network = small(name).train()
     F.cross_entropy(network(noise(network)), torch.tensor([0, 3])).backward()
@@ -150,6 +152,7 @@ def test_an_unknown_network_is_answered_with_those_that_sound_alike() -> None:
         resolve("s3d_g")
 
 
+@pytest.mark.slow
 def test_shapes_of_endpoints_are_told_without_data() -> None:
     for name in FEW:
         network = small(name).eval()
@@ -220,7 +223,7 @@ def test_a_network_of_fixed_size_says_which() -> None:
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 8, 32, 32))
 
 
-@pytest.mark.parametrize("name", NETWORKS)
+@pytest.mark.parametrize("name", slow_except(NAMES, FEW))
 def test_the_options_know_the_endpoints_of_their_network(name: str) -> None:
     """A plan names a misspelled endpoint without building the network."""
     module, options = resolve(name)

@@ -3,6 +3,7 @@
 import pytest
 import torch
 import torchvision
+from markers import slow_except
 from small_networks import built, noise, small
 from torch import nn
 
@@ -23,7 +24,7 @@ def temporal_layers(name: str) -> list[int]:
     return found
 
 
-@pytest.mark.parametrize("k", range(11))
+@pytest.mark.parametrize("k", slow_except(range(11), [4]))
 @pytest.mark.parametrize("kind", ["i3d", "s3d"])
 def test_layer_k_itself_convolves_over_time_in_both(kind: str, k: int) -> None:
     assert temporal_layers(f"top_heavy_{kind}_k{k}") == list(range(k, 11))

@@ -155,6 +155,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "changes"), PLACES)
 def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     name: str,
@@ -189,6 +190,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     assert set(tensors) == set(build_network(specification.model, 4, "rgb").state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_a_transformer_is_evaluated_and_exported(
     name: str, packed: PackedSet, teacher: TrainingSpecification, capsys: pytest.CaptureFixture[str]
@@ -244,6 +246,7 @@ def wider(**options: Any) -> dict[str, Any]:
     return {"name": "s3dg_slim", "options": {"depth_multiplier": 0.125, "min_depth": 8, **options}}
 
 
+@pytest.mark.slow
 def test_students_of_another_width_learn_through_an_adapter_too(
     packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
 ) -> None:
@@ -257,6 +260,7 @@ def test_students_of_another_width_learn_through_an_adapter_too(
     assert not (tmp_path / "none" / "weights.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["auto", "none"])
 def test_equal_shapes_have_no_adapter(
     adapter: str, packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
@@ -266,6 +270,7 @@ def test_equal_shapes_have_no_adapter(
     assert type(attached) is EndpointForward
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
     packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
 ) -> None:

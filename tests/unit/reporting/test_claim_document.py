@@ -156,6 +156,7 @@ def test_a_hierarchical_bootstrap_gives_the_reports_interval(repository: Path) -
     assert (found.low, found.high) == pytest.approx(tuple(expected), abs=0.005)
 
 
+@pytest.mark.slow
 def test_the_figure_is_what_the_runs_give(repository: Path, tmp_path: Path) -> None:
     subprocess.run([sys.executable, repository / "docs" / "runs" / "draw.py", tmp_path / "claim.png"], check=True)
     drawn, shown = (imread(folder / "claim.png") for folder in (tmp_path, repository / "docs" / "images"))

@@ -110,6 +110,7 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
     assert link.problems() == []
 
 
+@pytest.mark.slow
 def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
     # Another process, with another hash seed.

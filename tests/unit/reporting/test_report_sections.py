@@ -114,6 +114,7 @@ def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_p
     assert f"taken for {wrong[0][3]} {-100 * wrong[0][0]:.1f} % is {wrong[0][2]}" in bare
 
 
+@pytest.mark.slow
 def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     output = layout.report("demo")

@@ -45,6 +45,7 @@ def judged(packed: PackedSet, specification: TrainingSpecification, **protocol: 
     return evaluate(wanted, packed.root, packed.layout.evaluation("tiny", "1", "0", name), 0)
 
 
+@pytest.mark.slow
 def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
     found = judged(packed, specification)
     # A guess reaches the share of the people who do it.
@@ -58,6 +59,7 @@ def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
         judged(packed, specification, judged_classes=["purple"])
 
 
+@pytest.mark.slow
 def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, specification):
     judged(packed, specification)
     evaluation = Evaluation.of(packed.layout.scores("tiny", "1", "0", "all"))
@@ -81,6 +83,7 @@ def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed,
     assert shuffled == pytest.approx(guessed, abs=0.05) and guessed < 0.5
 
 
+@pytest.mark.slow
 def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(packed):
     class Alone:
         @staticmethod
@@ -101,6 +104,7 @@ def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(pac
     assert sum(value * count for value, count in parts) / 8 == pytest.approx(loss(0, 8), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, specification, tmp_path):
     judged(packed, specification)
     path = packed.layout.scores("tiny", "1", "0", "all")
@@ -118,6 +122,7 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
         check(tmp_path / "scores.h5")
 
 
+@pytest.mark.slow
 def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
     from pipeline_lib.training.networks import load_network
 
@@ -127,6 +132,7 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification
     assert isinstance(network.ending.fc, torch.nn.Linear)
 
 
+@pytest.mark.slow
 def test_a_detector_does_not_name_whole_videos(packed, specification):
     from pipeline_lib import load
 

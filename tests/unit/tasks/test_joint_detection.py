@@ -152,6 +152,7 @@ def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedS
         assert float(value) == pytest.approx(float(first[name] + second[name]) / 2, rel=1e-4), name
 
 
+@pytest.mark.slow
 def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_its_own(
     packed: PackedSet, monkeypatch: pytest.MonkeyPatch
 ) -> None:

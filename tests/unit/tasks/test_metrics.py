@@ -192,6 +192,7 @@ def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
     assert (same.mean, same.low, same.high) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
     random = np.random.default_rng(0)
     ours = np.stack([random.random(200_000) < share for share in (0.2, 0.5, 0.8)]).astype(float)
@@ -211,6 +212,7 @@ def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
     assert alone.high - alone.low < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("runs", "videos", "splits"), [(2, 2000, 1), (3, 160, 1), (5, 2000, 1), (2, 54, 4)])
 def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int) -> None:
     random = np.random.default_rng(runs)

@@ -72,6 +72,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return make_packed_set(tmp_path_factory.mktemp("packed"))
 
 
+@pytest.mark.slow
 def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path) -> None:
     recipe = {"steps": 3, "dropout": 0.5, "ema_decay": 0.9, "reestimate_batch_norm": 1}
     plain = tiny_training(packed, recipe=recipe)
@@ -83,6 +84,7 @@ def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
 
 
+@pytest.mark.slow
 def test_it_is_no_part_of_a_specification_and_comes_beside_it(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +101,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
         assert main([*command, *words]) == 0 and len(used) == times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("room", "computed_again"), [(math.inf, False), (1e5, True)])
 def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     packed: PackedSet,
@@ -126,6 +129,7 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
 
 
+@pytest.mark.slow
 def test_all_processes_compute_them_again_if_one_has_no_room(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

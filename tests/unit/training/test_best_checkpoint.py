@@ -116,6 +116,7 @@ def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tm
         assert (tmp_path / "stopped" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, tmp_path):
     recipe = {"schedule": SPOILT, "steps": 12}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "plain", 0)
@@ -143,6 +144,7 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
     assert at_best["validation_top1"] == pytest.approx((logits.argmax(1) == labels).float().mean().item())
 
 
+@pytest.mark.slow
 def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_nothing(packed, tmp_path, monkeypatch):
     monkeypatch.setattr(validation, "CLIPS_PER_CURVE_VIDEO", 4)
     monkeypatch.setattr(validation, "CURVE_VIDEOS", (2, 3))
@@ -198,6 +200,7 @@ def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_trai
     assert recipe.shrunk(0.5).validation_steps is None
 
 
+@pytest.mark.slow
 def test_validation_counts_every_label_of_a_video(tmp_path):
     packed = make_packed_set(tmp_path / "several")
     manifest = pd.read_parquet(packed.layout.manifest(packed.name))

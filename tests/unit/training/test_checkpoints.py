@@ -121,6 +121,7 @@ def test_a_kill_while_a_run_starts_again_forgets_no_checkpoint(tmp_path, monkeyp
     assert checkpoints.latest()[0] == 5
 
 
+@pytest.mark.slow
 def test_weights_have_the_same_bytes_in_every_process(tmp_path):
     program = (
         "import sys, torch; from pathlib import Path; from pipeline_lib.training.weights import save_weights;"

@@ -48,6 +48,7 @@ def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_pa
         assert (tmp_path / "whole" / name).read_bytes() == (tmp_path / "cut" / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_two_processes_give_a_detector_the_losses_of_one(packed, tmp_path):
     # Their shares of a step have unequal numbers of people, and each person counts alike.
     recipe = {"steps": 4, "global_batch": 6, "batch_norm_batch": 3, "validation_steps": 0}

@@ -95,6 +95,7 @@ def uneven(packed: PackedSet, recipe: dict[str, object]) -> TrainingSpecificatio
     return tiny_training(packed, recipe={"steps": 3, "reestimate_batch_norm": 2, **recipe})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("plan", "num_ranks"), RUNS)
 def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path, plan, num_ranks):
     # With dropout: the random numbers of a group are the same too.
@@ -106,6 +107,7 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
         assert torch.allclose(tensors[name].float(), tensor.float(), rtol=1e-3, atol=1e-4), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", ["classification", "modist"])
 def test_three_processes_share_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
     recipe = {"global_batch": 8, "steps": 5}
@@ -129,6 +131,7 @@ def asked_to_stop(forward: Callable[..., Outputs]) -> Callable[..., Outputs]:
     return stop_in_step_one
 
 
+@pytest.mark.slow
 def test_a_training_goes_on_with_another_number_of_processes(packed, alone, tmp_path, monkeypatch):
     monkeypatch.setattr(Trainer, "_forward", asked_to_stop(Trainer._forward))
     specification = uneven(packed, PLANS["7 groups"])
@@ -154,6 +157,7 @@ def stop_with_a_slow_disk(environment: dict[str, str], specification: str, root:
     assert list(output.glob("checkpoints/step_*.pt"))
 
 
+@pytest.mark.slow
 def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
     specification = synchronized(packed)
     train_in_processes(specification, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
@@ -186,6 +190,7 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
         node.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.soak
 def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
     specification = synchronized(packed, steps=30, checkpoint_steps=2)

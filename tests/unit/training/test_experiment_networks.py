@@ -1,15 +1,17 @@
 """Every experiment's network takes the clips of its recipe, and has the endpoints that its objective names."""
 
+import functools
 from pathlib import Path
 
 import pytest
 import torch
 import yaml
+from markers import slow_except
 
 from pipeline_lib.clips.batches import CHANNELS
 from pipeline_lib.configuration.experiments import Experiment
 from pipeline_lib.configuration.tasks import streams
-from pipeline_lib.configuration.training import Recipe
+from pipeline_lib.configuration.training import Recipe, Sampling
 from pipeline_lib.training.networks import build_network, build_pathway
 
 WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
@@ -21,34 +23,47 @@ EXPERIMENTS = {
 }
 
 
-def _shape(experiment: Experiment) -> str:
-    """All that the test below looks at."""
-    names = {"model", "modality", "recipe", "recipe_changes"}
-    endpoints = (getattr(experiment.objective, "endpoint", None), experiment.objective.networks)
-    return f"{experiment.model_dump_json(include=names)} {endpoints}"
+@functools.cache
+def sampling_of(recipe: str) -> Sampling:
+    return Recipe.model_validate(yaml.safe_load((WORKFLOW / "recipes" / f"{recipe}.yaml").read_text())).sampling
 
 
-DIFFERENT = list({_shape(experiment): name for name, experiment in reversed(EXPERIMENTS.items())}.values())
+def clip_size(experiment: Experiment) -> tuple[int, int]:
+    """Return the number of frames and the crop size."""
+    sampling = sampling_of(experiment.recipe)
+    return experiment.recipe_changes.get("sampling", {}).get("num_frames", sampling.num_frames), sampling.crop
 
 
-@pytest.mark.parametrize("name", DIFFERENT)
+def group_by_network() -> dict[str, list[Experiment]]:
+    """Group the experiments that one forward pass can check, under the name of the first."""
+    groups: dict[str, list[str]] = {}
+    for name, experiment in EXPERIMENTS.items():
+        pathways = (experiment.objective.networks, getattr(experiment.objective, "motion_frames", None))
+        groups.setdefault(repr((experiment.model, experiment.modality, clip_size(experiment), pathways)), []).append(
+            name
+        )
+    return {names[0]: [EXPERIMENTS[name] for name in names] for names in groups.values()}
+
+
+GROUPS = group_by_network()
+
+
+@pytest.mark.parametrize("name", slow_except(GROUPS, ["teacher_demo", "modist_demo"]))
 def test_the_network_takes_the_recipes_clips(name):
     experiment = EXPERIMENTS[name]
-    recipe = Recipe.model_validate(yaml.safe_load((WORKFLOW / "recipes" / f"{experiment.recipe}.yaml").read_text()))
-    changed = experiment.recipe_changes.get("sampling", {})
-    num_frames = changed.get("num_frames", recipe.sampling.num_frames)
+    num_frames, crop = clip_size(experiment)
     with torch.device("meta"):
         network = build_network(experiment.model, 7, experiment.modality).eval()
         num_channels = sum(CHANNELS[seen] for seen in streams(experiment.modality))
-        clip = torch.empty(1, num_channels, num_frames, recipe.sampling.crop, recipe.sampling.crop)
+        clip = torch.empty(1, num_channels, num_frames, crop, crop)
     objective = experiment.objective
-    names = (objective.endpoint,) if hasattr(objective, "endpoint") else ()
+    names = sorted({getattr(member.objective, "endpoint", "logits") for member in GROUPS[name]})
     with torch.no_grad():
         outputs = network.forward_features(clip, (*names, "logits"))
         for pathway_model in objective.networks.values():
             with torch.device("meta"):
                 pathway = build_pathway(pathway_model, 1).eval()
-                motion = torch.empty(1, 1, objective.motion_frames, recipe.sampling.crop, recipe.sampling.crop)
+                motion = torch.empty(1, 1, objective.motion_frames, crop, crop)
             assert pathway(motion).shape == (1, 1)
     assert outputs["logits"].shape == (1, 7)
     assert set(names) <= set(outputs)
@@ -67,6 +82,7 @@ def test_a_student_and_its_baseline_are_trained_alike():
 TAUGHT = [name for name, experiment in EXPERIMENTS.items() if experiment.teacher is not None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TAUGHT)
 def test_the_teacher_has_the_endpoint(name):
     experiment = EXPERIMENTS[name]

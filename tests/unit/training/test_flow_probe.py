@@ -56,6 +56,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
     return packed, probe
 
 
+@pytest.mark.slow
 def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
     trained: tuple[PackedSet, TrainingSpecification],
 ) -> None:
@@ -69,6 +70,7 @@ def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
     assert initialize(network, packed.layout.weights("probe", "1", "0")) == []
 
 
+@pytest.mark.slow
 def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     trained: tuple[PackedSet, TrainingSpecification],
 ) -> None:
@@ -121,6 +123,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     assert lines[-1]["flow"] < lines[0]["flow"]
 
 
+@pytest.mark.slow
 def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     trained: tuple[PackedSet, TrainingSpecification], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

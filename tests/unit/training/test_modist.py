@@ -195,6 +195,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
         assert (tmp_path / "whole" / name).read_bytes() == (tmp_path / "cut" / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # The banks' ten rows are no multiple of the batch of four: a wrong order of the gathered keys would overwrite
     # other rows, and the losses would part.
@@ -209,6 +210,7 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
         assert torch.allclose(two[name].float(), tensor.float(), rtol=1e-2, atol=1e-3), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("standardized", [False, True])
 def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, standardized):
     pretraining = tiny_modist(packed, recipe={"steps": 4})
@@ -248,6 +250,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
 CLIPS = {"num_frames": 4, "crop": 32, "short_side": [36, 40]}
 
 
+@pytest.mark.slow
 def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log_and_in_the_weights(
     packed, tmp_path, capsys
 ):
@@ -290,6 +293,7 @@ def test_the_motion_pathway_takes_any_kind_of_motion():
         assert module.motion.input.channels == channels
 
 
+@pytest.mark.slow
 def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: PackedSet) -> None:
     specification = tiny_modist(packed, objective={"losses": ["visual"]})
     objective, module = attached(specification)

@@ -99,6 +99,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return make_packed_set(tmp_path_factory.mktemp("set"), num_train=8, num_validation=4, num_shards=1)
 
 
+@pytest.mark.slow
 def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,6 +47,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return make_packed_set(tmp_path_factory.mktemp("predicted"))
 
 
+@pytest.mark.slow
 def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
     teacher = tiny_teacher(packed, model={"name": "s3dg_slim", "options": WIDTHS}, recipe={"steps": 4})
     folders = {name: packed.layout.experiment(name, "1", "0") for name in ("flow_tiny", "predictor", "whole")}

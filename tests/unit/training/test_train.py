@@ -135,6 +135,7 @@ def undisturbed(packed, teacher, tmp_path_factory):
     return specification, folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 11))])
 def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, number):
     specification, whole = undisturbed
@@ -154,6 +155,7 @@ def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, nu
     assert contents(killed) == contents(whole)
 
 
+@pytest.mark.slow
 def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, undisturbed, tmp_path):
     specification, whole = undisturbed
     stopped, step = tmp_path / "stopped", 0
@@ -324,6 +326,7 @@ def test_a_frozen_networks_statistics_are_not_computed_anew(packed):
         tiny_training(packed, objective=frozen, motion="exact", recipe={"reestimate_batch_norm": 2})
 
 
+@pytest.mark.slow
 def test_a_compiled_network_learns_the_same(packed, tmp_path, monkeypatch):
     compiled: list[object] = []
     original = torch.compile
@@ -360,6 +363,7 @@ def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
     assert all(torch.isfinite(tensor).all() for tensor in tensors.values())
 
 
+@pytest.mark.slow
 def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, tmp_path, monkeypatch):
     original, steps = Trainer._forward, []
 
@@ -395,6 +399,7 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
     assert seen == {0, 1, 2, 3, 4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("standardized", [False, True])
 def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, standardized):
     changes = {"objective": {"name": "classification", "frozen": True, "standardized": standardized}}
@@ -419,6 +424,7 @@ def test_no_flow_is_read_where_none_is_needed(packed, tmp_path, monkeypatch):
     assert train(tiny_training(packed, recipe={"steps": 1}), root, tmp_path / "run", 0) == 0
 
 
+@pytest.mark.slow
 def test_the_command_reports_a_users_mistake_without_a_traceback(packed, tmp_path):
     specification = tiny_training(packed, dataset="absent")
     process = start(specification, packed, tmp_path / "run")
@@ -429,6 +435,7 @@ def test_the_command_reports_a_users_mistake_without_a_traceback(packed, tmp_pat
     assert [path.name for path in (tmp_path / "run").iterdir()] == [".weights.safetensors.lock"]
 
 
+@pytest.mark.slow
 def test_deterministic_kernels_include_those_of_cublas(packed, tmp_path, monkeypatch):
     # Set first, so that it is put back.
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
