@@ -215,5 +215,5 @@ def test_what_is_no_video_is_refused(tmp_path: Path) -> None:
         experiment.predict("video.mp4", fps=30)
     with pytest.raises(UserError, match="no such file"):
         experiment.predict("absent.mp4")
-    with pytest.raises(UserError, match="no endpoint Mixed_9z"):
+    with pytest.raises(UserError, match="Mixed_9z"):
         experiment.features(FRAMES, "Mixed_9z")

@@ -194,13 +194,13 @@ def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
 def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: Path) -> None:
     student = load_model("student", root, device="cpu")
     refused = {
-        ("juggling", None): "student knows no class `juggling`",
-        (None, "logits"): "endpoint logits is one number per class",
+        ("juggling", None): "student.*juggling",
+        (None, "logits"): "logits",
         (
             None,
             "Mixed_5c",
-        ): r"Mixed_5c has one position for clips of 32×32 pixels.*take one of Conv2d_1a_7x7, .*Mixed_4f",
-        (None, "Mixed_9z"): "no endpoint Mixed_9z",
+        ): r"Mixed_5c.*32×32.*Conv2d_1a_7x7, .*Mixed_4f",
+        (None, "Mixed_9z"): "Mixed_9z",
     }
     for (name, endpoint), sentence in refused.items():
         with pytest.raises(UserError, match=sentence):

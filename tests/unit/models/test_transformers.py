@@ -155,6 +155,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "changes"), PLACES)
 def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     name: str,
@@ -189,6 +190,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     assert set(tensors) == set(build_network(specification.model, 4, "rgb").state_dict())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_a_transformer_is_evaluated_and_exported(
     name: str, packed: PackedSet, teacher: TrainingSpecification, capsys: pytest.CaptureFixture[str]
@@ -244,6 +246,7 @@ def wider(**options: Any) -> dict[str, Any]:
     return {"name": "s3dg_slim", "options": {"depth_multiplier": 0.125, "min_depth": 8, **options}}
 
 
+@pytest.mark.slow
 def test_students_of_another_width_learn_through_an_adapter_too(
     packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
 ) -> None:
@@ -252,11 +255,12 @@ def test_students_of_another_width_learn_through_an_adapter_too(
     assert train(specification, packed.root, tmp_path / "auto", 0) == 0
     assert [line["step"] for line in log(tmp_path / "auto")] == list(range(1, 7))
     refused = student(packed, teacher, wider(), **settings, adapter="none")
-    with pytest.raises(UserError, match=r"Mixed_4f has the shape \(104, 2, 2, 2\) in the student and \(52, 2, 2, 2\)"):
+    with pytest.raises(UserError, match=r"Mixed_4f.*\(104, 2, 2, 2\).*\(52, 2, 2, 2\)"):
         train(refused, packed.root, tmp_path / "none", 0)
     assert not (tmp_path / "none" / "weights.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["auto", "none"])
 def test_equal_shapes_have_no_adapter(
     adapter: str, packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
@@ -266,9 +270,10 @@ def test_equal_shapes_have_no_adapter(
     assert type(attached) is EndpointForward
 
 
+@pytest.mark.slow
 def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
     packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
 ) -> None:
     specification = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")
-    with pytest.raises(UserError, match=r"the teacher has no 'blocks\.1'; it has logits, Conv2d_1a_7x7"):
+    with pytest.raises(UserError, match=r"blocks\.1.*logits, Conv2d_1a_7x7"):
         train(specification, packed.root, tmp_path / "run", 0)

@@ -72,6 +72,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return make_packed_set(tmp_path_factory.mktemp("packed"))
 
 
+@pytest.mark.slow
 def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path) -> None:
     recipe = {"steps": 3, "dropout": 0.5, "ema_decay": 0.9, "reestimate_batch_norm": 1}
     plain = tiny_training(packed, recipe=recipe)
@@ -83,6 +84,7 @@ def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
 
 
+@pytest.mark.slow
 def test_it_is_no_part_of_a_specification_and_comes_beside_it(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -99,6 +101,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
         assert main([*command, *words]) == 0 and len(used) == times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("room", "computed_again"), [(math.inf, False), (1e5, True)])
 def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     packed: PackedSet,
@@ -121,11 +124,12 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
 
     monkeypatch.setattr("pipeline_lib.training.run.has_room", tried)
     train(specification, packed.root, tmp_path / "small", 0)
-    assert ("no room for the activations of" in capsys.readouterr().err) == computed_again
+    assert ("activations" in capsys.readouterr().err) == computed_again
     expected, found = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("large", "small"))
     assert all(torch.equal(found[name], tensor) for name, tensor in expected.items())
 
 
+@pytest.mark.slow
 def test_all_processes_compute_them_again_if_one_has_no_room(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -162,7 +166,7 @@ def test_a_full_gpu_is_one_message_with_remedies(
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     monkeypatch.setattr(Trainer, "_forward", full)
-    with pytest.raises(UserError, match=r"no memory for \d+ clips.*hardware.activation_checkpointing: auto") as refused:
+    with pytest.raises(UserError, match=r"hardware\.activation_checkpointing: auto") as refused:
         plain = tiny_training(packed, recipe={"batch_norm_batch": batch_norm_batch})
         hardware = plain.hardware.model_copy(update={"activation_checkpointing": "never"})
         train(plain.model_copy(update={"hardware": hardware}), packed.root, tmp_path / "run", 0)

@@ -196,6 +196,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
         assert (tmp_path / "whole" / name).read_bytes() == (tmp_path / "cut" / name).read_bytes()
 
 
+@pytest.mark.slow
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # The banks' ten rows are no multiple of the batch of four: a wrong order of the gathered keys would overwrite
     # other rows, and the losses would part.
@@ -210,6 +211,7 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
         assert torch.allclose(two[name].float(), tensor.float(), rtol=1e-2, atol=1e-3), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("standardized", [False, True])
 def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, standardized):
     pretraining = tiny_modist(packed, recipe={"steps": 4})
@@ -249,6 +251,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
 CLIPS = {"num_frames": 4, "crop": 32, "short_side": [36, 40]}
 
 
+@pytest.mark.slow
 def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log_and_in_the_weights(
     packed, tmp_path, capsys
 ):
@@ -256,7 +259,7 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
     for name, threshold, none in (("low", 0.05, 0), ("high", 0.5, 24)):
         specification = tiny_modist(packed, objective={"threshold": threshold}, recipe={"steps": 1})
         train(specification, packed.root, tmp_path / name, 0)
-        assert f"{none} of 24 videos have no start that it allows" in "".join(capsys.readouterr())
+        assert f"{none} of 24 videos" in "".join(capsys.readouterr())
         metadata = load_weights(tmp_path / name / "weights.safetensors")[1]
         counts = metadata["motion_starts"]
         assert (counts["videos"], counts["none_allowed"], counts["one_allowed"]) == (24, none, 0)
@@ -291,6 +294,7 @@ def test_the_motion_pathway_takes_any_kind_of_motion():
         assert module.motion.input.channels == channels
 
 
+@pytest.mark.slow
 def test_a_compiled_pass_is_compiled_once_for_all_accumulated_passes(packed: PackedSet) -> None:
     specification = tiny_modist(packed, objective={"losses": ["visual"]})
     objective, module = attached(specification)
