@@ -7,13 +7,21 @@ PROCESSES ?= 3
 BIN := .venv/bin
 STAMP := .venv/.installed
 
-$(STAMP): constraints.txt pyproject.toml
-	@# pip comes last: without it .venv is left from an attempt that failed (Debian without python3-venv).
-	@test -x $(BIN)/pip || $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
+PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check
+
+# pip is the last file of a new environment, so an attempt that failed (Debian without python3-venv) is repeated.
+$(BIN)/pip:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "$(PYTHON) is not Python 3.11 or newer. Name one that is: make install PYTHON=python3.12" >&2; exit 1; }
-	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade pip
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable '.[dev,download,export,hub]'
+	$(PYTHON) -m venv .venv
+	$(PIP) --upgrade pip
+
+$(BIN)/flowdistill: constraints.txt pyproject.toml | $(BIN)/pip
+	$(PIP) --constraint constraints.txt --editable .
+	@touch $@
+
+$(STAMP): constraints.txt pyproject.toml | $(BIN)/pip
+	$(PIP) --constraint constraints.txt --editable '.[dev,download,export,hub]'
 	@touch $@
 
 .PHONY: help
@@ -21,12 +29,11 @@ help: ## this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 .PHONY: install
-install: $(STAMP) ## make .venv with the pinned dependencies
+install: $(STAMP) ## make .venv with the pinned dependencies, all extras and the development tools
 
 .PHONY: demo
-demo: $(STAMP) ## the whole chain on a small generated dataset; ends with the result table and the report's path
-	@PATH="$(CURDIR)/$(BIN):$$PATH" snakemake --cores $(CORES) demo
-	@$(BIN)/python -m pipeline_lib results demo
+demo: $(BIN)/flowdistill ## every stage on a small synthetic dataset; installs only what that needs
+	@$(BIN)/flowdistill run demo --cores $(CORES)
 
 .PHONY: format
 format: $(STAMP) ## format Python and Snakemake files

@@ -11,9 +11,9 @@ import pkgutil
 import sys
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any
+from typing import Any, NoReturn
 
-from pipeline_lib import cli
+from pipeline_lib import __version__, cli
 from pipeline_lib.errors import UserError, file_of, machine_fault
 
 SHAPES_NO_ARTIFACT = True
@@ -48,7 +48,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     if words in (["--version"], ["-V"]):
         return _told(_print_version)
-    parser = argparse.ArgumentParser(prog="python -m pipeline_lib", description="From video to distilled networks.")
+    parser = argparse.ArgumentParser(prog="flowdistill", description="From video to distilled networks.")
     parser.add_argument(
         "--version", "-V", action="store_true", help="versions of this, Python, torch, ffmpeg; the device"
     )
@@ -86,7 +86,7 @@ def _print_version() -> int:
 
     device = choose_device("auto")
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"
-    print(f"pipeline_lib {version('pipeline_lib')}")
+    print(f"flowdistill {__version__}")
     print(f"python {platform.python_version()}, torch {torch.__version__}, snakemake {version('snakemake')}")
     print(f"ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
     print(f"device {device.type} ({name})")
@@ -144,7 +144,8 @@ class _LossyFile(io.FileIO):
             return len(data)
 
 
-if __name__ == "__main__":
+def script() -> NoReturn:
+    """Run the ``flowdistill`` command and exit."""
     # Errors go to the log of the rule, which mostly lies on the disk that is full.
     log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
@@ -153,3 +154,7 @@ if __name__ == "__main__":
     # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
     gc.freeze()
     sys.exit(status)
+
+
+if __name__ == "__main__":
+    script()

@@ -1,9 +1,11 @@
 """Where libraries keep what they compile, on machines whose installation and home cannot be written (containers)."""
 
 import getpass
+import hashlib
 import os
 import stat
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 SHAPES_NO_ARTIFACT = True
@@ -33,6 +35,15 @@ def prepare_caches() -> None:
         folder = private_folder() or Path(tempfile.mkdtemp(prefix="pipeline-caches-"))
         for name in unwritable:
             os.environ[name] = str(folder / name.lower())
+
+
+def linked_package() -> Path:
+    """Return a folder that holds only a link to this package, to import it without the rest of site-packages."""
+    folder = (private_folder() or Path(tempfile.mkdtemp())) / hashlib.sha256(bytes(PACKAGE)).hexdigest()[:16]
+    folder.mkdir(exist_ok=True)
+    with suppress(FileExistsError):
+        (folder / PACKAGE.name).symlink_to(PACKAGE)
+    return folder
 
 
 def can_be_written(folder: Path) -> bool:

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
+from pipeline_lib.caches import PACKAGE, linked_package
+
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
 from pipeline_lib.cards import CORES_PER_CARD, cards, cores, outdated_driver
 from pipeline_lib.configuration.messages import nearest
@@ -31,7 +33,7 @@ PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 os.environ["PATH"] = os.pathsep.join(
     [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), os.environ.get("PATH", "")]
 )
-LIBRARY = shlex.quote(str(PROJECT))
+LIBRARY = shlex.quote(str(PROJECT if (PROJECT / PACKAGE.name).is_dir() else linked_package()))
 shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
 
 

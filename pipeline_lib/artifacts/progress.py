@@ -1,82 +1,92 @@
-"""Progress: a bar on a terminal, a line every ten seconds in a log; and what a stage says beside it."""
+"""Report progress: a bar on a terminal, regular lines in a log, and a status file for ``flowdistill run``."""
 
+import json
+import os
+import secrets
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
-from types import TracebackType
-from typing import Self
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Self
 
 from tqdm import tqdm
 
 SHAPES_NO_ARTIFACT = True
 
 LOG_INTERVAL_SECONDS = 10.0
-_IS_QUIET: ContextVar[bool] = ContextVar("is_quiet", default=False)
+STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
+"""The environment variable that names the folder in which jobs publish their status."""
 
-
-@contextmanager
-def quiet() -> Iterator[None]:
-    """Let the stages that this thread runs say nothing. ``sys.stderr`` stays, because other threads write to it."""
-    before = _IS_QUIET.set(True)
-    try:
-        yield
-    finally:
-        _IS_QUIET.reset(before)
+_status: dict[str, Any] = {}
 
 
 def tell(line: str) -> None:
     """Say how a stage goes, on standard error."""
-    if not _IS_QUIET.get():
-        print(line, file=sys.stderr, flush=True)
+    print(line, file=sys.stderr, flush=True)
+
+
+def publish(**fields: Any) -> None:
+    """Update this job's status file, if somebody watches. The first call names the ``job``; earlier ones do nothing."""
+    if STATUS_FOLDER in os.environ and ("job" in fields or _status):
+        _status.update(fields)
+        path = Path(os.environ[STATUS_FOLDER], _status.setdefault("id", secrets.token_hex(8)))
+        # The watcher may be gone, and no job should fail for that.
+        with suppress(OSError):
+            path.write_text(json.dumps(_status))
+            path.replace(path.with_suffix(".json"))
 
 
 class Progress:
-    """Counts finished items of a long job and shows how it goes.
-
-    On a terminal a tqdm bar; elsewhere one line about every ten seconds and one at the end, so that a
-    log stays readable.
+    """Counts the finished items of a long job.
 
     Args:
         label: what is being done, in a few words.
-        total: how many items there are.
-        unit: the plural name of an item (``videos``, ``steps``).
-        initial: items already finished by an earlier, interrupted run.
+        total: number of items.
+        unit: plural name of an item (``videos``, ``steps``).
+        initial: items that an interrupted run has finished.
     """
 
     def __init__(self, label: str, total: int, unit: str, initial: int = 0) -> None:
-        self.label, self.total, self.unit, self.count = label, total, unit, initial
+        self.label, self.total, self.unit, self.count, self.note = label, total, unit, initial, ""
         self._initial = initial
-        self._start = self._last = time.monotonic()
-        is_shown = sys.stderr.isatty() and not _IS_QUIET.get()
-        self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if is_shown else None
+        self._start = self._logged = self._published = time.monotonic()
+        self._bar = tqdm(total=total, desc=label, unit=f" {unit}", initial=initial) if sys.stderr.isatty() else None
 
     def advance(self, num_items: int = 1, note: str = "") -> None:
-        """Count ``num_items`` more; ``note`` is shown behind the rate (losses, memory, …)."""
-        self.count += num_items
+        """Count more items. ``note`` (losses, memory, …) is shown until another one replaces it."""
+        self.count, self.note, now = self.count + num_items, note or self.note, time.monotonic()
         if self._bar is not None:
-            if note:
-                self._bar.set_postfix_str(note, refresh=False)
+            self._bar.set_postfix_str(self.note, refresh=False)
             self._bar.update(num_items)
-        elif time.monotonic() - self._last >= LOG_INTERVAL_SECONDS:
-            self._line(note)
+        elif now - self._logged >= LOG_INTERVAL_SECONDS:
+            self._log()
+        if now - self._published >= 1.0:
+            self._publish()
 
-    def _line(self, note: str = "") -> None:
-        self._last = time.monotonic()
-        elapsed = max(self._last - self._start, 1e-9)
-        rate = (self.count - self._initial) / elapsed
-        left = f", {(self.total - self.count) / rate:.0f} s left" if rate > 0 and self.count < self.total else ""
-        tail = f" | {note}" if note else ""
-        tell(f"{self.label}: {self.count}/{self.total} {self.unit}, {rate:.2f} {self.unit}/s{left}{tail}")
+    @property
+    def _rate(self) -> float:
+        return (self.count - self._initial) / max(time.monotonic() - self._start, 1e-9)
+
+    @property
+    def _seconds_left(self) -> float | None:
+        return (self.total - self.count) / self._rate if self._initial < self.count < self.total else None
+
+    def _publish(self) -> None:
+        self._published = time.monotonic()
+        publish(count=self.count, total=self.total, unit=self.unit, note=self.note, seconds_left=self._seconds_left)
+
+    def _log(self) -> None:
+        self._logged = time.monotonic()
+        left = "" if self._seconds_left is None else f", {self._seconds_left:.0f} s left"
+        note = f" | {self.note}" if self.note else ""
+        tell(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
+        self._publish()
         if self._bar is not None:
             self._bar.close()
         else:
-            self._line()
+            self._log()

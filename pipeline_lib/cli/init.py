@@ -22,11 +22,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--start", default="random", help="of the student: random, imagenet, or public weights (torchvision/s3d, …)"
     )
     parser.add_argument("--force", action="store_true", help="replace an existing file")
-    parser.add_argument("--project", type=Path, default=Path(), help="folder of config.yaml (default: here)")
+    parser.add_argument("--project", type=Path, help="folder of config.yaml (default: this one, if it is a clone)")
 
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.configuration.loading import find_project
     from pipeline_lib.configuration.references import RULES
     from pipeline_lib.configuration.root import SELECTED
     from pipeline_lib.errors import UserError
@@ -68,7 +69,7 @@ def run(options: argparse.Namespace) -> int:
         options.start,
         machine,
     )
-    text = overlay_text(name, own, measured, proposal, machine, out, options.project)
+    text = overlay_text(name, own, measured, proposal, machine, out, options.project or find_project())
     before = out.read_bytes() if out.exists() else None
     write_bytes(out, text.encode())
     try:
@@ -81,7 +82,7 @@ def run(options: argparse.Namespace) -> int:
     stages = workload(plan, name, Speeds()) if not machine.has_gpu else []
     hours = sum(stage.cpu_hours or 0.0 for stage in stages if stage.stage == "training") / machine.num_cores
     split = own.grouping or ("the folder or the list names them" if own.is_divided else "none; each video by itself")
-    where = "" if options.project == Path() else f"   # in {options.project}"
+    where = "" if options.project is None else f"   # in {options.project}"
     print(f"{len(own.videos)} videos of {len(own.classes)} classes: {own.count('train')} training, ", end="")
     print(f"{own.count('validation')} validation; sources: {split}")
     if own.dataset.annotations:
@@ -94,7 +95,7 @@ def run(options: argparse.Namespace) -> int:
         + (f"; about {_duration(hours)} of training" if hours else "")
     )
     print(f"\nWritten: {out}. It says why each number is what it is. Next:{where}\n")
-    print(f"  snakemake --cores all report --configfile {shlex.quote(str(out))}")
+    print(f"  flowdistill run report --configfile {shlex.quote(str(out))}")
     print(f"  python -m pipeline_lib predict VIDEO --experiment d3d_{name} --root {plan.layout.root}")
     print(f"\nThe report will be {plan.layout.report(name)}.")
     return 0

@@ -3,14 +3,16 @@
 import argparse
 import json
 import os
+import time
 from pathlib import Path
 
 from pipeline_lib.artifacts import store
 from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job, describe, read_state, write_state
 from pipeline_lib.artifacts.locking import artifact_lock
+from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.records import content_digest
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.errors import UserError
@@ -32,21 +34,37 @@ def run(options: argparse.Namespace) -> int:
     if os.environ.get("RANK", "0") != "0":
         return main(options.words)
     layout, fields = Layout(options.root), options.job
-    if not options.words:
-        _restore(layout, **fields)
-        return 0
+    start, outcome = time.monotonic(), "failed"
+    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"))
+    try:
+        if not options.words:
+            _restore(layout, **fields)
+            outcome = "restored"
+            return 0
+        before = read_sidecar(layout.root / fields["name"])
+        status = _run(layout, fields, options.token, options.words)
+        if status == 0:
+            outcome = "unchanged" if before == read_sidecar(layout.root / fields["name"]) else "done"
+        return status
+    finally:
+        publish(outcome=outcome, seconds=time.monotonic() - start)
+
+
+def _run(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
+    from pipeline_lib.__main__ import main
+
     job = Job(**fields | {"inputs": tuple(Input(*source) for source in fields["inputs"])})
     artifact, state = layout.root / job.name, read_state(layout, job.name)
     code = code_identity(job.stage, job.modules)
     description = describe(job, code, state, lambda name: read_state(layout, name).parts)
     # The current token exists, so Snakemake asks for it only under --forcerun or --forceall.
-    is_forced = options.token == state.token
+    is_forced = token == state.token
     if is_forced:
         with artifact_lock(artifact):
             if job.stage in store.UNVERSIONED:
                 artifact.unlink(missing_ok=True)
             store.set_aside(artifact)
-    status = main(options.words)
+    status = main(words)
     if status == 0:
         _record(layout, job, description, is_forced)
     return status

@@ -3,8 +3,13 @@
 import argparse
 import json
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from pipeline_lib.planning.by_name import add_configuration_arguments, output_root, plan_of
+
+if TYPE_CHECKING:
+    from pipeline_lib.artifacts.layout import Layout
+    from pipeline_lib.planning.plan import Plan
 
 HELP = "print the result table of a target and where its report lies"
 
@@ -21,20 +26,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.configuration.root import SELECTED
     from pipeline_lib.reporting.collect import collect
+    from pipeline_lib.reporting.run_records import run_records
+
+    plan = plan_of(options)
+    target, layout = plan.selected if options.target == SELECTED else options.target, output_root(options, plan)
+    if options.runs:
+        for record in run_records(collect(plan.report(target), layout.root)):
+            print(json.dumps(record))
+    else:
+        print_results(plan, target, layout)
+    return 0
+
+
+def print_results(plan: "Plan", target: str, layout: "Layout") -> None:
+    from pipeline_lib.reporting.collect import collect
     from pipeline_lib.reporting.compare import compare
     from pipeline_lib.reporting.costs import costs_text
     from pipeline_lib.reporting.paper_tables import paper_text, paper_views
-    from pipeline_lib.reporting.run_records import run_records
     from pipeline_lib.reporting.tables import differences_text, results_text
 
-    plan = plan_of(options)
-    target = plan.selected if options.target == SELECTED else options.target
-    layout = output_root(options, plan)
     report = collect(plan.report(target), layout.root)
-    if options.runs:
-        for record in run_records(report):
-            print(json.dumps(record))
-        return 0
     for view in paper_views(report):
         print(paper_text(view) + "\n")
     print(results_text(report))
@@ -46,4 +57,3 @@ def run(options: argparse.Namespace) -> int:
         print(f"\n{costs}")
     page = layout.report(target)
     print(f"\nReport: {page if page.is_file() else f'{page} (not yet written: snakemake writes it)'}")
-    return 0

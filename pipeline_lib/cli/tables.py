@@ -1,6 +1,7 @@
 """``tables``: the tables and figures of the papers, and what is missing to run each."""
 
 import argparse
+from pathlib import Path
 import json
 from typing import TYPE_CHECKING
 
@@ -32,7 +33,7 @@ def run(options: argparse.Namespace) -> int:
         if name not in tables:
             raise UserError(f"There is no table `{name}`. {nearest(name, tables)}")
     if options.write:
-        path = options.project / "docs" / "experiments.md"
+        path = Path(options.project or ".") / "docs" / "experiments.md"
         write_bytes(path, with_tables(path.read_text(encoding="utf-8"), plan).encode())
         print(f"{path}: written")
         return 0

@@ -7,6 +7,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from pipeline_lib.caches import PACKAGE
 from pipeline_lib.configuration import settings as command_line
 from pipeline_lib.configuration.merging import WORKFLOW_FOLDER, read_sources
 from pipeline_lib.configuration.messages import validation_message
@@ -15,6 +16,12 @@ from pipeline_lib.configuration.references import check_references
 from pipeline_lib.configuration.root import Configuration
 
 CONFIGURATION_FILE = Path("config.yaml")
+
+
+def find_project() -> Path:
+    """Find the Snakefile and config.yaml: in the current folder if it is a clone, else with this library."""
+    candidates = (Path(), PACKAGE / "project", PACKAGE.parent)
+    return next((folder for folder in candidates if (folder / "workflow" / "targets.yaml").is_file()), Path())
 
 
 def load(

@@ -20,7 +20,7 @@ SET_HELP = "change values for this once: experiments.d3d_demo.objective.weight=1
 
 def add_configuration_arguments(parser: argparse.ArgumentParser, set_help: str = SET_HELP) -> None:
     """The options that say which configuration is read: its folder, overlays, and single values."""
-    parser.add_argument("--project", type=Path, default=Path(), help="folder of config.yaml (default: here)")
+    parser.add_argument("--project", type=Path, help="folder of config.yaml (default: this one, if it is a clone)")
     parser.add_argument(
         "--configfile", type=Path, nargs="+", default=[], action="extend", help="overlays, as given to snakemake"
     )
@@ -47,7 +47,7 @@ def output_root(options: argparse.Namespace, plan: "Plan") -> Layout:
     from pipeline_lib.configuration.loading import CONFIGURATION_FILE
 
     root = plan.layout.root
-    has_own_run = root.is_dir() and not CONFIGURATION_FILE.exists()
+    has_own_run = options.project is None or (root.is_dir() and not CONFIGURATION_FILE.exists())
     return Layout(options.root or (root if has_own_run else options.project / root))
 
 

@@ -10,7 +10,7 @@ from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.configuration.data import Dataset
 from pipeline_lib.configuration.experiments import Ensemble, Experiment, Target, member_name, refuse_imported
-from pipeline_lib.configuration.loading import CONFIGURATION_FILE, load
+from pipeline_lib.configuration.loading import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.configuration.messages import nearest
 from pipeline_lib.configuration.proposals import PersonDetector
 from pipeline_lib.configuration.references import refuse_misfits
@@ -38,7 +38,7 @@ SUBSETS = ("train", "validation")
 
 
 def load_plan(
-    folder: str | Path,
+    folder: str | Path | None,
     overlays: Iterable[str | Path] = (),
     changes: Mapping[str, Any] | None = None,
     settings: Sequence[str] = (),
@@ -46,7 +46,7 @@ def load_plan(
     """Read the configuration in ``folder`` and plan its jobs.
 
     Args:
-        folder: of config.yaml and ``workflow/``.
+        folder: of config.yaml and ``workflow/``. None takes ``find_project()``.
         overlays: further files, later over earlier.
         changes: values that go over all files.
         settings: ``KEY=VALUE`` with dotted keys (``--set``), over all of these.
@@ -54,7 +54,7 @@ def load_plan(
     Raises:
         UserError: the configuration is not valid.
     """
-    base = Path(os.path.relpath(folder)) / CONFIGURATION_FILE
+    base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
     return Plan(
         load(base, [Path(path) for path in overlays], changes, NETWORKS, settings),
         lambda: load(base, (), None, NETWORKS),

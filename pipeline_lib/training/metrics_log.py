@@ -136,6 +136,7 @@ class Metrics:
         """Log contents up to the last checkpoint."""
         self._log: MetricsLog | None = None
         self._progress: Progress | None = None
+        self._validation = ""
 
     @contextmanager
     def shown(self, step: int) -> Iterator[None]:
@@ -164,8 +165,7 @@ class Metrics:
             if self._log is not None:
                 timed = self._rates(step)
                 self._log.write(step, values, timed)
-                fields = [f"{name} {value:.4g}" for name, value in {**values, **timed}.items()]
-                note = " ".join(fields).replace("clips_per_second", "clips/s")
+                note = f"loss {values['total']:.4g}, {self._validation}{timed['clips_per_second']:.0f} clips/s"
         if self._progress is not None:
             self._progress.advance(1, note)
 
@@ -183,6 +183,9 @@ class Metrics:
         """Log additional metrics at ``step``."""
         if self._log is not None:
             self._log.write(step, values, {})
+        # Each task lists its main metric right after the loss.
+        for name in [name for name in values if name != "validation_loss"][:1]:
+            self._validation = f"{name.replace('validation_', 'val ')} {values[name]:.3g}, "
 
     def state(self) -> dict[str, Any]:
         """Flush the log and return the state to checkpoint. Call on rank 0 only.

@@ -13,6 +13,7 @@ import pytest
 import torch
 import torchvision
 from flow_material import moving_frames, read_flo, specification, textured, write_frames_shard
+from pipeline_lib.planning.current import reconcile
 from torchvision.models.optical_flow.raft import CorrBlock
 
 from pipeline_lib.configuration.data import Generated, Motion
@@ -31,7 +32,6 @@ from pipeline_lib.flow.strength_stage import measure_strength
 from pipeline_lib.generation.motion_classes import CLASSES, Pose
 from pipeline_lib.generation.videos import Scene, draw_scene, render, true_flow
 from pipeline_lib.media.shards import Shard
-from pipeline_lib.planning.current import reconcile
 
 CPU = torch.device("cpu")
 

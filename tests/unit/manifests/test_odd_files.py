@@ -14,6 +14,7 @@ import pyarrow.parquet as pq
 import pytest
 import warm
 from hostile_decoder import hostile_probe
+from pipeline_lib.manifests.searched import may_be_found
 
 from pipeline_lib.configuration.data import Dataset, FrameFormat
 from pipeline_lib.configuration.specification import FramesSpecification, ManifestSpecification
@@ -23,7 +24,6 @@ from pipeline_lib.manifests.check import check_table
 from pipeline_lib.manifests.pool import probe_each
 from pipeline_lib.manifests.probing import Probe
 from pipeline_lib.manifests.schema import ListedVideo, reject_unusable
-from pipeline_lib.manifests.searched import may_be_found
 from pipeline_lib.media.ffmpeg import ffmpeg_executable
 from pipeline_lib.media.frames_stage import extract_frames
 from pipeline_lib.media.shards import Shard

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 from golden_recipes import trained_names
+from pipeline_lib.planning.current import differences, reconcile
+from pipeline_lib.planning.expectations import training_lists
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.clips.index import build_index
@@ -17,8 +19,6 @@ from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.prediction import find_weights
 from pipeline_lib.generation.stage import generate
 from pipeline_lib.manifests.build import build_manifest
-from pipeline_lib.planning.current import differences, reconcile
-from pipeline_lib.planning.expectations import training_lists
 from pipeline_lib.planning.plan import Plan
 from pipeline_lib.training import inputs
 from pipeline_lib.training.run import build_objective

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pipeline_lib.planning.current import reconcile
 
 from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.planning.current import reconcile
 from pipeline_lib.planning.sharding import remember_shards, shards_for
 
 

@@ -11,6 +11,7 @@ import pytest
 import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from pipeline_lib.planning.current import reconcile
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
@@ -30,7 +31,6 @@ from pipeline_lib.manifests.build import build_manifest, list_videos
 from pipeline_lib.manifests.shard_lists import read_shard_list
 from pipeline_lib.media.frames_stage import extract_frames
 from pipeline_lib.media.shards import Shard
-from pipeline_lib.planning.current import reconcile
 from pipeline_lib.planning.plan import Plan, load_plan
 from pipeline_lib.reporting import verification
 from pipeline_lib.reporting.collect import collect

@@ -1,0 +1,151 @@
+"""Run Snakemake and show what its jobs are doing: live bars on a terminal, plain lines anywhere else."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.progress import BarColumn, Progress, TaskID, TextColumn
+
+from pipeline_lib.artifacts.progress import LOG_INTERVAL_SECONDS, STATUS_FOLDER
+
+_POLL_SECONDS = 0.25
+# With these Snakemake prints something and runs no job, so its output is passed on as it is.
+_NO_JOBS = (
+    "-n",
+    "--dry",
+    "--dag",
+    "--rulegraph",
+    "--filegraph",
+    "--list",
+    "--summary",
+    "--unlock",
+    "--lint",
+    "-h",
+    "--help",
+)
+
+
+def runs_jobs(options: Sequence[str]) -> bool:
+    """Return whether Snakemake executes jobs with these options."""
+    return not any(option.startswith(_NO_JOBS) for option in options)
+
+
+def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Build the command that runs the project's workflow in the current folder, on all cores unless told otherwise.
+
+    ``--profile slurm`` and ``--profile small`` name the project's profiles, unless such a folder exists here.
+    """
+    words = list(options)
+    for position, word in enumerate(words[1:], 1):
+        if words[position - 1] == "--profile" and not Path(word).exists() and (project / "profiles" / word).is_dir():
+            words[position] = str(project / "profiles" / word)
+    has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
+    cores = [] if has_cores else ["--cores", "all"]
+    return [
+        sys.executable,
+        "-m",
+        "snakemake",
+        "--snakefile",
+        str(project / "Snakefile"),
+        *cores,
+        *words,
+        "--",
+        *targets,
+    ]
+
+
+def _describe(status: dict[str, Any]) -> str:
+    if "total" not in status:
+        return "starting"
+    left = "" if status["seconds_left"] is None else f", {timedelta(seconds=round(status['seconds_left']))} left"
+    return f"{status['count']}/{status['total']} {status['unit']}{left}  {status['note']}".rstrip()
+
+
+class JobDisplay:
+    """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``)."""
+
+    def __init__(self, folder: Path, console: Console) -> None:
+        self.folder, self.console = folder, console
+        text = [TextColumn(f"{{task.fields[{name}]}}", markup=False) for name in ("job", "text")]
+        self.bars = Progress(
+            text[0], BarColumn(16), text[1], console=console, transient=True, disable=not console.is_terminal
+        )
+        self._tasks: dict[Path, TaskID] = {}
+        self._printed: dict[Path, float] = {}
+
+    def print(self, line: str, style: str = "") -> None:
+        """Print a line above the bars."""
+        self.console.print(line, style=style, markup=False, highlight=False, soft_wrap=True)
+
+    def update(self) -> None:
+        """Read every job's status, and print the jobs that have ended."""
+        for path in sorted(self.folder.glob("*.json")):
+            with suppress(OSError, ValueError):
+                self._show(path, json.loads(path.read_bytes()))
+
+    def _show(self, path: Path, status: dict[str, Any]) -> None:
+        if path not in self._tasks:
+            self._tasks[path] = self.bars.add_task("", total=None, job=status["job"], text="")
+            self._printed[path] = time.monotonic()
+        if outcome := status.get("outcome"):
+            self.bars.remove_task(self._tasks.pop(path))
+            path.unlink()
+            line = f"{outcome:10} {status['job']} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
+            self.print(line, "red" if outcome == "failed" else "")
+            return
+        self.bars.update(
+            self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=_describe(status)
+        )
+        if not self.console.is_terminal and time.monotonic() - self._printed[path] >= 3 * LOG_INTERVAL_SECONDS:
+            self._printed[path] = time.monotonic()
+            self.print(f"{'running':10} {status['job']}  {_describe(status)}")
+
+
+def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) -> int:
+    """Run Snakemake on the targets, showing each job's progress instead of Snakemake's bookkeeping.
+
+    Returns:
+        Snakemake's exit status.
+    """
+    if not runs_jobs(options):
+        return subprocess.call(snakemake_command(project, targets, options))
+    command = snakemake_command(project, targets, ["--quiet", "all", *options])
+    # In the working folder, because the nodes of a cluster share that one.
+    with tempfile.TemporaryDirectory(prefix=".progress-", dir=Path.cwd(), ignore_cleanup_errors=True) as folder:
+        display = JobDisplay(Path(folder), Console(stderr=True))
+        pipes: dict[str, Any] = {
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.STDOUT,
+            "text": True,
+            "errors": "replace",
+        }
+        # Its own session, so that it gets each signal once: from this process, and not from the terminal too.
+        process = subprocess.Popen(command, env=os.environ | {STATUS_FOLDER: folder}, start_new_session=True, **pipes)
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(number) != signal.SIG_IGN:
+                signal.signal(number, lambda *_: process.send_signal(signal.SIGINT))
+
+        def relay() -> None:
+            for line in process.stdout or ():
+                display.print(line.rstrip("\n"))
+
+        with display.bars:
+            reader = threading.Thread(target=relay, daemon=True)
+            reader.start()
+            while process.poll() is None:
+                display.update()
+                time.sleep(_POLL_SECONDS)
+            display.update()
+            reader.join(5)
+    return process.returncode

@@ -1,0 +1,110 @@
+"""``flowdistill run``: progress instead of Snakemake's bookkeeping, in a clone and from a wheel in any folder."""
+
+import os
+import pty
+import re
+import signal
+import site
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from small_project import Project, wait_for, workers
+
+STUDENT = "output/experiments/d3d_demo/1-0/weights.safetensors"
+
+
+def run(project: Project, *words: str) -> subprocess.CompletedProcess[str]:
+    command = project.cli("run", *words, "--configfile", "small.yaml")
+    return subprocess.run(command, cwd=project.folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def test_a_run_prints_a_line_per_job_and_ends_with_the_results(project: Project) -> None:
+    (project.folder / "output/evaluations/rgb_flow_demo/1-0/two_clips/scores.h5").unlink()
+    done = run(project, "demo")
+    assert done.returncode == 0, done.stdout
+    assert re.findall(r"^(done|unchanged|failed) +(\w+)/", done.stdout, re.MULTILINE) == [
+        ("done", "evaluations"),
+        ("unchanged", "report"),
+    ]
+    assert "jobid" not in done.stdout and "\x1b" not in done.stdout
+    assert "d3d_demo_transfer" in done.stdout and done.stdout.rstrip().endswith("output/report/demo.html")
+    assert not list(project.folder.glob(".progress-*"))
+
+
+@pytest.mark.slow
+def test_a_failed_job_shows_its_error(project: Project) -> None:
+    (project.folder / STUDENT).unlink()
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {weight: 1.0e+38}, ")
+    done = run(project, STUDENT)
+    assert done.returncode != 0 and re.search(r"^failed +experiments/d3d_demo/1-0", done.stdout, re.MULTILINE)
+    assert "error: experiment d3d_demo" in done.stdout
+
+
+@pytest.mark.slow
+def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(project: Project) -> None:
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {recipe_changes: {steps: 5000}, ")
+    terminal, child = pty.openpty()
+    os.set_blocking(terminal, False)
+    screen = bytearray()
+
+    def shows_progress() -> object:
+        with suppress(BlockingIOError):
+            screen.extend(os.read(terminal, 1 << 16))
+        return re.search(rb"\d+/5000 steps, [\d:]+ left +loss \d", screen)
+
+    with subprocess.Popen(
+        [sys.executable, "-m", "pipeline_lib", "run", STUDENT, "--configfile", "small.yaml"],
+        cwd=project.folder,
+        stderr=child,
+        env=os.environ | {"TERM": "xterm", "COLUMNS": "160"},
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    ) as process:
+        try:
+            wait_for(shows_progress, 300)
+        finally:
+            process.send_signal(signal.SIGINT)
+            wait_for(lambda: (shows_progress(), process.poll())[1] is not None)
+    assert process.returncode != 0 and not workers(project, "train")
+    assert list((project.folder / STUDENT).parent.glob("checkpoints/step_*.pt"))
+
+
+@pytest.mark.slow
+def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, repository: Path, tmp_path: Path) -> None:
+    environment, folder = tmp_path / "environment", tmp_path / "work"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", environment], check=True)
+    # The dependencies of this environment, but not its link to the clone: a .pth file's own .pth files are not read.
+    (packages,) = environment.glob("lib/*/site-packages")
+    (packages / "dependencies.pth").write_text("\n".join(site.getsitepackages()))
+    clean = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    install = [
+        environment / "bin/python",
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--no-deps",
+        "--ignore-installed",
+        repository,
+    ]
+    subprocess.run(install, check=True, env=clean, cwd=tmp_path)
+    folder.mkdir()
+    subprocess.run(["cp", "-a", "small.yaml", "data", "output", folder], cwd=finished.folder, check=True)
+    (folder / STUDENT).unlink()
+
+    def flowdistill(*words: str) -> str:
+        command = [environment / "bin/flowdistill", *words]
+        done = subprocess.run(
+            command, cwd=folder, env=clean, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    # The clone's results count for the wheel too.
+    text = flowdistill("run", "demo", "--configfile", "small.yaml")
+    assert re.findall(r"^done +(experiments/\S+)", text, re.MULTILINE) == ["experiments/d3d_demo/1-0"]
+    assert str(packages) in (folder / f"{STUDENT}.run.json").read_text()
+    assert "d3d_demo" in flowdistill("results", "demo", "--configfile", "small.yaml")
+    assert "slurm" in flowdistill("run", "demo", "--configfile", "small.yaml", "--profile", "slurm", "--dry-run")
