@@ -2,6 +2,7 @@
 
 import argparse
 import json
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def run(options: argparse.Namespace) -> int:
         if name not in tables:
             raise UserError(f"There is no table `{name}`. {nearest(name, tables)}")
     if options.write:
-        path = options.project / "docs" / "experiments.md"
+        path = Path(options.project or ".") / "docs" / "experiments.md"
         write_bytes(path, with_tables(path.read_text(encoding="utf-8"), plan).encode())
         print(f"{path}: written")
         return 0

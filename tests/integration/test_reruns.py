@@ -190,7 +190,11 @@ def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(pro
 
 
 def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
-    project.edit("pipeline_lib/configuration/objectives.py", "teacher_endpoint or self.endpoint", "teacher_endpoint or str(self.endpoint)")
+    project.edit(
+        "pipeline_lib/configuration/objectives.py",
+        "teacher_endpoint or self.endpoint",
+        "teacher_endpoint or str(self.endpoint)",
+    )
     outcome = project.plan("demo")
     assert outcome.jobs["distill"] == 1 and "configuration.objectives:Distillation" in outcome.text
     assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
