@@ -58,7 +58,7 @@ lint: $(STAMP) ## format, lint, types, snakemake --lint, Dockerfile
 
 .PHONY: check
 check: lint ## lint, and the documents' code blocks
-	$(BIN)/python -m pytest --quiet tests/unit/configuration/test_document_blocks.py
+	$(BIN)/python -m pytest --quiet tests/unit/config/test_document_blocks.py
 
 .PHONY: pytest
 pytest: $(STAMP) ## the fast tests, in PROCESSES processes (3)

@@ -28,8 +28,8 @@ rule all:
 
 onstart:
     end_jobs_on_interrupt()
-    if CONFIG.minutes is not None:
-        interrupt_after(CONFIG.minutes)
+    if CONFIG.time_limit_minutes is not None:
+        interrupt_after(CONFIG.time_limit_minutes)
     fetch_pretrained_weights()
 
 

@@ -14,7 +14,7 @@ hardware:
 select: [demo]
 
 # 1 trains as long as the recipes say; 0.01 shrinks every recipe to a hundredth, to try a setting out.
-trial: 1.0
+debug_scale: 1.0
 
 datasets:
   # Classes that only motion tells apart, made by `generate`. A mirrored clip belongs to another class.
@@ -176,21 +176,21 @@ frame_formats:
 
 motions:
   # OpenCV's DualTVL1 defaults, clipped to ±20 px: what I3D, S3D-G and D3D feed their temporal streams.
-  tvl1: {method: tvl1, gap: 1, bound: 20.0, jpeg_quality: 95}
+  tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # R(2+1)D's temporal stream.
-  farneback: {method: farneback, gap: 1, bound: 20.0, jpeg_quality: 95}
+  farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For videos of 64 px that move little. A bound of 8 px keeps 8 bits precise; a fifth of the work has the same error
   # against the generated videos' true flow (docs/flow.md).
   tvl1_small:
     method: tvl1
-    gap: 1
+    frame_offset: 1
     bound: 8.0
     jpeg_quality: 95
     parameters: {num_scales: 4, num_warps: 3, iterations: 20}
   # People in frames of 48 px move by a fraction of a pixel a frame, which 8 bits over ±8 px hardly hold (docs/claim_trainings.md).
   tvl1_small_gap3:
     method: tvl1
-    gap: 3
+    frame_offset: 3
     bound: 2.0
     jpeg_quality: 95
     parameters: {num_scales: 4, num_warps: 3, iterations: 20}
@@ -198,18 +198,18 @@ motions:
   # pre-training reads them.
   flow_edges:
     method: flow_edges
-    gap: -5
+    frame_offset: -5
     bound: 10.0
     jpeg_quality: 95
     parameters: {source: raft}
     training_videos_only: true
-  raft_back5: {method: raft, gap: -5, bound: 60.0, jpeg_quality: 95, training_videos_only: true}
-  frame_difference: {method: frame_difference, gap: -1, bound: 255.0, jpeg_quality: 95, training_videos_only: true}
+  raft_back5: {method: raft, frame_offset: -5, bound: 60.0, jpeg_quality: 95, training_videos_only: true}
+  frame_difference: {method: frame_difference, frame_offset: -1, bound: 255.0, jpeg_quality: 95, training_videos_only: true}
   # The same edges from TV-L1, which needs no weights, for videos of 64 px (demo_modist): a third of the work of its defaults, and
   # as near to the edges of the true flow.
   flow_edges_small:
     method: flow_edges
-    gap: -5
+    frame_offset: -5
     bound: 10.0
     jpeg_quality: 95
     parameters: {source: tvl1, source_parameters: {num_warps: 3, iterations: 20}}
@@ -235,13 +235,13 @@ protocols:
   # Arrow of time (S3D-G, Table 1).
   all_frames_reversed: {num_clips: all_frames, num_crops: 1, reverse: true}
   # S3D-G, section 3.3: evaluation pads a video to 250 frames (Mini-Kinetics) or to 64 (Something-something). With what is
-  # not printed: here with the video again; `past_end: clamp` (the last frame) and `pad` (zeros) are the alternatives.
-  all_frames_250: {num_clips: all_frames, at_least: 250}
-  all_frames_250_reversed: {num_clips: all_frames, at_least: 250, reverse: true}
-  all_frames_64: {num_clips: all_frames, at_least: 64, at_most: 64}
-  all_frames_64_reversed: {num_clips: all_frames, at_least: 64, at_most: 64, reverse: true}
+  # not printed: here with the video again; `pad_mode: clamp` (the last frame) and `pad` (zeros) are the alternatives.
+  all_frames_250: {num_clips: all_frames, min_frames: 250}
+  all_frames_250_reversed: {num_clips: all_frames, min_frames: 250, reverse: true}
+  all_frames_64: {num_clips: all_frames, min_frames: 64, max_frames: 64}
+  all_frames_64_reversed: {num_clips: all_frames, min_frames: 64, max_frames: 64, reverse: true}
   # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not judged.
-  all_frames_64_unlabeled: {num_clips: all_frames, at_least: 64, at_most: 64, subset: unlabeled}
+  all_frames_64_unlabeled: {num_clips: all_frames, min_frames: 64, max_frames: 64, subset: unlabeled}
   # PySlowFast, MoDist: 10 clips × 3 crops of 256.
   thirty_views: {num_clips: 10, num_crops: 3, crop: 256}
   # PySlowFast's Something-Something v2 (configs/SSv2/SLOWFAST_16x8_R50.yaml, TEST): one view, one center crop of 256.
@@ -260,7 +260,7 @@ protocols:
     proposals: persons
     min_score: 0.8
     evaluator: ava
-    judged_classes: [
+    eval_classes: [
       "bend/bow (at the waist)", "crouch/kneel", "dance", "fall down", "get up", "jump/leap", "lie/sleep",
       "martial art", "run/jog", "sit", "stand", "swim", "walk", "answer phone", "carry/hold (an object)",
       "climb (e.g., a mountain)", "close (e.g., a door, a box)", "cut", "dress/put on clothing", "drink",

@@ -15,8 +15,8 @@ import time
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.detection.average_precision import VARIANTS, judge, mean_average_precision
-from pipeline_lib.detection.boxes import Boxes, Doubles, overlap
+from pipeline_lib.tasks.detection.average_precision import VARIANTS, judge, mean_average_precision
+from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
 
 
 def _takes(boxes: Doubles, rows: list[tuple[float, Doubles]], second_choice: bool, threshold: float) -> list[bool]:

@@ -17,7 +17,7 @@ import simplejpeg
 from common import emit, say
 
 from pipeline_lib.artifacts import journal
-from pipeline_lib.media.shards import ShardPart
+from pipeline_lib.data.video.shards import ShardPart
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))
 SIDES = (64, 256)
@@ -80,7 +80,7 @@ def main() -> None:
     say(f"200 videos of 120 frames appended, seconds: {seconds}")
     value = costs["short side 256"]
     emit(
-        "checksum_share_of_decode",
+        "checksum_fraction_of_decode",
         round(value["crc32"] / value["decode"], 5),
         "of the time of decoding",
         round(value["sha256"] / value["decode"], 5),

@@ -65,7 +65,7 @@ def experiments(options: argparse.Namespace) -> dict[str, Any]:
     head = {"objective": {"name": "detection", "endpoint": "Mixed_4f", "activation": "softmax"}}
     for start in options.starts:
         source = start if start == "random" else f"jhmdb_{start}"
-        told = {"start": source, "description": f"Detector, start: {start}"}
+        told = {"init_from": source, "description": f"Detector, start: {start}"}
         found[f"jhmdb_{start}_boxes"] = common | detector | head | told
     return found
 
@@ -75,13 +75,13 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
     recipe: dict[str, Any] = {
         "source": "chosen for two CPU cores",
         "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1.0e-7},
-        "global_batch": BATCH,
+        "global_batch_size": BATCH,
         "batch_norm_momentum": 0.1,
-        "reestimate_batch_norm": 20,
-        "checkpoint_steps": 100,
-        "validation_steps": 0,
+        "precise_bn_batches": 20,
+        "save_every": 100,
+        "val_every": 0,
     }
-    sampling = {"num_frames": 8, "stride": 2, "past_end": "clamp", "crop": 96, "short_side": [112, 112]}
+    sampling = {"num_frames": 8, "stride": 2, "pad_mode": "clamp", "crop": 96, "short_side": [112, 112]}
 
     def schedule(steps: int, rate: float) -> dict[str, Any]:
         return {"steps": steps, "schedule": {"name": "step", "lr": rate, "milestones": [steps * 4 // 5]}}
@@ -120,9 +120,9 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
 
 def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tuple[float, float]:
     """Keyframes a second that one process judges, and the share of its time in which it decodes."""
-    from pipeline_lib.clips.batches import to_network_input
-    from pipeline_lib.evaluation.runner import load_evaluator
-    from pipeline_lib.planning.plan import load_plan
+    from pipeline_lib.data.loading.batches import to_model_input
+    from pipeline_lib.evaluation.evaluate import load_evaluator
+    from pipeline_lib.orchestration.plan import load_plan
 
     plan = load_plan(REPOSITORY, [configuration])
     specification = plan.run(experiment, "1", "0").evaluation("annotated")
@@ -141,7 +141,7 @@ def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tupl
         if found is None:
             break
         places, batch = found
-        forward(to_network_input(batch, run.trained.device))
+        forward(to_model_input(batch, run.trained.device))
         count += len(places)
     whole = time.perf_counter() - began
     return count / whole, decoded / whole
@@ -151,18 +151,18 @@ def memory() -> None:
     """Print what networks hold while they judge 8 whole frames of 256×455 pixels, with 10 boxes."""
     import torch
 
-    from pipeline_lib.configuration.detectors import Detection
-    from pipeline_lib.configuration.objective_settings import Model
-    from pipeline_lib.models.region_proposals import detect
-    from pipeline_lib.models.roi_head import RoIHead
+    from pipeline_lib.config.objective_base import ModelConfig
+    from pipeline_lib.tasks.detection.config import Detection
+    from pipeline_lib.tasks.detection.rcnn_head import detect
+    from pipeline_lib.tasks.detection.roi_head import RoIHead
+    from pipeline_lib.training.build_model import build_network
     from pipeline_lib.training.metrics_log import peak_gigabytes
-    from pipeline_lib.training.networks import build_network
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     found = {}
     # The peak of a process never falls: the smaller network comes first.
     for name, (options, endpoint) in sorted(NETWORKS.items(), reverse=True):
-        network = build_network(Model(name=name, options=options), 80, "rgb")
+        network = build_network(ModelConfig(name=name, options=options), 80, "rgb")
         network.ending = RoIHead(network, Detection(endpoint=endpoint), 80, 0.0)
         network.to(device).eval()
         before = peak_gigabytes(device)

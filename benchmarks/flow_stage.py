@@ -13,11 +13,11 @@ import torch
 from common import emit, say
 from tvl1 import MEDIA, frames_of
 
-from pipeline_lib.configuration.data import Motion
-from pipeline_lib.configuration.specification import MotionSpecification
-from pipeline_lib.flow.methods import create_method
-from pipeline_lib.flow.motion_stage import extract_motion
-from pipeline_lib.media.shards import ShardPart
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.job_specs import MotionSpec
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.extract import extract_motion
 
 
 def main() -> None:
@@ -48,7 +48,7 @@ def main() -> None:
         for frame in frames
     ]
     num_videos = options.videos or (32 if cuda else 3)
-    specification = MotionSpecification(
+    specification = MotionSpec(
         dataset="benchmark", frame_format="short256", motion=options.method, motion_kind=kind, device=device.type
     )
     with tempfile.TemporaryDirectory() as folder:

@@ -16,12 +16,12 @@ from typing import Any
 
 from common import emit, say
 
-from pipeline_lib.configuration.data import FrameFormat
-from pipeline_lib.configuration.specification import FramesSpecification
-from pipeline_lib.manifests.shard_lists import write_shard_list
-from pipeline_lib.media.ffmpeg import ffmpeg_executable, ffmpeg_version
-from pipeline_lib.media.frames_stage import extract_frames
-from pipeline_lib.media.shards import Shard
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.job_specs import FramesSpec
+from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.video.extract_frames import extract_frames
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.data.video.shards import Shard
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))
 
@@ -49,7 +49,7 @@ def reference(files: list[Path], side: int, workers: int, threads: int | None) -
     return time.perf_counter() - start
 
 
-def stage(shard_list: Path, specification: FramesSpecification, workers: int) -> tuple[float, int]:
+def stage(shard_list: Path, specification: FramesSpec, workers: int) -> tuple[float, int]:
     """Seconds and frames of the frames stage."""
     with tempfile.TemporaryDirectory() as folder:
         output = Path(folder) / "000.h5"
@@ -71,7 +71,7 @@ def enlarge(files: list[Path], folder: Path) -> list[Path]:
     return large
 
 
-def compare(files: list[Path], specification: FramesSpecification, workers: int, repeats: int) -> dict[str, Any]:
+def compare(files: list[Path], specification: FramesSpec, workers: int, repeats: int) -> dict[str, Any]:
     """Frames/s of the stage and of each way to run the reference; the best of ``repeats`` rounds of each."""
     side = specification.frames.short_side
     ways: dict[str, Callable[[], float]] = {
@@ -115,7 +115,7 @@ def main() -> None:
     files = find_files(options.media)
     if not files:
         parser.error(f"no videos in {options.media}; set PIPELINE_MEDIA or --media")
-    specification = FramesSpecification(
+    specification = FramesSpec(
         dataset="benchmark",
         frame_format="benchmark",
         frames=FrameFormat(short_side=options.short_side),

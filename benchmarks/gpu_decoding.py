@@ -15,10 +15,10 @@ import torch
 from common import emit, say
 from loader import CROP, MEDIA, NUM_FRAMES, pack, rate
 
-from pipeline_lib.clips.decoding import decode_frames, read_encoded
-from pipeline_lib.clips.gpu_decoding import EncodedClips, decoded
-from pipeline_lib.clips.sampling import ClipRequest, latest_start
-from pipeline_lib.media.shards import Shard
+from pipeline_lib.data.loading.decoding import decode_frames, read_encoded
+from pipeline_lib.data.loading.gpu_decoding import EncodedClips, decoded
+from pipeline_lib.data.loading.sampling import ClipRequest, latest_start
+from pipeline_lib.data.video.shards import Shard
 
 BATCH = 8
 

@@ -21,9 +21,9 @@ import simplejpeg
 import torch
 from common import emit, say
 
-from pipeline_lib.clips.decoding import decode_frames, read_encoded
-from pipeline_lib.clips.sampling import ClipRequest, latest_start, uniform_starts
-from pipeline_lib.media.shards import Shard, ShardPart
+from pipeline_lib.data.loading.decoding import decode_frames, read_encoded
+from pipeline_lib.data.loading.sampling import ClipRequest, latest_start, uniform_starts
+from pipeline_lib.data.video.shards import Shard, ShardPart
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 NUM_FRAMES, SHORT_SIDE, CROP = 64, 256, 224

@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.clips.columns import Labels, Texts
-from pipeline_lib.clips.dataset import ClipReader, TrainingClips
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.configuration.training import Sampling
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.columns import Labels, Texts
+from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.data.loading.index import ClipIndex
 
 NUM_SHARDS, DIGITS, DRAWN = 1024, 11, 20_000
 
@@ -55,7 +55,7 @@ def _private(clips: TrainingClips, worker: int, told: "multiprocessing.Queue[flo
 
 def private_megabytes(num_videos: int, method: str) -> float:
     """Of the hungrier of two processes that start one after the other."""
-    sampling = Sampling(num_frames=64, crop=224, short_side=(256, 256))
+    sampling = SamplingConfig(num_frames=64, crop=224, short_side=(256, 256))
     clips = TrainingClips(ClipReader(synthetic(num_videos), ("rgb", "flow")), sampling, 0, True)
     context = multiprocessing.get_context(method)
     told, found = context.Queue(), []

@@ -15,9 +15,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from common import emit, say
 
-from pipeline_lib.configuration.data import Dataset
-from pipeline_lib.configuration.specification import ManifestSpecification
-from pipeline_lib.manifests.build import build_manifest
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.data.manifest.build import build_manifest
 
 _LETTERS = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
 
@@ -68,9 +68,9 @@ def main() -> None:
         paths = write_lists(folder, options.clips)
         say(f"{options.clips} rows written")
         baseline = reference(paths, folder / "reference.parquet")
-        dataset = Dataset(format="kinetics", annotations=paths, probe="none", num_shards=options.shards)
+        dataset = DatasetConfig(format="kinetics", annotations=paths, probe="none", num_shards=options.shards)
         start = time.perf_counter()
-        summary = build_manifest(ManifestSpecification(name="synthetic", dataset=dataset), folder / "manifest", 1)
+        summary = build_manifest(ManifestSpec(name="synthetic", dataset=dataset), folder / "manifest", 1)
         seconds = time.perf_counter() - start
         assert summary["status"] == {"accepted": options.clips}
     emit(

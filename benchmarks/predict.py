@@ -17,8 +17,8 @@ import torch
 from common import emit, say
 
 from pipeline_lib import Predictor, create_model, load_model
-from pipeline_lib.configuration.inference import InferenceConfig
-from pipeline_lib.training.weights import save_weights
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.models.io import save_weights
 
 DEMO = {"num_frames": 8, "stride": 2, "crop": 56, "short_side": (64, 64)}
 KINETICS = {"num_frames": 64, "crop": 224, "short_side": (256, 256)}

@@ -21,13 +21,13 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(REPOSITORY))
 
 from pipeline_lib.artifacts.atomic import write_json  # noqa: E402
-from pipeline_lib.configuration.objectives import FlowRegression  # noqa: E402
+from pipeline_lib.config.objectives import FlowRegression  # noqa: E402
+from pipeline_lib.evaluation.evaluate import evaluate  # noqa: E402
 from pipeline_lib.evaluation.results import read_metrics  # noqa: E402
-from pipeline_lib.evaluation.runner import evaluate  # noqa: E402
-from pipeline_lib.planning.plan import Plan, load_plan  # noqa: E402
-from pipeline_lib.planning.run import Run  # noqa: E402
-from pipeline_lib.tasks.flow.metrics import error_difference, mean_error  # noqa: E402
-from pipeline_lib.training.run import train  # noqa: E402
+from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
+from pipeline_lib.orchestration.run import Run  # noqa: E402
+from pipeline_lib.tasks.flow_probe.metrics import error_difference, mean_error  # noqa: E402
+from pipeline_lib.training.train import train  # noqa: E402
 
 
 def measure(run: Run, root: Path) -> dict[str, float]:
@@ -58,8 +58,8 @@ def compared(plan: Plan, target: str, finished: Sequence[Run]) -> list[dict[str,
         found.append(
             {
                 "endpoint": objective.endpoint,
-                "first": runs[0][0].trained.start,
-                "second": runs[1][0].trained.start,
+                "first": runs[0][0].trained.init_from,
+                "second": runs[1][0].trained.init_from,
                 "errors": [round(mean_error([own])[0], 4) for own in paths],
                 "difference": {name: round(getattr(difference, name), 4) for name in ("mean", "low", "high")},
                 "interval_over": difference.over,

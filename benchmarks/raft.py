@@ -10,12 +10,12 @@ import torch
 import torchvision
 from common import emit, say
 
-from pipeline_lib.configuration.motions import RAFTParameters
-from pipeline_lib.flow.endpoint_error import endpoint_error
-from pipeline_lib.flow.film import read_video
-from pipeline_lib.flow.methods import pair_indices
-from pipeline_lib.flow.raft.method import RAFT, pad_frames
-from pipeline_lib.flow.raft.weights import load_weights
+from pipeline_lib.config.motions import RAFTParameters
+from pipeline_lib.models.pretrained.raft import load_weights
+from pipeline_lib.motion.base import pair_indices
+from pipeline_lib.motion.endpoint_error import endpoint_error
+from pipeline_lib.motion.raft.method import RAFT, pad_frames
+from pipeline_lib.motion.visualize import read_video
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 WEIGHTS = Path(os.environ.get("PIPELINE_WEIGHTS", MEDIA.parent / "weights"))

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.media.shards import ShardPart
+from pipeline_lib.data.video.shards import ShardPart
 
 FRAMES_OF_A_VIDEO = 250
 FRAME_BYTES = 20_000

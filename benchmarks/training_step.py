@@ -31,9 +31,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from pipeline_lib.__main__ import keep_freed_memory
-from pipeline_lib.models.catalog import resolve
-from pipeline_lib.models.importing.publishers import convert
-from pipeline_lib.models.importing.sources import SOURCES
+from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.models.registry import resolve
 
 NUM_CLASSES = 400
 # Differences of the losses, as shares of the first: of any step, and of the mean over all. In float64 both networks

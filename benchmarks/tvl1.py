@@ -15,11 +15,11 @@ import numpy as np
 import torch
 from common import emit, say
 
-from pipeline_lib.configuration.data import Motion
-from pipeline_lib.configuration.motions import TVL1Parameters
-from pipeline_lib.flow.endpoint_error import summarize
-from pipeline_lib.flow.tvl1.method import create, opencv_object
-from pipeline_lib.flow.tvl1.parameters import MANY_ITERATIONS, level_sizes
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.motions import TVL1Parameters
+from pipeline_lib.motion.endpoint_error import summarize
+from pipeline_lib.motion.tvl1.method import create, opencv_object
+from pipeline_lib.motion.tvl1.parameters import MAX_ITERATIONS, level_sizes
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 HEIGHT, WIDTH = 256, 340
@@ -69,7 +69,7 @@ def main() -> None:
     solver = opencv_object(TVL1Parameters())
     pairs = list(zip(frames[: options.reference_pairs], frames[1 : options.reference_pairs + 1], strict=True))
     wanted = np.stack([solver.calc(first, second, None).transpose(2, 0, 1) for first, second in pairs])
-    variants = {"auto": {}, "all_iterations": {"iterations": MANY_ITERATIONS}, "opencv": {"mode": "opencv"}}
+    variants = {"auto": {}, "all_iterations": {"iterations": MAX_ITERATIONS}, "opencv": {"mode": "opencv"}}
     methods = {name: create(Motion(method="tvl1", parameters=own), device, cores) for name, own in variants.items()}
     figures = {}
     for name, method in methods.items():
@@ -92,7 +92,7 @@ def main() -> None:
         figures[name] = {"pairs_per_second": round((len(frames) - 1) / float(own.sum()), 2)} | figures[name]
     parameters = TVL1Parameters()
     pixels = sum(height * width for height, width in level_sizes(HEIGHT, WIDTH, parameters))
-    updates = pixels * parameters.num_warps * MANY_ITERATIONS
+    updates = pixels * parameters.num_warps * MAX_ITERATIONS
     conditions = {"size": f"{WIDTH}x{HEIGHT}", "pairs": len(frames) - 1, "device": device.type, "variants": figures}
     conditions["most_pixel_iterations_per_pair"] = updates
     if device.type == "cuda":

@@ -3,14 +3,14 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from pipeline_lib.caches import prepare_caches
+from pipeline_lib.utils.caches import prepare_caches
 
 if TYPE_CHECKING:
-    from pipeline_lib.clips.clip_dataset import ClipDataset
+    from pipeline_lib.data.loading.clip_dataset import ClipDataset
     from pipeline_lib.inference.load import create_model, load_model
     from pipeline_lib.inference.predictor import Prediction, Predictor
     from pipeline_lib.inference.video import compute_flow
-    from pipeline_lib.models.catalog import list_models
+    from pipeline_lib.models.registry import list_models
 
 __all__ = ["ClipDataset", "Prediction", "Predictor", "compute_flow", "create_model", "list_models", "load_model"]
 __version__ = "0.1.0"

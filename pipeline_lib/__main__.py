@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pipeline_lib import __version__, cli
-from pipeline_lib.errors import UserError, file_of, machine_fault
+from pipeline_lib.utils.errors import UserError, file_of, machine_fault
 
 SHAPES_NO_ARTIFACT = True
 
@@ -81,8 +81,8 @@ def _print_version() -> int:
 
     import torch
 
-    from pipeline_lib.device import choose_device
-    from pipeline_lib.media.ffmpeg import ffmpeg_executable, ffmpeg_version
+    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+    from pipeline_lib.utils.device import choose_device
 
     device = choose_device("auto")
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"

@@ -1,7 +1,7 @@
 """The validated configuration, and what all rules share.
 
 A rule's output is a token, never the result itself: `pipeline_lib/artifacts/ledger.py` says why, and
-`pipeline_lib/planning/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
+`pipeline_lib/orchestration/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
 """
 
 import inspect
@@ -14,18 +14,18 @@ from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
-from pipeline_lib.caches import PACKAGE, linked_package
+from pipeline_lib.utils.caches import PACKAGE, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
-from pipeline_lib.cards import CORES_PER_CARD, cards, cores, outdated_driver
-from pipeline_lib.configuration.messages import nearest
-from pipeline_lib.configuration.presence import check_data
-from pipeline_lib.errors import UserError
-from pipeline_lib.planning.interrupts import end_jobs_on_interrupt, interrupt_after
-from pipeline_lib.planning.pretrained import fetch_named_weights
-from pipeline_lib.planning.plan import load_plan
-from pipeline_lib.planning.reruns import Reruns
-from pipeline_lib.planning.starts import check_fetchable
+from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, cores, outdated_driver
+from pipeline_lib.config.errors import nearest
+from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after
+from pipeline_lib.models.pretrained.prefetch import fetch_named_weights
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.reruns import Reruns
+from pipeline_lib.models.pretrained.check import check_fetchable
 
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 
@@ -38,7 +38,7 @@ shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYT
 
 
 @contextmanager
-def one_message():
+def combine_errors():
     """Exit with one message about a user's mistake, where Snakemake would print a traceback."""
     try:
         yield
@@ -46,7 +46,7 @@ def one_message():
         sys.exit(f"error: {error}")
 
 
-with one_message():
+with combine_errors():
     PLAN = load_plan(PROJECT, changes=config)
     if {"{", "}"} & set(str(PLAN.layout.root)):
         raise UserError(
@@ -95,15 +95,15 @@ class Artifact:
         # A cluster's node reads this file again for its one job. Another process has planned that job and run its inputs.
         return wildcards.token.startswith(("done-", f"run-{RERUNS.run_id}"))
 
-    @one_message()
+    @combine_errors()
     def manifests(self, wildcards):
         return wait_for_manifests([self.name(wildcards)]) if self.has_inputs(wildcards) else []
 
-    @one_message()
+    @combine_errors()
     def tokens(self, wildcards):
         return RERUNS.inputs(self.name(wildcards), wildcards.token) if self.has_inputs(wildcards) else []
 
-    @one_message()
+    @combine_errors()
     def arguments(self, wildcards, threads):
         return RERUNS.arguments(self.name(wildcards), wildcards.token, max(1, threads // CORES_PER_THREAD))
 
@@ -120,11 +120,11 @@ def wait_for_manifests(names):
 def request(paths):
     """Build the inputs of a rule that asks for the files that `paths(wildcards)` returns."""
 
-    @one_message()
+    @combine_errors()
     def manifests(wildcards):
         return wait_for_manifests([RERUNS.jobs.name(path) for path in paths(wildcards)])
 
-    @one_message()
+    @combine_errors()
     def tokens(wildcards):
         tokens = RERUNS.request(paths(wildcards))
         if reasons := RERUNS.explain():
@@ -140,7 +140,7 @@ def runs_to_train():
     return [PLAN.run(experiment, *run.split("-")) for _, experiment, run, _ in names]
 
 
-@one_message()
+@combine_errors()
 def fetch_pretrained_weights():
     """Fail now rather than after days of frame extraction, and download here, because compute nodes are often offline."""
     check_fetchable(runs_to_train(), is_dry=False)
@@ -152,7 +152,7 @@ def remove_tokens():
         token.unlink(missing_ok=True)
 
 
-@one_message()
+@combine_errors()
 def report_outdated():
     if outdated := RERUNS.outdated():
         print(
@@ -172,7 +172,7 @@ except WorkflowError:
 
 # In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == len(os.sched_getaffinity(0)) >= cores() else 1
-NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(cards())
+NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
 if NUM_GPUS and (warning := outdated_driver()):
     print(f"warning: {warning}. Until then jobs run on the CPU.", file=sys.stderr)
     NUM_GPUS = 0
@@ -187,20 +187,20 @@ def gpu_permille(num_gpus):
     return 1000 * num_gpus // NUM_GPUS if NUM_GPUS else 0
 
 
-@one_message()
+@combine_errors()
 def launcher(num_gpus):
     """Return what starts a job: `python`, or a command that first reserves GPUs of this machine."""
     if not NUM_GPUS:
         return "python"
     if num_gpus > NUM_GPUS:
         raise UserError(f"hardware.gpus_per_training: {num_gpus}, but {NUM_GPUS} GPUs can be used here")
-    hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.cards {num_gpus}"
+    hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu {num_gpus}"
     return f"{hold} python" if num_gpus == 1 else f"{hold} torchrun --standalone --nproc-per-node={num_gpus}"
 
 
 def gpu_threads(num_gpus, otherwise=CORES_PER_THREAD):
     """Return the cores that a job with GPUs reserves for decoding."""
-    most = CORES_PER_CARD * num_gpus * CORES_PER_THREAD
+    most = CORES_PER_GPU * num_gpus * CORES_PER_THREAD
     return max(CORES_PER_THREAD, min(PROVIDED_CORES * num_gpus // NUM_GPUS, most)) if NUM_GPUS else otherwise
 
 

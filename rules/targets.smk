@@ -21,7 +21,7 @@ def requested_file(wildcards):
     return [LAYOUT.root / wildcards.file]
 
 
-@one_message()
+@combine_errors()
 def file_inputs(wildcards):
     paths = requested_file(wildcards)
     if not RERUNS.pending(map(RERUNS.jobs.name, paths)):
@@ -30,7 +30,7 @@ def file_inputs(wildcards):
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
 
 
-@one_message()
+@combine_errors()
 def unknown_target(wildcards):
     raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, TARGETS)}")
 
@@ -79,7 +79,7 @@ if str(rules.file.output[0]) != str(LAYOUT.root / "{file}"):
 rule download:
     """optional: fetch the videos that `downloads` in the configuration names"""
     input:
-        one_message()(lambda wildcards: PLAN.downloads()),
+        combine_errors()(lambda wildcards: PLAN.downloads()),
 
 
 rule evaluate:

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from loopback_server import Server
 
-from pipeline_lib.configuration.download import Download
-from pipeline_lib.downloads.stage import run_download
-from pipeline_lib.media.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.download.config import Download
+from pipeline_lib.data.download.stage import run_download
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 
 CONTENT = random.Random(1).randbytes(400_000)
 

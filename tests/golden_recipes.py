@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from typing import Any
 
-from pipeline_lib.configuration.experiments import Ensemble, Experiment
-from pipeline_lib.configuration.tasks import TASKS
-from pipeline_lib.planning.plan import Plan
-from pipeline_lib.planning.run import Run, with_sources
+from pipeline_lib.config.experiments import Ensemble, Experiment
+from pipeline_lib.config.tasks import TASKS
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.training.schedules import learning_rate
 
 PAPERS = {"D3D": "d3d", "S3D-G": "s3dg", "R(2+1)D": "r2plus1d", "MoDist": "modist"}
@@ -34,7 +34,7 @@ def _rates(run: Run) -> str:
         marks |= {step - 1, step}
     if schedule.name == "cosine":
         marks |= {steps // 2}
-    scale = 1.0 if schedule.per_clips is None else recipe.global_batch / schedule.per_clips
+    scale = 1.0 if schedule.base_batch_size is None else recipe.global_batch_size / schedule.base_batch_size
     return ", ".join(
         f"{scale * learning_rate(schedule, step, steps):.6g} at {step:,}" for step in sorted(marks) if 0 <= step < steps
     )
@@ -54,25 +54,27 @@ def lines(run: Run) -> Iterator[str]:
             f", {training.motion}" if training.motion else ""
         )
         yield f"network    {run.named_model.name} {run.named_model.options or ''}".rstrip()
-        yield f"start      {entry.start}" + ("" if training.start == entry.start else f" = {training.start}")
-        if entry.flow_start:
-            yield f"flow from  {entry.flow_start}"
+        yield f"start      {entry.init_from}" + (
+            "" if training.init_from == entry.init_from else f" = {training.init_from}"
+        )
+        if entry.flow_init_from:
+            yield f"flow from  {entry.flow_init_from}"
         if entry.teacher:
             yield f"teacher    {entry.teacher}"
         yield f"objective  {_values(entry.objective.model_dump(mode='json'))}"
         yield f"clip       {_values(recipe.sampling.model_dump(mode='json'))}"
         yield f"optimizer  {_values(optimizer)}"
-        yield f"batch      {recipe.global_batch} clips, normalized by {recipe.batch_norm_batch}" + (
-            ", synchronized" if recipe.synchronize_batch_norm else ""
+        yield f"batch      {recipe.global_batch_size} clips, normalized by {recipe.micro_batch_size}" + (
+            ", synchronized" if recipe.sync_bn else ""
         )
         yield f"schedule   {recipe.schedule.name}, {recipe.steps:,} steps: {_rates(run)}"
-        yield f"clips      {recipe.steps * recipe.global_batch:,} in all"
+        yield f"clips      {recipe.steps * recipe.global_batch_size:,} in all"
         more = recipe.model_dump(
             mode="json",
             include={
                 "dropout",
                 "precision",
-                "reestimate_batch_norm",
+                "precise_bn_batches",
                 "batch_norm_momentum",
                 "ema_decay",
                 "final_weights",

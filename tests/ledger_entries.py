@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.planning.plan import Plan
-from pipeline_lib.planning.reruns import Decision, Reruns
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.reruns import Decision, Reruns
 
 
 def decide(plan: Plan, path: Path) -> Decision:

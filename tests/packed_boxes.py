@@ -10,9 +10,9 @@ from packed_set import FRAME_FORMAT, PackedSet, jpeg, motion_jpeg, tiny_training
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.flow.quantization import Quantization
-from pipeline_lib.media.shards import ShardPart
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.motion.quantize import Quantization
 
 COLORS = {"blue": (30, 60, 230), "green": (40, 220, 60), "red": (230, 50, 40)}
 FLOW = {"blue": (3.0, 0.0), "green": (-3.0, 0.0), "red": (0.0, 3.0)}
@@ -81,10 +81,10 @@ def make_packed_boxes(
     return PackedSet(root, name, 2)
 
 
-def tiny_detector(packed: PackedSet, **changes: object) -> TrainingSpecification:
+def tiny_detector(packed: PackedSet, **changes: object) -> TrainingSpec:
     """As ``tiny_training``, with a head on boxes; ``objective`` changes are merged too."""
     objective = {"name": "detection", "endpoint": "res3", **changes.pop("objective", {})}  # type: ignore[dict-item]
-    sampling = {"num_frames": 2, "crop": 32, "short_side": [36, 40], "past_end": "clamp"}
+    sampling = {"num_frames": 2, "crop": 32, "short_side": [36, 40], "pad_mode": "clamp"}
     recipe = {"dropout": 0.0, **changes.pop("recipe", {})}  # type: ignore[dict-item]
     recipe["sampling"] = sampling | recipe.get("sampling", {})
     model = {"name": "slow_r50", "options": {"depth": 18, "width": 8}}

@@ -13,13 +13,20 @@ import simplejpeg
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.flow.quantization import Quantization
-from pipeline_lib.flow.strength_stage import measure_strength
-from pipeline_lib.media.shards import ShardPart
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.objectives.modist.strength_stage import measure_strength
 
 CLASSES = ("down", "left", "right", "up")
-MODIST_COLORS = {"brightness": 0.4, "contrast": 0.4, "saturation": 0.4, "jitter": 0.8, "gray": 0.2, "blur": 0.5}
+MODIST_COLORS = {
+    "brightness": 0.4,
+    "contrast": 0.4,
+    "saturation": 0.4,
+    "jitter": 0.8,
+    "grayscale_prob": 0.2,
+    "blur": 0.5,
+}
 VELOCITIES = {"down": (0.0, 2.0), "left": (-2.0, 0.0), "right": (2.0, 0.0), "up": (0.0, -2.0)}
 
 
@@ -130,23 +137,23 @@ def make_packed_set(
     return PackedSet(root, name, num_shards)
 
 
-def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpecification:
+def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpec:
     """A specification that trains on ``packed`` in seconds; ``recipe`` changes are merged, others replace."""
     recipe = {
         "source": "test",
         "optimizer": {"name": "sgd", "momentum": 0.9, "weight_decay": 1e-4},
         "schedule": {"name": "step", "lr": 0.05, "milestones": [6]},
         "steps": 8,
-        "global_batch": 4,
+        "global_batch_size": 4,
         "batch_norm_momentum": 0.2,
         "sampling": {"num_frames": 8, "crop": 32, "short_side": [36, 36]},
         "dropout": 0.2,
-        "checkpoint_steps": 3,
-        "log_steps": 1,
+        "save_every": 3,
+        "log_every": 1,
     }
-    recipe_changes = changes.pop("recipe", {})
-    assert isinstance(recipe_changes, dict)
-    for key, value in recipe_changes.items():
+    overrides = changes.pop("recipe", {})
+    assert isinstance(overrides, dict)
+    for key, value in overrides.items():
         recipe[key] = (
             {**recipe[key], **value} if isinstance(value, dict) and isinstance(recipe.get(key), dict) else value
         )  # type: ignore[dict-item]
@@ -166,14 +173,14 @@ def tiny_training(packed: PackedSet, **changes: object) -> TrainingSpecification
         "recipe": recipe,
         "objective": {"name": "classification"},
         "teacher": None,
-        "start": "random",
+        "init_from": "random",
         "hardware": {"device": "cpu", "num_threads": 1},
         **changes,
     }
-    return TrainingSpecification.model_validate_json(json.dumps(specification, default=_plain))
+    return TrainingSpec.model_validate_json(json.dumps(specification, default=_plain))
 
 
-def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpecification:
+def tiny_teacher(packed: PackedSet, **changes: object) -> TrainingSpec:
     """As ``tiny_training``, on the exact flow."""
     flow = {"experiment": "flow_tiny", "stage": "train_teacher", "modality": "flow", "motion": "exact"}
     return tiny_training(packed, **{**flow, **changes})
@@ -186,7 +193,7 @@ def measure_strengths(packed: PackedSet) -> None:
         measure_strength(packed.layout.motion(*place), packed.layout.strength(*place))
 
 
-def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpecification:
+def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpec:
     """As ``tiny_training``: two pathways that learn by contrast; ``objective`` changes are merged too."""
     objective = {
         "name": "modist",
@@ -202,16 +209,16 @@ def tiny_modist(packed: PackedSet, **changes: object) -> TrainingSpecification:
         "motion_frames": 4,
         "motion_stride": 2,
     }
-    kind = {"method": "tvl1", "gap": 1, "bound": 4.0}
+    kind = {"method": "tvl1", "frame_offset": 1, "bound": 4.0}
     given = {"experiment": "modist_tiny", "stage": "pretrain", "motion": "exact", "motion_kind": kind, **changes}
     given["objective"] = {**objective, **changes.get("objective", {})}  # type: ignore[dict-item]
-    recipe = {"dropout": 0.0, "synchronize_batch_norm": True, "batch_norm_momentum": None}
-    sampling = {"num_frames": 4, "stride": 2, "crop": 32, "short_side": [36, 40], "colors": MODIST_COLORS}
+    recipe = {"dropout": 0.0, "sync_bn": True, "batch_norm_momentum": None}
+    sampling = {"num_frames": 4, "stride": 2, "crop": 32, "short_side": [36, 40], "color_jitter": MODIST_COLORS}
     given["recipe"] = {**recipe, "sampling": sampling, **changes.get("recipe", {})}  # type: ignore[dict-item]
     model = {"name": "modist_r18", "options": {"width": 8, "zero_init_final_norm": False}}
     return tiny_training(packed, **{"model": model, **given})
 
 
 def _plain(value: object) -> object:
-    assert isinstance(value, TrainingSpecification)
+    assert isinstance(value, TrainingSpec)
     return value.model_dump(mode="json")

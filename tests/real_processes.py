@@ -10,13 +10,13 @@ from pathlib import Path
 
 from packed_set import PackedSet
 
-from pipeline_lib.configuration.specification import TrainingSpecification
+from pipeline_lib.config.job_specs import TrainingSpec
 
 
 def start(work: Callable[..., None], *arguments: object) -> ForkServerProcess:
     """Run a module's own function in a process that is forked from one that has imported torch, which takes seconds."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["pipeline_lib.training.run", "torch.utils.tensorboard"])
+    context.set_forkserver_preload(["pipeline_lib.training.train", "torch.utils.tensorboard"])
     process = context.Process(target=work, args=arguments)
     process.start()
     return process
@@ -43,24 +43,24 @@ def free_port() -> int:
 def train_as_rank(environment: dict[str, str], specification: str, root: Path, output: Path, log: Path) -> None:
     """One process of a training, as torchrun starts it."""
     os.environ |= environment
-    from pipeline_lib.training.run import train
+    from pipeline_lib.training.train import train
 
     with open(log, "ab", buffering=0) as file:
         os.dup2(file.fileno(), 2)
-        train(TrainingSpecification.model_validate_json(specification), root, output, 0)
+        train(TrainingSpec.model_validate_json(specification), root, output, 0)
 
 
 def train_in_processes(
-    specification: TrainingSpecification,
+    specification: TrainingSpec,
     packed: PackedSet,
     output: Path,
-    num_ranks: int,
+    world_size: int,
     work: Callable[[dict[str, str], str, Path, Path, Path], None] = train_as_rank,
 ) -> str:
     """What a training printed. ``work`` is what each process does, with the arguments of ``train_as_rank``."""
-    shared = {"WORLD_SIZE": num_ranks, "LOCAL_WORLD_SIZE": num_ranks, "MASTER_ADDR": "127.0.0.1"}
+    shared = {"WORLD_SIZE": world_size, "LOCAL_WORLD_SIZE": world_size, "MASTER_ADDR": "127.0.0.1"}
     shared |= {"MASTER_PORT": free_port(), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": 1}
-    logs = [output.with_name(f"{output.name}-{num_ranks}-{rank}.log") for rank in range(num_ranks)]
+    logs = [output.with_name(f"{output.name}-{world_size}-{rank}.log") for rank in range(world_size)]
     processes = []
     for rank, log in enumerate(logs):
         environment = {key: str(value) for key, value in {**shared, "RANK": rank, "LOCAL_RANK": rank}.items()}
@@ -68,5 +68,5 @@ def train_in_processes(
     for process in processes:
         process.join(200)
     printed = [log.read_text() for log in logs]
-    assert [process.exitcode for process in processes] == [0] * num_ranks, "\n".join(printed)
+    assert [process.exitcode for process in processes] == [0] * world_size, "\n".join(printed)
     return printed[0]

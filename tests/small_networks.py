@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 
-from pipeline_lib.models import catalog
-from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.models import registry as catalog
+from pipeline_lib.models.base import VideoNetwork
 
 SMALL: dict[str, dict[str, Any]] = {
     catalog.INCEPTION: {"depth_multiplier": 0.0625, "min_depth": 4},

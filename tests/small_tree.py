@@ -17,17 +17,17 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.records import beside_digests, content_digest, contents_digest
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.configuration.inference import InferenceConfig
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import Classification, Distillation, Objective
-from pipeline_lib.configuration.root import Hardware
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.configuration.training import Optimizer, Recipe, Sampling, Schedule
-from pipeline_lib.manifests.shard_lists import write_shard_list
-from pipeline_lib.media.ffmpeg import ffmpeg_executable
-from pipeline_lib.media.shards import ShardPart
-from pipeline_lib.training.networks import build_network
-from pipeline_lib.training.weights import save_weights
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import Classification, Distillation, Objective
+from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.training import OptimizerConfig, Recipe, SamplingConfig, Schedule
+from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.training.build_model import build_network
 
 CLASSES = ("abseiling", "air drumming", "flipping a pancake")
 NUM_SHARDS = 2
@@ -130,10 +130,10 @@ def training_specification(
     seed: int = 0,
     objective: Objective | None = None,
     stage: str = "train_baseline",
-    teacher: TrainingSpecification | None = None,
-) -> TrainingSpecification:
+    teacher: TrainingSpec | None = None,
+) -> TrainingSpec:
     """A specification on the dataset ``tiny``."""
-    return TrainingSpecification(
+    return TrainingSpec(
         experiment=experiment,
         stage=stage,
         split=1,
@@ -145,23 +145,23 @@ def training_specification(
         modality=modality,
         motion="tvl1" if modality == "flow" else None,
         motion_kind=None,
-        model=Model(name="s3dg_slim", options={"depth_multiplier": 0.1}),
+        model=ModelConfig(name="s3dg_slim", options={"depth_multiplier": 0.1}),
         recipe=Recipe(
             source="test",
-            optimizer=Optimizer(),
+            optimizer=OptimizerConfig(),
             schedule=Schedule(lr=0.1),
             steps=2,
-            global_batch=2,
-            sampling=Sampling(num_frames=8, crop=CROP, short_side=(HEIGHT, HEIGHT)),
+            global_batch_size=2,
+            sampling=SamplingConfig(num_frames=8, crop=CROP, short_side=(HEIGHT, HEIGHT)),
         ),
         objective=objective or (Distillation() if teacher else Classification()),
         teacher=teacher,
-        start="random",
+        init_from="random",
         hardware=Hardware(device="cpu", num_threads=1),
     )
 
 
-def make_run(layout: Layout, specification: TrainingSpecification, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
+def make_run(layout: Layout, specification: TrainingSpec, classes: Sequence[str] = CLASSES) -> torch.nn.Module:
     """Random weights under the run's name, with a training log; returns the network in evaluation mode."""
     torch.manual_seed(sum(specification.experiment.encode()) + specification.seed)
     network = build_network(specification.model, len(classes), specification.modality)
@@ -178,8 +178,8 @@ def make_run(layout: Layout, specification: TrainingSpecification, classes: Sequ
         shards = layout.motion("tiny", "small", "tvl1", "*")
     summary = layout.summary("tiny")
     inputs = {layout.key(shards): contents_digest(sorted(shards.parent.glob(shards.name)))}
-    if specification.start != "random":
-        source = layout.start(specification.start)
+    if specification.init_from != "random":
+        source = layout.start(specification.init_from)
         inputs[layout.key(source)] = content_digest(source)
     lines = [{"step": step, "total": 2.0 / step, "rate": 0.1} for step in range(1, 9)]
     folder.mkdir(parents=True, exist_ok=True)

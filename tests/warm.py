@@ -17,10 +17,10 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 IMPORTS = (
-    *("snakemake.cli", "smart_open", "pipeline_lib.planning.plan", "pipeline_lib.manifests.build"),
-    *("pipeline_lib.media.frames_stage", "pipeline_lib.generation.stage", "pipeline_lib.flow.motion_stage"),
-    *("pipeline_lib.training.run", "pipeline_lib.evaluation.runner", "pipeline_lib.evaluation.ensemble"),
-    *("pipeline_lib.reporting.report", "pipeline_lib.planning.reruns"),
+    *("snakemake.cli", "smart_open", "pipeline_lib.orchestration.plan", "pipeline_lib.data.manifest.build"),
+    *("pipeline_lib.data.video.extract_frames", "pipeline_lib.data.synthetic.stage", "pipeline_lib.motion.extract"),
+    *("pipeline_lib.training.train", "pipeline_lib.evaluation.evaluate", "pipeline_lib.evaluation.ensemble"),
+    *("pipeline_lib.report.build", "pipeline_lib.orchestration.reruns"),
     # What these import only when they need it.
     *("scipy.stats", "sklearn.metrics", "torch.utils.tensorboard"),
 )
@@ -30,7 +30,7 @@ Sources = dict[str, tuple[int, int]]
 # What starts otherwise (`python -c …`, as multiprocessing does) starts as always; so does the program that becomes
 # another one, because nobody would tell how that ended.
 SCRIPT = """#!/bin/bash
-case "$1 $2" in "-m pipeline_lib.cards") exec {python} "$@";; esac
+case "$1 $2" in "-m pipeline_lib.utils.gpu") exec {python} "$@";; esac
 case "$1" in -m|*.py) WARM_PYTHON=$0 exec {python} -I -S {file} ask {socket} "$@";; *) exec {python} "$@";; esac
 """
 

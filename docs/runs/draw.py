@@ -8,7 +8,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from pipeline_lib.tasks.drawing import COLORS, STYLE
+from pipeline_lib.tasks.plotting import COLORS, STYLE
 
 # Dataset → the title of its panel, and its student.
 PANELS = {"egogestar": ("EgoGestAR: 10 gestures", "d3d_mixed4f"), "jhmdb": ("JHMDB: 21 actions", "d3d_res4")}

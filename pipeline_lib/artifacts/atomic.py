@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.errors import error_number
+from pipeline_lib.utils.errors import error_number
 
 
 def fsync_path(path: Path) -> None:

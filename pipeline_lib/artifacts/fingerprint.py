@@ -11,6 +11,7 @@ import ast
 import hashlib
 import json
 import os
+import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
@@ -20,7 +21,7 @@ from typing import Any
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.sealing import is_sealed, sealed
-from pipeline_lib.caches import PACKAGE, private_folder
+from pipeline_lib.utils.caches import PACKAGE, private_folder
 
 SHAPES_NO_ARTIFACT = True
 
@@ -29,9 +30,9 @@ LOCK = PACKAGE / "stages.lock"
 # A module that assigns this name (or a package, in ``__init__``) cannot change a result and is no source of any stage.
 MARK = "SHAPES_NO_ARTIFACT"
 
-# Every stage imports these, so each top-level definition counts as a source of its own (``module:name``). Otherwise an
-# edit to an objective's config would extract all frames again.
-_BY_DEFINITION = ("pipeline_lib.configuration.", "pipeline_lib.models.options")
+# Every stage imports the config modules, so each of their top-level definitions counts as a source of its own
+# (``module:name``). Otherwise an edit to an objective's config would extract all frames again.
+_BY_DEFINITION = re.compile(r"pipeline_lib\.(config\..+|models\.options|(.+[._])?config)")
 _HASH_LENGTH = 16
 
 
@@ -83,7 +84,7 @@ def _analyze(module: str, path: Path, source: bytes) -> dict[str, Any]:
     imports = list(_imports(tree, path))
     statements = {_defined_name(statement): statement for statement in tree.body}
     sources = {"": [digest(_canonical(tree)), sorted({origin for _, origin in imports})]}
-    if module.startswith(_BY_DEFINITION):
+    if _BY_DEFINITION.fullmatch(module):
         origins = dict(imports) | {name: f"{module}:{name}" for name in statements if name}
         body = [statement for statement in tree.body if not isinstance(statement, ast.Import | ast.ImportFrom)]
         for name in {"", *statements}:

@@ -9,7 +9,7 @@ from typing import Any
 
 import h5py
 
-from pipeline_lib.plain_data import parse_json
+from pipeline_lib.utils.safe_load import parse_json
 
 SHAPES_NO_ARTIFACT = True
 

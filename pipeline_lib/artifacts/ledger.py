@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.sealing import DamageError, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json, write_sealed_json
 
 SHAPES_NO_ARTIFACT = True
 
@@ -92,7 +92,7 @@ def read_state(layout: Layout, name: str) -> State:
     path = layout.token(name, "state.json")
     try:
         return State(**read_sealed_json(path)) if path.is_file() else State()
-    except DamageError:
+    except CorruptFileError:
         return State()
 
 

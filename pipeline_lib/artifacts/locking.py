@@ -14,8 +14,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.plain_data import parse_json
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
 
 SHAPES_NO_ARTIFACT = True
 

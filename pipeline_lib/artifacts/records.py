@@ -19,10 +19,10 @@ from typing import Any, TypeAlias
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed, unreadable, unsealed
-from pipeline_lib.caches import PACKAGE
-from pipeline_lib.errors import UserError
-from pipeline_lib.plain_data import parse_json
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unreadable, unsealed
+from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
 
 SHAPES_NO_ARTIFACT = True
 
@@ -102,7 +102,7 @@ def make_record(
 
 
 def code_label(record: Record) -> str:
-    """Say which code made an artifact, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.flow.raft``."""
+    """Say which code made an artifact, as in ``0.1.0 (3f2a9c1), stage version 1, edited: pipeline_lib.motion.raft``."""
     code, commit = record.get("code"), f" ({record['commit'][:7]})" if record.get("commit") else ""
     if not isinstance(code, dict):
         return "unknown"
@@ -115,14 +115,14 @@ def read_metadata(path: Path) -> dict[str, Any]:
 
     Raises:
         UserError: the file is missing.
-        DamageError: it is damaged.
+        CorruptFileError: it is damaged.
     """
     return _header(path)[1]
 
 
 def _header(path: Path) -> tuple[bool, dict[str, Any]]:
     """Whether this pipeline wrote a ``.safetensors`` file, and its metadata."""
-    with damage_named(path, "the target that makes it has not run"):
+    with corruption_named(path, "the target that makes it has not run"):
         with open(path, "rb") as file:
             length = int.from_bytes(file.read(8), "little")
             if not 0 < length <= MAX_HEADER_BYTES:
@@ -136,15 +136,17 @@ def check_weights_file(path: Path) -> None:
 
     Raises:
         UserError: the file is missing.
-        DamageError: it is not as it was written, or has no checksums.
+        CorruptFileError: it is not as it was written, or has no checksums.
     """
     is_ours, _ = _header(path)
-    with damage_named(path, "the target that makes it has not run"), open(path, "rb") as file:
+    with corruption_named(path, "the target that makes it has not run"), open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
         seal = parse_json(parse_json(file.read(length))["__metadata__"][SEAL]) if is_ours else {}
         found = hashlib.file_digest(file, "sha256").hexdigest()
     if found != seal.get("data"):
-        raise DamageError(path, "its tensors do not agree with their checksum" if is_ours else "it has no checksums")
+        raise CorruptFileError(
+            path, "its tensors do not agree with their checksum" if is_ours else "it has no checksums"
+        )
 
 
 def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
@@ -152,9 +154,9 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
 
     Raises:
         UserError: the file is missing.
-        DamageError: it is not as it was written.
+        CorruptFileError: it is not as it was written.
     """
-    with damage_named(path, WEIGHTS_MAKER):
+    with corruption_named(path, WEIGHTS_MAKER):
         content = path.read_bytes()
         length = int.from_bytes(content[:8], "little")
         header = parse_json(content[8 : 8 + length])
@@ -162,7 +164,7 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
         if is_ours:
             seal = parse_json(header["__metadata__"][SEAL])
             if hashlib.sha256(memoryview(content)[8 + length :]).hexdigest() != seal["data"]:
-                raise DamageError(path, "its tensors do not agree with their checksum")
+                raise CorruptFileError(path, "its tensors do not agree with their checksum")
         return content, metadata
 
 
@@ -170,7 +172,7 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
     """Whether this pipeline wrote the header of a ``.safetensors`` file, and the metadata in it as plain data.
 
     Raises:
-        DamageError: it did, and the header is not as it was written.
+        CorruptFileError: it did, and the header is not as it was written.
         UserError: the file has a newer format version.
     """
     texts = dict(header.get("__metadata__", {}))
@@ -185,9 +187,9 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
     if seal is not None:
         told = parse_json(seal)
         if digest([{**header, "__metadata__": texts}, told["data"]]) != told["header"]:
-            raise DamageError(path, "its header does not agree with its checksum")
+            raise CorruptFileError(path, "its header does not agree with its checksum")
     elif "provenance" in texts:
-        raise DamageError(path, "its header has no checksum")
+        raise CorruptFileError(path, "its header has no checksum")
     return seal is not None, {name: _plain(text) for name, text in texts.items()}
 
 
@@ -249,13 +251,13 @@ def _record(path: Path) -> Record | None:
 
     Raises:
         OSError: the file is missing.
-        DamageError: the record is not as it was written.
+        CorruptFileError: the record is not as it was written.
     """
     reader = _READERS.get(path.suffix)
     if reader is None:
         return None
     path.stat()
-    with damage_named(path, "the target that makes it has not run"):
+    with corruption_named(path, "the target that makes it has not run"):
         record = reader(path)
     return None if record is None else unsealed(record, path, "its record")
 
@@ -271,7 +273,7 @@ def read_record(path: Path) -> Record | None:
     """
     try:
         return _record(path)
-    except (FileNotFoundError, NotADirectoryError, DamageError):
+    except (FileNotFoundError, NotADirectoryError, CorruptFileError):
         return None
     except OSError as error:
         raise unreadable(path, error, "") from error
@@ -282,7 +284,7 @@ def require_record(path: Path) -> Record:
 
     Raises:
         OSError: the file is missing.
-        DamageError: the record is not as it was written.
+        CorruptFileError: the record is not as it was written.
     """
     return _record(path) or {}
 
@@ -292,7 +294,7 @@ def content_digest(path: Path) -> str:
 
     Raises:
         OSError: the file is missing.
-        DamageError: its record is not as it was written.
+        CorruptFileError: its record is not as it was written.
     """
     record = _record(path)
     return str(record["content"]) if record and "content" in record else file_digest(path)
@@ -317,11 +319,11 @@ def check_beside(artifact: Path, path: Path, content: bytes) -> None:
         content: its bytes.
 
     Raises:
-        DamageError: the artifact's record is damaged, or the file is not the one that was written with it.
+        CorruptFileError: the artifact's record is damaged, or the file is not the one that was written with it.
     """
     record = _record(artifact) if artifact.is_file() else None
     if record is not None and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
-        raise DamageError(path, f"it is not what was written with {artifact.name}")
+        raise CorruptFileError(path, f"it is not what was written with {artifact.name}")
 
 
 class ContentDigest:

@@ -1,7 +1,7 @@
 """Seals: checksums inside the small artifacts, so that one that has changed since it was written is never believed.
 
 A disk may change bits without a word, a copy may be cut, a power cut may leave zeros. Each reader of an artifact checks
-the seal of what it reads; ``DamageError`` names the file and the remedy. It says nothing about a
+the seal of what it reads; ``CorruptFileError`` names the file and the remedy. It says nothing about a
 video, so nobody counts it as a video that cannot be used.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
 from pipeline_lib.artifacts.digest import digest
-from pipeline_lib.errors import UserError, error_number, machine_fault
+from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 
 SHAPES_NO_ARTIFACT = True
 
@@ -23,7 +23,7 @@ CHECKSUM = "checksum"
 """The key of a seal."""
 
 
-class DamageError(UserError):
+class CorruptFileError(UserError):
     """An artifact is not as it was written: bytes have changed or are missing.
 
     Args:
@@ -55,11 +55,11 @@ def unreadable(path: Path, error: Exception, maker: str) -> UserError:
     if not path.exists():
         return UserError(f"{path} is missing: {maker}.")
     text = " ".join(str(error).split()) or type(error).__name__
-    return DamageError(path, f"it cannot be read ({text[:200]})")
+    return CorruptFileError(path, f"it cannot be read ({text[:200]})")
 
 
 @contextmanager
-def damage_named(path: Path, maker: str) -> Iterator[None]:
+def corruption_named(path: Path, maker: str) -> Iterator[None]:
     """Turn whatever a library raises about a file's bytes into one message.
 
     Raises:
@@ -72,7 +72,7 @@ def damage_named(path: Path, maker: str) -> Iterator[None]:
             raise
         raise unreadable(path, error, maker) from error
     except MemoryError as error:
-        raise DamageError(path, "it claims more bytes than this machine has memory for") from error
+        raise CorruptFileError(path, "it claims more bytes than this machine has memory for") from error
     except Exception as error:
         raise unreadable(path, error, maker) from error
 
@@ -100,11 +100,11 @@ def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any
     """A sealed value without its seal.
 
     Raises:
-        DamageError: it is not as it was written.
+        CorruptFileError: it is not as it was written.
     """
     if not is_sealed(value):
         older = isinstance(value, dict) and CHECKSUM not in value
-        raise DamageError(path, f"{what} " + ("has no checksum" if older else "does not agree with its checksum"))
+        raise CorruptFileError(path, f"{what} " + ("has no checksum" if older else "does not agree with its checksum"))
     return {key: value[key] for key in value if key != CHECKSUM}
 
 
@@ -122,9 +122,9 @@ def read_sealed_json(path: Path, maker: str = "the command that makes it has not
 
     Raises:
         UserError: the file is missing.
-        DamageError: it is not as it was written.
+        CorruptFileError: it is not as it was written.
     """
-    with damage_named(path, maker):
+    with corruption_named(path, maker):
         value = json.loads(path.read_text(encoding="utf-8"))
     return unsealed(value, path)
 

@@ -17,8 +17,8 @@ from pipeline_lib.artifacts.progress import tell
 from pipeline_lib.artifacts.records import Record, make_record
 from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.store import sidecar_path
-from pipeline_lib.caches import user_name
-from pipeline_lib.errors import UserError
+from pipeline_lib.utils.caches import user_name
+from pipeline_lib.utils.errors import UserError
 
 SHAPES_NO_ARTIFACT = True
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.digest import canonical_json, digest
-from pipeline_lib.artifacts.sealing import DamageError, damage_named, sealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -80,11 +80,11 @@ def column_names(path: Path, maker: str) -> list[str]:
 
     Raises:
         UserError: the table is missing; ``maker`` says what makes it.
-        DamageError: it is no table.
+        CorruptFileError: it is no table.
     """
     import pyarrow.parquet as pq
 
-    with damage_named(path, maker):
+    with corruption_named(path, maker):
         names: list[str] = pq.read_schema(path).names
     return names
 
@@ -94,7 +94,7 @@ def check_table(path: Path) -> None:
 
     Raises:
         UserError: it is missing.
-        DamageError: it is not as it was written.
+        CorruptFileError: it is not as it was written.
     """
     for name in column_names(path, "the target that makes it has not run"):
         read_table(path, [name])
@@ -112,23 +112,23 @@ def read_table(
 
     Raises:
         UserError: the table is missing.
-        DamageError: it is not as it was written.
+        CorruptFileError: it is not as it was written.
     """
     import pyarrow.parquet as pq
 
-    with damage_named(path, maker), pq.ParquetFile(path) as file:
+    with corruption_named(path, maker), pq.ParquetFile(path) as file:
         told: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
         if told is None:
-            raise DamageError(path, "its columns have no checksums")
+            raise CorruptFileError(path, "its columns have no checksums")
         rows, expected = told["rows"], told["columns"]
         if told["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
-            raise DamageError(path, "its columns are not those that were written")
+            raise CorruptFileError(path, "its columns are not those that were written")
         table = file.read(None if columns is None else [name for name in columns if name in expected])
         if table.num_rows != rows:
-            raise DamageError(path, f"it has {table.num_rows} rows, {rows} were written")
+            raise CorruptFileError(path, f"it has {table.num_rows} rows, {rows} were written")
         digests = {name: hashlib.sha256() for name in table.column_names}
         _count(table, digests)
         for name, found in digests.items():
             if found.hexdigest() != expected[name]:
-                raise DamageError(path, f"the column {name} does not agree with its checksum")
+                raise CorruptFileError(path, f"the column {name} does not agree with its checksum")
     return table

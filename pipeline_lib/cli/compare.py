@@ -22,7 +22,7 @@ def check_scores(path: Path) -> None:
     """
     from pipeline_lib.artifacts.layout import SCORES
     from pipeline_lib.artifacts.records import read_record
-    from pipeline_lib.errors import UserError
+    from pipeline_lib.utils.errors import UserError
 
     record = read_record(path) if path.suffix == ".h5" else {}
     # What has no record that can be read is damaged, or missing.
@@ -33,9 +33,9 @@ def check_scores(path: Path) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.errors import UserError
     from pipeline_lib.tasks.files import task_of
     from pipeline_lib.tasks.results import load_presentation
+    from pipeline_lib.utils.errors import UserError
 
     for path in (options.first, options.second):
         check_scores(path)

@@ -7,7 +7,7 @@ import sys
 import threading
 from pathlib import Path
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, plan_of
 
 HELP = "fetch a dataset's videos from mirrors, tar archives or YouTube (optional)"
 
@@ -21,18 +21,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.configuration.specification import DownloadSpecification
-    from pipeline_lib.downloads.stage import run_download
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.media.ffmpeg import ffmpeg_executable
+    from pipeline_lib.config.job_specs import DownloadSpec
+    from pipeline_lib.data.download.stage import run_download
+    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+    from pipeline_lib.utils.errors import UserError
 
     if options.specification is not None:
         if options.output is None:
             raise UserError("--specification needs --output, the path of the summary.")
-        specification = DownloadSpecification.model_validate_json(options.specification)
+        specification = DownloadSpec.model_validate_json(options.specification)
         output = options.output
     else:
-        from pipeline_lib.configuration.messages import nearest
+        from pipeline_lib.config.errors import nearest
 
         plan = plan_of(options)
         configuration = plan.configuration
@@ -43,7 +43,7 @@ def run(options: argparse.Namespace) -> int:
                 f"{asked} "
                 + (nearest(options.name or "", known) if known else "docs/download.md says what to write there.")
             )
-        specification = DownloadSpecification(name=options.name, download=configuration.downloads[options.name])
+        specification = DownloadSpec(name=options.name, download=configuration.downloads[options.name])
         output = options.output or plan.layout.download_summary(options.name)
 
     stop = threading.Event()

@@ -3,19 +3,19 @@
 import argparse
 from pathlib import Path
 
-from pipeline_lib.planning.by_name import add_run_arguments, named_evaluation
+from pipeline_lib.orchestration.by_name import add_run_arguments, named_evaluation
 
 HELP = "evaluate one trained network under a protocol: scores.h5 and metrics.json"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_run_arguments(parser, "an EvaluationSpecification")
+    add_run_arguments(parser, "an EvaluationSpec")
     parser.add_argument("--protocol", help="with --experiment (default: the experiment's first)")
     parser.add_argument("--output", type=Path, help="folder to write (default: its place below the root)")
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.evaluation.runner import evaluate
+    from pipeline_lib.evaluation.evaluate import evaluate
 
     specification, layout = named_evaluation(options)
     output = options.output or layout.evaluation(*specification.place)

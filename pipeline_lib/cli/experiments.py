@@ -6,7 +6,7 @@ import shutil
 import sys
 from typing import Any
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, plan_of
 
 HELP = "list the experiments: stage, dataset, network, recipe, and the paper's table and numbers"
 
@@ -31,9 +31,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.configuration.messages import nearest
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.utils.errors import UserError
+    from pipeline_lib.utils.text import text_table
 
     plan = plan_of(options)
     configuration = plan.configuration
@@ -105,11 +105,22 @@ def _entry(plan: Any, name: str) -> dict[str, Any]:
     reported = plan.reported(name)
     entry = plan.configuration.experiments[name]
     keys = (
-        *("name", "description", "stage", "dataset", "modality", "motion", "model", "teacher", "start", "flow_start"),
+        *(
+            "name",
+            "description",
+            "stage",
+            "dataset",
+            "modality",
+            "motion",
+            "model",
+            "teacher",
+            "init_from",
+            "flow_init_from",
+        ),
         *("members", "splits", "seeds", "protocols", "differs"),
     )
     values = {key: getattr(reported, key) for key in keys}
-    values["printed"] = [one.model_dump() for one in reported.printed]
+    values["reported"] = [one.model_dump() for one in reported.reported]
     values["recipe"] = getattr(entry, "recipe", None)
     return values
 
@@ -122,9 +133,9 @@ def _printed(one: dict[str, Any], first_protocol: str) -> str:
 
 
 def _cells(entry: dict[str, Any]) -> tuple[str, ...]:
-    from pipeline_lib.configuration.experiments import RANDOM
+    from pipeline_lib.config.experiments import RANDOM
 
-    starts = (entry[key] for key in ("teacher", "start", "flow_start"))
+    starts = (entry[key] for key in ("teacher", "init_from", "flow_init_from"))
     sources = [*entry["members"], *(one for one in starts if one not in (None, RANDOM))]
     network = entry["model"] or ""
     return (
@@ -134,6 +145,6 @@ def _cells(entry: dict[str, Any]) -> tuple[str, ...]:
         f"{network} ({entry['modality']})".strip(),
         entry["recipe"] or "",
         ", ".join(sources),
-        "; ".join(_printed(one, entry["protocols"][0]) for one in entry["printed"]),
+        "; ".join(_printed(one, entry["protocols"][0]) for one in entry["reported"]),
         entry["description"],
     )

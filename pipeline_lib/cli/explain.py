@@ -3,19 +3,19 @@
 import argparse
 from pathlib import Path
 
-from pipeline_lib.planning.by_name import add_run_arguments, named_evaluation
+from pipeline_lib.orchestration.by_name import add_run_arguments, named_evaluation
 
 HELP = "Grad-CAM of a few validation videos, for the report: gradcam.json (of any video: gradcam)"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_run_arguments(parser, "an EvaluationSpecification")
+    add_run_arguments(parser, "an EvaluationSpec")
     parser.add_argument("--protocol", help="whose clips and crops are taken (default: the experiment's first)")
     parser.add_argument("--output", type=Path, help="file to write (default: its place below the root)")
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.evaluation.explanation import explain
+    from pipeline_lib.inference.gradcam.stage import explain
 
     specification, layout = named_evaluation(options)
     output = options.output or layout.gradcam(*specification.place)

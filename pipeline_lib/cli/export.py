@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.plain_data import parse_json
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
 
 if TYPE_CHECKING:
-    from pipeline_lib.configuration.inference import InferenceConfig
+    from pipeline_lib.config.inference import InferenceConfig
 
 HELP = "export a trained network: safetensors with a card, and ONNX checked with onnxruntime"
 # Largest difference between torch's and onnxruntime's logits, relative to the largest logit, in float32.
@@ -33,7 +33,7 @@ def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.records import read_metadata
     from pipeline_lib.evaluation.trained import load_trained
     from pipeline_lib.inference.load import find_weights
-    from pipeline_lib.training.weights import save_weights
+    from pipeline_lib.models.io import save_weights
 
     layout = Layout(options.root)
     place = (options.experiment, options.split, options.seed)
@@ -113,7 +113,7 @@ def _tried(network: Any, frames: int, side: int, axes: Sequence[int], path: Path
     import onnxruntime
     import torch
 
-    from pipeline_lib.models.exporting import traceable
+    from pipeline_lib.models.tracing import traceable
 
     base = (2, network.input.channels, frames, side, side)
     longer = (1, base[1], frames + 3, side + 17, side + 8)
@@ -173,7 +173,7 @@ def _card(
     """
     import json
 
-    from pipeline_lib.configuration.tasks import streams
+    from pipeline_lib.config.tasks import streams
 
     specification, frames = metadata.get("specification", {}), config.frame_format
     recipe = specification.get("recipe", {})
@@ -190,7 +190,7 @@ def _card(
         f"- Network: `{config.model.name}`, options `{json.dumps(config.model.options)}`",
         f"- Data: {_data(specification, metadata['provenance'], config.num_classes)}",
         f"- Training: split {options.split}, seed {options.seed}, stage `{specification.get('stage')}`, objective "
-        f"`{specification.get('objective', {}).get('name')}`, started from `{specification.get('start')}`",
+        f"`{specification.get('objective', {}).get('name')}`, started from `{specification.get('init_from')}`",
         f"- Teacher: {_teacher(specification)}",
         f"- Library {metadata['provenance'].get('library')}, code `{str(metadata['provenance'].get('code'))[:16]}`",
         "",
@@ -225,8 +225,8 @@ def _card(
 
 def _num_channels(described: Mapping[str, Any]) -> int:
     """Channels of a clip that the network takes."""
-    from pipeline_lib.clips.batches import CHANNELS
-    from pipeline_lib.configuration.tasks import streams
+    from pipeline_lib.config.tasks import streams
+    from pipeline_lib.data.loading.batches import CHANNELS
 
     return sum(CHANNELS[one] for one in streams(described["modality"]))
 
@@ -308,7 +308,7 @@ def _frames_taken(described: Mapping[str, Any]) -> str:
     rate = described.get("fps")
     unit = "" if rate is None else f" in units of 1/{rate:g} second"
     ends = {"clamp": "its last frame again", "pad": "zeros"}
-    beyond = ends.get(described.get("past_end", "loop"), "the video again from its start")
+    beyond = ends.get(described.get("pad_mode", "loop"), "the video again from its start")
     return f"{count} frames, {described['stride']} apart{unit}; where the video has ended: {beyond}"
 
 

@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, output_root, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, output_root, plan_of
 
 if TYPE_CHECKING:
     from pipeline_lib.artifacts.layout import Layout
@@ -33,16 +33,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.configuration.messages import nearest
-    from pipeline_lib.configuration.root import SELECTED
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.reporting.collect import collect
-    from pipeline_lib.reporting.drawings.material import Material
-    from pipeline_lib.reporting.drawings.registry import drawings
-    from pipeline_lib.reporting.standalone import write_picture
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.config.root import SELECTED
+    from pipeline_lib.report.collect import collect
+    from pipeline_lib.report.plots.inputs import PlotInputs
+    from pipeline_lib.report.plots.registry import plots
+    from pipeline_lib.report.plots.save import save_figure
+    from pipeline_lib.utils.errors import UserError
+    from pipeline_lib.utils.text import text_table
 
-    known = drawings()
+    known = plots()
     if options.figure is None:
         print(text_table(["figure", "needs"], [[name, one.needs] for name, one in known.items()], left=range(2)))
         return 0
@@ -61,14 +61,14 @@ def run(options: argparse.Namespace) -> int:
         return _draw_weights(options, layout)
     if options.layers:
         raise UserError(f"--layers belongs to `figure {WEIGHTS}` of one network.")
-    found = known[options.figure].draw(Material.of(collect(plan.report(target), layout.root)))
+    found = known[options.figure].draw(PlotInputs.of(collect(plan.report(target), layout.root)))
     if not found:
         raise UserError(
             f"the results of {target} do not allow the figure {options.figure}: it needs {known[options.figure].needs}."
         )
     for number, drawn in enumerate(found, 1):
         path = options.out if len(found) == 1 else options.out.with_stem(f"{options.out.stem}-{number}")
-        write_picture(path, drawn.figure)
+        save_figure(path, drawn.figure)
         print(f"{path}: {drawn.caption or drawn.title}")
     return 0
 
@@ -76,9 +76,9 @@ def run(options: argparse.Namespace) -> int:
 def _draw_weights(options: argparse.Namespace, layout: "Layout") -> int:
     """The weights of one network, which needs no evaluation, with the numbers of all its layers."""
     from pipeline_lib.inference.load import find_imported, find_weights
-    from pipeline_lib.reporting.drawings.temporal_weights import QUANTILES, chosen, figure_of, read_layers
-    from pipeline_lib.reporting.standalone import write_picture
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.report.plots.save import save_figure
+    from pipeline_lib.report.plots.temporal_weights import QUANTILES, chosen, make_figure, read_layers
+    from pipeline_lib.utils.text import text_table
 
     if options.target.endswith(".safetensors"):
         path = Path(options.target)
@@ -87,7 +87,7 @@ def _draw_weights(options: argparse.Namespace, layout: "Layout") -> int:
     else:
         path = find_weights(layout, options.target, options.split, options.seed)
     layers = read_layers(path)
-    write_picture(options.out, figure_of({options.target: chosen(layers, options.layers)}))
+    save_figure(options.out, make_figure({options.target: chosen(layers, options.layers)}))
     rows = [
         [entry.layer, f"{offset:+d}" if offset else "0", *(f"{value:.4f}" for value in (spread, *quantiles))]
         for entry in layers

@@ -5,14 +5,14 @@ import json
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.cards import cores
-from pipeline_lib.planning.by_name import keep_inputs
+from pipeline_lib.orchestration.by_name import keep_inputs
+from pipeline_lib.utils.gpu import cores
 
 HELP = "flow of a video as a film (.mp4) or numbers (.h5); `flow compare VIDEO` compares methods"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    from pipeline_lib.configuration.motions import METHODS
+    from pipeline_lib.config.motions import METHODS
 
     parser.add_argument("video", nargs="+", help="the video; or `compare` and the video")
     parser.add_argument(
@@ -36,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def _parameters(text: str) -> dict[str, Any]:
-    from pipeline_lib.errors import UserError
+    from pipeline_lib.utils.errors import UserError
 
     try:
         value = json.loads(text)
@@ -48,7 +48,7 @@ def _parameters(text: str) -> dict[str, Any]:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.errors import UserError
+    from pipeline_lib.utils.errors import UserError
 
     words = list(options.video)
     compare = words[0] == "compare" and len(words) == 2
@@ -67,20 +67,20 @@ def run(options: argparse.Namespace) -> int:
 
 def _fields(options: argparse.Namespace, name: str, parameters: dict[str, Any], frames: Any) -> tuple[Any, Any]:
     """The method and its motion of the frames."""
-    from pipeline_lib.configuration.data import Motion
-    from pipeline_lib.device import choose_device
-    from pipeline_lib.flow.film import compute
-    from pipeline_lib.flow.methods import create_method
+    from pipeline_lib.config.data import Motion
+    from pipeline_lib.motion.base import create_method
+    from pipeline_lib.motion.visualize import compute
+    from pipeline_lib.utils.device import choose_device
 
-    kind = Motion(method=name, gap=options.gap, parameters=parameters)
+    kind = Motion(method=name, frame_offset=options.gap, parameters=parameters)
     device = choose_device(options.device, without_gpu="warn")
     method = create_method(kind, device, options.threads or cores())
     return method, compute(method, frames, options.gap)
 
 
 def _film(options: argparse.Namespace, video: Path) -> int:
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.flow.film import read_video, side_by_side, write_film, write_numbers
+    from pipeline_lib.motion.visualize import read_video, side_by_side, write_hdf5, write_video
+    from pipeline_lib.utils.errors import UserError
 
     out = options.out
     if out is None or out.suffix not in (".mp4", ".h5"):
@@ -88,17 +88,17 @@ def _film(options: argparse.Namespace, video: Path) -> int:
     frames, rate = read_video(video, options.short_side, options.frames)
     method, fields = _fields(options, options.method, _parameters(options.parameters), frames)
     if out.suffix == ".mp4":
-        write_film(out, side_by_side(frames, fields, options.gap), rate)
+        write_video(out, side_by_side(frames, fields, options.gap), rate)
     else:
         attributes = {
             "method": options.method,
             "parameters": json.dumps(method.parameters, sort_keys=True),
-            "gap": options.gap,
+            "frame_offset": options.gap,
             "channels": json.dumps(method.quantization.channels),
             "unit": method.quantization.unit,
             "fps": rate,
         }
-        write_numbers(out, fields, attributes)
+        write_hdf5(out, fields, attributes)
     print(f"{out}: {len(fields)} fields of {frames.shape[2]}×{frames.shape[1]} px by {options.method}")
     return 0
 
@@ -108,10 +108,10 @@ def _compare(options: argparse.Namespace, video: Path) -> int:
     import numpy as np
 
     from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.configuration.motions import METHODS
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.flow.film import comparison, comparison_picture, read_video
-    from pipeline_lib.flow.methods import pair_indices
+    from pipeline_lib.config.motions import METHODS
+    from pipeline_lib.motion.base import pair_indices
+    from pipeline_lib.motion.visualize import comparison, comparison_image, read_video
+    from pipeline_lib.utils.errors import UserError
 
     if options.out is not None and options.out.suffix != ".png":
         raise UserError(f"--out is {options.out}; compare writes a .png")
@@ -148,13 +148,13 @@ def _compare(options: argparse.Namespace, video: Path) -> int:
     for row in comparison([names[place] for place in flows], [fields[place] for place in flows]) if flows else []:
         print(
             f"{row['method']} against {row['reference']}: mean {row['mean']:.4f} px, median {row['median']:.4f}, "
-            f"p99 {row['p99']:.3f}, within 0.1 px {100 * row['share_within_0.1']:.1f} %, "
+            f"p99 {row['p99']:.3f}, within 0.1 px {100 * row['fraction_within_0.1']:.1f} %, "
             f"the reference moves {row['reference_magnitude']:.2f} px"
         )
     if options.out is not None:
         middle = len(fields[0]) // 2
         first, _ = pair_indices(len(frames), options.gap)[middle]
-        image = comparison_picture(frames[first], [field[middle] for field in fields])
+        image = comparison_image(frames[first], [field[middle] for field in fields])
         write_bytes(options.out, cv2.imencode(".png", image[..., ::-1])[1].tobytes())
         below = f"; below, the distance of each flow from {names[flows[0]]}" if len(flows) > 1 else ""
         print(f"{options.out}: frame {first}, then {', '.join(names)}{below}")

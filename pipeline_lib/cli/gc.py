@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from pipeline_lib.artifacts import store
 from pipeline_lib.artifacts.layout import GENERATED, SCORES, SUMMARY, WEIGHTS, Layout
-from pipeline_lib.errors import UserError
-from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
-    from pipeline_lib.planning.reruns import Reruns
+    from pipeline_lib.orchestration.reruns import Reruns
 
 HELP = "free disk space: list superseded and unreferenced results, and remove them with --yes"
 
@@ -32,8 +32,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.planning.plan import load_plan
-    from pipeline_lib.planning.reruns import Reruns
+    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.reruns import Reruns
 
     plan = plan_of(options)
     root = plan.layout.root
@@ -87,7 +87,7 @@ def unreferenced(layout: Layout, plans: Sequence["Reruns"]) -> Iterator[Path]:
 
 def _versions_in_use(reruns: "Reruns", artifact: Path) -> set[str] | None:
     """Name the versions of an artifact that a plan needs; None if that is open until its jobs have run."""
-    from pipeline_lib.planning.jobs import UnknownArtifactError
+    from pipeline_lib.orchestration.jobs import UnknownArtifactError
 
     try:
         result = reruns.decide(reruns.jobs.name(artifact)).result

@@ -2,7 +2,7 @@
 
 import argparse
 
-from pipeline_lib.planning.by_name import add_picture_arguments, check_picture, load_named
+from pipeline_lib.orchestration.by_name import add_picture_arguments, check_picture, load_named
 
 HELP = "where in a video a network sees what speaks for a class (Grad-CAM), as a picture or a film"
 
@@ -24,7 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.errors import UserError
+    from pipeline_lib.utils.errors import UserError
 
     check_picture(options)
     if options.clips != "all_frames" and not (options.clips.isdigit() and int(options.clips) > 0):
@@ -32,7 +32,7 @@ def run(options: argparse.Namespace) -> int:
     if options.against_endpoint and not options.against:
         raise UserError("--against-endpoint needs --against, the second experiment.")
 
-    from pipeline_lib.reporting.gradcam_pictures import write_gradcam
+    from pipeline_lib.inference.gradcam.render import write_gradcam
 
     clips = options.clips if options.clips == "all_frames" else int(options.clips)
     wanted = [(options.experiment, options.endpoint)]

@@ -27,15 +27,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.configuration.loading import find_project
-    from pipeline_lib.configuration.references import RULES
-    from pipeline_lib.configuration.root import SELECTED
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.planning.own_videos import look, measure, motion_quantile
-    from pipeline_lib.planning.plan import load_plan
-    from pipeline_lib.planning.proposal import Machine, networks_for, propose
-    from pipeline_lib.planning.proposal_file import is_text, name_for, names_of, overlay_text
-    from pipeline_lib.planning.workload import Speeds, workload
+    from pipeline_lib.config.load import find_project
+    from pipeline_lib.config.root import SELECTED
+    from pipeline_lib.config.validate import RULES
+    from pipeline_lib.orchestration.autoconfig.render import is_text, name_for, names_of, overlay_text
+    from pipeline_lib.orchestration.autoconfig.scan import look, measure, motion_quantile
+    from pipeline_lib.orchestration.autoconfig.suggest import Machine, networks_for, propose
+    from pipeline_lib.orchestration.estimate import Speeds, workload
+    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.utils.errors import UserError
 
     out: Path = options.out
     if out.exists() and (out.is_dir() or not options.force):
@@ -81,7 +81,7 @@ def run(options: argparse.Namespace) -> int:
         raise
     stages = workload(plan, name, Speeds()) if not machine.has_gpu else []
     hours = sum(stage.cpu_hours or 0.0 for stage in stages if stage.stage == "training") / machine.num_cores
-    split = own.grouping or ("the folder or the list names them" if own.is_divided else "none; each video by itself")
+    split = own.grouping or ("the folder or the list names them" if own.is_presplit else "none; each video by itself")
     where = "" if options.project is None else f"   # in {options.project}"
     print(f"{len(own.videos)} videos of {len(own.classes)} classes: {own.count('train')} training, ", end="")
     print(f"{own.count('validation')} validation; sources: {split}")

@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.records import content_digest
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.errors import UserError
+from pipeline_lib.utils.errors import UserError
 
 HELP = "run one job of the workflow; the rules call this"
 
@@ -76,7 +76,7 @@ def _record(layout: Layout, job: Job, description: dict, is_forced: bool) -> Non
         state, content = read_state(layout, job.name), content_digest(artifact)
         parts = {CONTENT: content, EVERYTHING: digest([key, content])}
         if job.stage == "manifest":
-            from pipeline_lib.manifests.shard_lists import manifest_digests
+            from pipeline_lib.data.manifest.shard_lists import manifest_digests
 
             parts |= manifest_digests(artifact.parent)
         if job.is_intermediate and key in state.results and not is_forced:

@@ -9,7 +9,7 @@ HELP = "list a dataset's videos, look for their files, and say which are usable 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(dest="action", required=True)
     build = actions.add_parser("build", help="make manifest.parquet, summary.json and the shard lists")
-    build.add_argument("--specification", required=True, help="ManifestSpecification as JSON")
+    build.add_argument("--specification", required=True, help="ManifestSpec as JSON")
     build.add_argument("--output", required=True, type=Path, help="folder manifests/{dataset}")
     build.add_argument("--threads", type=int, default=1, help="probing processes")
     check = actions.add_parser("check", help="print the table of a manifest: counts, reasons, examples")
@@ -20,15 +20,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     if options.action == "check":
-        from pipeline_lib.manifests.check import check_table
+        from pipeline_lib.data.manifest.summary import check_table
 
         print(check_table(options.manifest, options.reason, options.limit))
         return 0
-    from pipeline_lib.configuration.specification import ManifestSpecification
-    from pipeline_lib.manifests.build import build_manifest
-    from pipeline_lib.manifests.subsets import build_subset
+    from pipeline_lib.config.job_specs import ManifestSpec
+    from pipeline_lib.data.manifest.build import build_manifest
+    from pipeline_lib.data.manifest.subsets import build_subset
 
-    specification = ManifestSpecification.model_validate_json(options.specification)
+    specification = ManifestSpec.model_validate_json(options.specification)
     if specification.dataset.subset_of is None:
         summary = build_manifest(specification, options.output, options.threads)
     else:

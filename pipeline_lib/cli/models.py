@@ -13,9 +13,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.models import catalog
-    from pipeline_lib.models.complexity import describe, rows
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.models import registry as catalog
+    from pipeline_lib.report.paper_tables.complexity import describe, rows
+    from pipeline_lib.utils.text import text_table
 
     for name in options.names:
         catalog.resolve(name)

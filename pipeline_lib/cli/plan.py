@@ -6,7 +6,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, plan_of
 
 HELP = "estimate a target's jobs, disk, CPU and GPU hours per stage, and the days that a profile needs"
 
@@ -30,9 +30,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.planning.limits import Limits
-    from pipeline_lib.planning.workload import Speeds, workload
+    from pipeline_lib.orchestration.estimate import Speeds, workload
+    from pipeline_lib.orchestration.limits import Limits
+    from pipeline_lib.utils.errors import UserError
 
     for name in ("cores", "gpu_teraflops", "gpu_pairs", "core_gigaflops"):
         value = getattr(options, name)
@@ -66,7 +66,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _print(rows: list[dict[str, Any]]) -> None:
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.utils.text import text_table
 
     head = ("stage", "what", "jobs", "GB", "CPU hours", "GPU hours", "days", "from")
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.planning.by_name import add_network_arguments, keep_inputs, load_named
+from pipeline_lib.orchestration.by_name import add_network_arguments, keep_inputs, load_named
+from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Prediction, Predictor
@@ -86,7 +86,7 @@ class Result:
 
     def to_text(self, models: Sequence[str], k: int) -> str:
         """Format the prediction as a table for a video, or as one line for a stream window."""
-        from pipeline_lib.text_table import text_table
+        from pipeline_lib.utils.text import text_table
 
         assert self.prediction is not None
         rows = [[name, f"{100 * p:.1f} %"] for name, p in self.prediction.topk(k)]
@@ -153,17 +153,17 @@ def _validate(options: argparse.Namespace, models: Sequence[str]) -> None:
 
 def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Expand folders (recursively) and globs. Yield ``(path, "")``, or ``(pattern, problem)`` if nothing matches."""
-    from pipeline_lib.manifests.matching import VIDEO_ENDINGS, is_hidden
+    from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden
 
     for pattern in patterns:
         path = Path(pattern)
         matches, problem = [pattern], ""
         if path.is_dir():
             files = (
-                file for file in sorted(path.rglob("*")) if file.suffix.lower() in VIDEO_ENDINGS and file.is_file()
+                file for file in sorted(path.rglob("*")) if file.suffix.lower() in VIDEO_SUFFIXES and file.is_file()
             )
             matches = [str(file) for file in files if not any(map(is_hidden, file.relative_to(path).parts))]
-            problem = f"the folder has no video files ({', '.join(sorted(VIDEO_ENDINGS))})"
+            problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
         elif not path.exists() and glob.has_magic(pattern):
             matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
             problem = "no file matches this pattern"
@@ -171,7 +171,7 @@ def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
 
 
 def _detect(options: argparse.Namespace, predictor: "Predictor") -> int:
-    from pipeline_lib.inference.detection import detect_actions
+    from pipeline_lib.tasks.detection.predict import detect_actions
 
     video = Path(options.videos[0])
     output = options.out or Path(f"{video.stem}_boxes.mp4")
@@ -184,8 +184,8 @@ def _detect(options: argparse.Namespace, predictor: "Predictor") -> int:
 
 def _predict_files(options: argparse.Namespace, predictors: Sequence["Predictor"]) -> Iterator[Result]:
     """Yield one result per distinct video. An unreadable video does not stop the others."""
+    from pipeline_lib.data.manifest.content import printable
     from pipeline_lib.inference.predictor import average_predictions
-    from pipeline_lib.manifests.content import printable
 
     num_clips: Any = options.clips if options.clips == "all_frames" else int(options.clips or 10)
     for video, problem in dict.fromkeys(expand_videos(options.videos)):

@@ -3,7 +3,7 @@
 import argparse
 from typing import Literal
 
-from pipeline_lib.planning.by_name import add_picture_arguments, check_picture, load_named
+from pipeline_lib.orchestration.by_name import add_picture_arguments, check_picture, load_named
 
 HELP = "the flow of a video as flow probes read it from networks' features, as a picture or a film"
 
@@ -21,7 +21,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     check_picture(options)
 
-    from pipeline_lib.reporting.predicted_flow_pictures import write_predicted_flow
+    from pipeline_lib.tasks.flow_probe.render import write_predicted_flow
 
     clips: Literal[1, "all_frames"] = "all_frames" if options.clips == "all_frames" else 1
     flows = [load_named(options, name).flow(options.video, clips) for name in options.experiment]

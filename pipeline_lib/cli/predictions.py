@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from pipeline_lib.cli.compare import check_scores
-from pipeline_lib.planning.by_name import keep_inputs
+from pipeline_lib.orchestration.by_name import keep_inputs
 
 HELP = "write the predictions of a score file, also of a list without labels, as CSV or for a server or script"
 
@@ -26,8 +26,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import atomic_path
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.tasks.files import Wanted, write_text
+    from pipeline_lib.tasks.files import ExportOptions, write_text
+    from pipeline_lib.utils.errors import UserError
 
     # AVA's script ranks every class of every box; a class that is left out counts as not found.
     top = options.top if options.top is not None else sys.maxsize if options.form == "ava" else 5
@@ -38,6 +38,6 @@ def run(options: argparse.Namespace) -> int:
     check_scores(options.scores)
     keep_inputs([options.out], [options.scores])
     with atomic_path(options.out) as temporary:
-        num_videos = write_text(options.scores, temporary, options.form, Wanted(top, options.actions))
+        num_videos = write_text(options.scores, temporary, options.form, ExportOptions(top, options.actions))
     print(f"{options.out}: {num_videos} videos")
     return 0

@@ -7,16 +7,16 @@ HELP = "make the table of proposals of one shard: the boxes in which a detector 
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--specification", required=True, help="ProposalsSpecification as JSON")
+    parser.add_argument("--specification", required=True, help="ProposalsSpec as JSON")
     parser.add_argument("--frames", required=True, type=Path, help="frames shard to read (.h5)")
     parser.add_argument("--manifest", required=True, type=Path, help="folder of the dataset's manifest")
     parser.add_argument("--output", required=True, type=Path, help="table to write (.parquet)")
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.configuration.specification import ProposalsSpecification
-    from pipeline_lib.detection.proposals import propose
+    from pipeline_lib.config.job_specs import ProposalsSpec
+    from pipeline_lib.tasks.detection.proposals import propose
 
-    specification = ProposalsSpecification.model_validate_json(options.specification)
+    specification = ProposalsSpec.model_validate_json(options.specification)
     propose(specification, options.frames, options.manifest, options.output)
     return 0

@@ -13,7 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.reporting.chain import chain_of
+    from pipeline_lib.report.provenance import chain_of
 
     link = chain_of(options.path)
     print(json.dumps(link.as_data(), ensure_ascii=False) if options.json else "\n".join(link.lines()))

@@ -5,11 +5,11 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, output_root, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, output_root, plan_of
 
 if TYPE_CHECKING:
     from pipeline_lib.artifacts.layout import Layout
-    from pipeline_lib.planning.plan import Plan
+    from pipeline_lib.orchestration.plan import Plan
 
 HELP = "print the result table of a target and where its report lies"
 
@@ -24,9 +24,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.configuration.root import SELECTED
-    from pipeline_lib.reporting.collect import collect
-    from pipeline_lib.reporting.run_records import run_records
+    from pipeline_lib.config.root import SELECTED
+    from pipeline_lib.report.collect import collect
+    from pipeline_lib.report.run_records import run_records
 
     plan = plan_of(options)
     target, layout = plan.selected if options.target == SELECTED else options.target, output_root(options, plan)
@@ -39,11 +39,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def print_results(plan: "Plan", target: str, layout: "Layout") -> None:
-    from pipeline_lib.reporting.collect import collect
-    from pipeline_lib.reporting.compare import compare
-    from pipeline_lib.reporting.costs import costs_text
-    from pipeline_lib.reporting.paper_tables import paper_text, paper_views
-    from pipeline_lib.reporting.tables import differences_text, results_text
+    from pipeline_lib.report.collect import collect
+    from pipeline_lib.report.compare import compare
+    from pipeline_lib.report.costs import costs_text
+    from pipeline_lib.report.paper_tables.build import paper_text, paper_views
+    from pipeline_lib.report.results_table import differences_text, results_text
 
     report = collect(plan.report(target), layout.root)
     for view in paper_views(report):

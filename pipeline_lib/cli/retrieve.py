@@ -3,13 +3,13 @@
 import argparse
 from pathlib import Path
 
-from pipeline_lib.planning.by_name import add_run_arguments, named_evaluation
+from pipeline_lib.orchestration.by_name import add_run_arguments, named_evaluation
 
 HELP = "find each validation video's nearest training videos by a network's features: retrieval.json"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    add_run_arguments(parser, "an EvaluationSpecification")
+    add_run_arguments(parser, "an EvaluationSpec")
     parser.add_argument("--protocol", help="whose clips stand for a video (default: the experiment's `retrieval`)")
     parser.add_argument("--output", type=Path, help="file to write (default: its place below the root)")
 

@@ -14,9 +14,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.cli.results import print_results
-    from pipeline_lib.configuration.loading import find_project
-    from pipeline_lib.planning.plan import load_plan
-    from pipeline_lib.planning.terminal import run_workflow, runs_jobs
+    from pipeline_lib.config.load import find_project
+    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.terminal import run_workflow, runs_jobs
 
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)

@@ -13,7 +13,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.configuration.schemas import FOLDER, outdated, schemas
+    from pipeline_lib.config.schemas import FOLDER, outdated, schemas
 
     folder = options.project / FOLDER
     names = outdated(folder)

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from pipeline_lib.configuration.tables import PaperTable
+    from pipeline_lib.report.paper_tables.config import PaperTable
 
-from pipeline_lib.planning.by_name import add_configuration_arguments, plan_of
+from pipeline_lib.orchestration.by_name import add_configuration_arguments, plan_of
 
 HELP = "list the papers' tables and figures: what they print, which rows stand here, what is missing to run each"
 
@@ -22,10 +22,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.configuration.messages import nearest
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.planning.paper_tables import counted, figure_names, lacking, missing, with_tables
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.report.paper_tables.summary import counted, lacking, metric_names, missing, with_tables
+    from pipeline_lib.utils.errors import UserError
+    from pipeline_lib.utils.text import text_table
 
     plan = plan_of(options)
     tables = plan.configuration.tables
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace) -> int:
         rows = [
             (
                 *(name, table.source, counted(table), lacking(plan, name) or ("nothing" if table.experiments else "")),
-                figure_names(table),
+                metric_names(table),
             )
             for name, table in chosen.items()
         ]
@@ -62,11 +62,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _show(name: str, table: "PaperTable", needs: list[str]) -> None:
-    from pipeline_lib.text_table import text_table
+    from pipeline_lib.utils.text import text_table
 
     heads = ["", *(column.label for column in table.columns.values()), "ours"]
     rows = [
-        [row.label, *(f"{row.printed[one]:g}" if one in row.printed else "" for one in table.columns), row.standing()]
+        [row.label, *(f"{row.reported[one]:g}" if one in row.reported else "" for one in table.columns), row.standing()]
         for row in table.rows
     ]
     print(f"{name}: {table.source}. {table.description}")

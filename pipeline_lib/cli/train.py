@@ -4,7 +4,7 @@ import argparse
 import json
 from pathlib import Path
 
-from pipeline_lib.planning.by_name import add_run_arguments
+from pipeline_lib.orchestration.by_name import add_run_arguments
 
 HELP = "train an experiment, or a network as a specification says"
 
@@ -12,7 +12,7 @@ HELP = "train an experiment, or a network as a specification says"
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_run_arguments(
         parser,
-        "a TrainingSpecification",
+        "a TrainingSpec",
         "change values for this once: the experiment's (recipe.steps=20, objective.weight=1, model.options.KEY=…), or "
         "the configuration's (experiments.NAME.KEY=…, hardware.device=cpu)",
     )
@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--care",
         metavar="JSON",
         default="{}",
-        help="with --specification: checkpoint_minutes, keep_checkpoints and max_skipped_steps of the recipe, no "
+        help="with --specification: save_every_minutes, keep_checkpoints and max_skipped_steps of the recipe, no "
         "part of it",
     )
     parser.add_argument(
@@ -46,10 +46,10 @@ def run(options: argparse.Namespace) -> int:
     import os
     import sys
 
-    from pipeline_lib.configuration.specification import TrainingSpecification
-    from pipeline_lib.errors import UserError
-    from pipeline_lib.planning.by_name import named_run
-    from pipeline_lib.training.run import train
+    from pipeline_lib.config.job_specs import TrainingSpec
+    from pipeline_lib.orchestration.by_name import named_run
+    from pipeline_lib.training.train import train
+    from pipeline_lib.utils.errors import UserError
 
     if options.overfit is not None and options.overfit < 1:
         raise UserError(f"--overfit {options.overfit}: at least 1 video is wanted.")
@@ -57,7 +57,7 @@ def run(options: argparse.Namespace) -> int:
     if options.specification is not None:
         if root is None or output is None:
             raise UserError("--specification needs --root and --output.")
-        specification = TrainingSpecification.model_validate_json(options.specification)
+        specification = TrainingSpec.model_validate_json(options.specification)
         hardware = specification.hardware.model_copy(
             update={"activation_checkpointing": options.activation_checkpointing}
         )

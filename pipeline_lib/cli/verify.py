@@ -3,7 +3,7 @@
 import argparse
 from pathlib import Path
 
-from pipeline_lib.cards import cores
+from pipeline_lib.utils.gpu import cores
 
 HELP = "check that all artifacts are as they were written; exit status 1 if any is damaged or missing"
 
@@ -16,7 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.reporting.verification import verify
+    from pipeline_lib.report.verify import verify
 
     found = verify(options.folder, options.threads)
     print("\n".join(found.lines()))

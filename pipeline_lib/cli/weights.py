@@ -4,8 +4,8 @@ import argparse
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.planning.by_name import keep_inputs
+from pipeline_lib.orchestration.by_name import keep_inputs
+from pipeline_lib.utils.errors import UserError
 
 HELP = "import public weights (torchvision, TF-slim, PySlowFast, MaCLR, kylemin; ImageNet for inflation)"
 
@@ -42,7 +42,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _list() -> int:
-    from pipeline_lib.models.importing.sources import SOURCES
+    from pipeline_lib.models.pretrained.sources import SOURCES
 
     for name, source in SOURCES.items():
         how = "image network" if source.two_dimensional else "video network"
@@ -52,9 +52,9 @@ def _list() -> int:
 
 def _import(options: argparse.Namespace) -> int:
     from pipeline_lib.artifacts.layout import Layout
-    from pipeline_lib.models.importing.availability import fetched
-    from pipeline_lib.models.importing.sources import find_source
-    from pipeline_lib.training.public_weights import import_checkpoint
+    from pipeline_lib.models.pretrained.download import fetched
+    from pipeline_lib.models.pretrained.importer import import_checkpoint
+    from pipeline_lib.models.pretrained.sources import find_source
 
     source, layout = find_source(options.source), Layout(options.root)
     out: Path = options.out or layout.imported(options.source)
@@ -69,7 +69,7 @@ def _import(options: argparse.Namespace) -> int:
 
 
 def _options(pairs: list[str]) -> dict[str, Any]:
-    from pipeline_lib.configuration.settings import value_of
+    from pipeline_lib.config.overrides import value_of
 
     chosen: dict[str, Any] = {}
     for pair in pairs:

@@ -6,13 +6,13 @@ from typing import Any
 from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_record
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.configuration.specification import EnsembleSpecification
-from pipeline_lib.evaluation.code import ensemble_modules
+from pipeline_lib.config.job_specs import EnsembleSpec
 from pipeline_lib.evaluation.results import read_metrics, write_metrics
-from pipeline_lib.tasks.files import combine, figures_of
+from pipeline_lib.evaluation.stage_modules import ensemble_modules
+from pipeline_lib.tasks.files import combine, metrics_of
 
 
-def evaluate_ensemble(specification: EnsembleSpecification, root: Path, output: Path) -> dict[str, Any]:
+def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
     """Make ``scores.h5`` and ``metrics.json`` of an ensemble from its members' score files.
 
     Args:
@@ -54,7 +54,7 @@ def evaluate_ensemble(specification: EnsembleSpecification, root: Path, output: 
         ):
             return read_metrics(metrics)
         combine(task, members, scores, stage.record, specification.average)
-        figures = figures_of(task, scores)
+        figures = metrics_of(task, scores)
         # Only videos that all members have are combined.
         counts = counted["counts"] | {"evaluated": figures["num_videos"]}
         counts["rejected_later"] = counts["accepted"] - counts["evaluated"]

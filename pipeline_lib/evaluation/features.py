@@ -26,12 +26,12 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, write_table
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.configuration.specification import FeaturesSpecification
-from pipeline_lib.evaluation.code import features_modules
+from pipeline_lib.config.job_specs import FeaturesSpec
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.pooled import pooled_features
 from pipeline_lib.evaluation.results import MAP
-from pipeline_lib.evaluation.runner import load_evaluator
+from pipeline_lib.evaluation.stage_modules import features_modules
 
 MOST_ON_MAP = 2200
 """Videos on a map, as many as the paper samples."""
@@ -105,7 +105,7 @@ def _rows(index: ClipIndex, stored: _Stored, maps: Mapping[str, np.ndarray]) -> 
 
 
 def store_features(
-    specification: FeaturesSpecification, root: Path, output: Path, num_workers: int | None = None
+    specification: FeaturesSpec, root: Path, output: Path, num_workers: int | None = None
 ) -> dict[str, int]:
     """Write ``features.parquet`` of one run. After a kill the same call continues.
 

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 import torch
 from torch import nn
 
-from pipeline_lib.clips.batches import seen_clip
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.network import pooled
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.models.base import pooled
 from pipeline_lib.tasks.outputs import Forward
+from pipeline_lib.utils.errors import UserError
 
 
 def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()) -> Forward:
@@ -26,7 +26,7 @@ def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()
     names: list[str] = network.check_names(list(dict.fromkeys(endpoints or [last])))  # type: ignore[operator]
 
     def features(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-        outputs: dict[str, torch.Tensor] = network.forward_features(seen_clip(batch, seen), names)  # type: ignore[operator]
+        outputs: dict[str, torch.Tensor] = network.forward_features(input_clip(batch, seen), names)  # type: ignore[operator]
         rows = torch.cat([pooled(outputs[name].float()) for name in names], dim=1).cpu().double()
         if not rows.isfinite().all():
             raise UserError(

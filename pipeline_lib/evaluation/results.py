@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.sealing import damage_named, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import corruption_named, read_sealed_json, write_sealed_json
 
 MAP = "tsne/"
 """Prefix of the ``features.parquet`` columns with t-SNE coordinates. The layer name follows."""
@@ -22,11 +22,11 @@ def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
 
     Raises:
         UserError: If the file is missing.
-        DamageError: If the file is corrupt or lacks the metric.
+        CorruptFileError: If the file is corrupt or lacks the metric.
     """
     hint = "run the target evaluate first"
     content = read_sealed_json(path, hint)
-    with damage_named(path, hint):
+    with corruption_named(path, hint):
         if figure is not None:
             content["metrics"][figure]
         dict(content["metrics"])

@@ -19,13 +19,13 @@ from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.configuration.specification import EvaluationSpecification
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.code import retrieval_modules
+from pipeline_lib.config.job_specs import EvaluationSpec
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.evaluation.evaluate import Evaluator, load_evaluator
 from pipeline_lib.evaluation.pooled import pooled_features
 from pipeline_lib.evaluation.results import NUM_NEIGHBORS, read_metrics, write_metrics
-from pipeline_lib.evaluation.runner import Evaluator, load_evaluator
+from pipeline_lib.evaluation.stage_modules import retrieval_modules
+from pipeline_lib.utils.errors import UserError
 
 RANKS = (1, 5, 10)
 VOTE_TEMPERATURE = 0.07
@@ -97,9 +97,7 @@ def neighbor_figures(
     return {**figures, "knn_top1": right / len(queries)}
 
 
-def retrieve(
-    specification: EvaluationSpecification, root: Path, output: Path, num_workers: int | None = None
-) -> dict[str, Any]:
+def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
     """Make ``retrieval.json`` of one run: each validation video looks for the nearest training videos.
 
     After a kill the same call continues.

@@ -8,14 +8,14 @@ import torch
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.configuration.inference import InferenceConfig
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.configuration.training import Sampling
-from pipeline_lib.device import choose_device
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.tasks.outputs import Forward
-from pipeline_lib.training.networks import autocast, load_network, place
+from pipeline_lib.training.build_model import autocast, load_network, place
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class TrainedNetwork:
         return self.config.classes or tuple(f"class {label}" for label in range(self.network.num_classes))
 
     @property
-    def sampling(self) -> Sampling:
+    def sampling(self) -> SamplingConfig:
         """How clips are sampled and resized."""
         assert self.config.sampling is not None
         return self.config.sampling
@@ -67,14 +67,14 @@ def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
     if config.sampling is None:
         raise UserError(
             f"{path}: its publisher does not document how clips are sampled, so it cannot predict. Fine-tune it by "
-            "naming it as the `start` of an experiment (docs/models.md)."
+            "naming it as the `init_from` of an experiment (docs/models.md)."
         )
     name = metadata.get("source") or metadata.get("specification", {}).get("experiment") or path.stem
     torch_device = choose_device(device)
     return TrainedNetwork(place(network, torch_device), config, name, torch_device)
 
 
-def load_run(layout: Layout, spec: TrainingSpecification) -> TrainedNetwork:
+def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
     """Load the model of a run, and make CPU inference bitwise reproducible for this process.
 
     Raises:

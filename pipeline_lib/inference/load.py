@@ -4,18 +4,18 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.configuration.experiments import IMPORTED, PUBLISHERS, refuse_imported
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
+from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.evaluation.results import read_metrics
 from pipeline_lib.evaluation.trained import load_trained
 from pipeline_lib.inference.predictor import Predictor
-from pipeline_lib.models.catalog import list_models
-from pipeline_lib.models.importing.availability import fetched, unfetchable
-from pipeline_lib.models.importing.sources import find_source
-from pipeline_lib.models.network import VideoNetwork
-from pipeline_lib.training.networks import build_model, initialize
-from pipeline_lib.training.public_weights import import_checkpoint
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.pretrained.download import fetched, unfetchable
+from pipeline_lib.models.pretrained.importer import import_checkpoint
+from pipeline_lib.models.pretrained.sources import find_source
+from pipeline_lib.models.registry import list_models
+from pipeline_lib.training.build_model import build_model, initialize
+from pipeline_lib.utils.errors import UserError
 
 
 def load_model(
@@ -102,7 +102,7 @@ def create_model(
         >>> model(torch.zeros(2, 3, 8, 64, 64)).shape
         torch.Size([2, 10])
     """
-    model = build_model(Model(name=name, options=options), num_classes, in_channels)
+    model = build_model(ModelConfig(name=name, options=options), num_classes, in_channels)
     if pretrained:
         if name not in (available := list_models(pretrained=True)):
             raise UserError(f"{name} has no pretrained weights. These models do: {', '.join(available)}.")
@@ -115,7 +115,7 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
     path = layout.weights(experiment, split, seed)
     if path.is_file():
         return path
-    refuse_imported(experiment)
+    check_not_imported(experiment)
     for metrics in map(read_metrics, layout.evaluated(experiment, split, seed)):
         # Each member is NAME/SPLIT-SEED.
         members = [str(layout.weights(*run.replace("-", "/").split("/"))) for run in metrics.get("members", [])]
@@ -143,7 +143,7 @@ def find_imported(layout: Layout, name: str) -> Path:
         )
     source = find_source(name)
     if (problem := unfetchable(name, source, layout)) is not None:
-        remedies = problem.with_ways_out(
+        remedies = problem.with_workarounds(
             f"pass a file of your own (a .safetensors path or imported/NAME) instead of {name}",
             "load a trained experiment by its name",
         )

@@ -10,24 +10,24 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import torch
 
-from pipeline_lib.clips.batches import seen_clip
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.protocol_clips import ProtocolClips
-from pipeline_lib.clips.sampling import DEFAULT_RATE, StoredVideo, clip_span, stored_stride
-from pipeline_lib.configuration.experiments import Averaged, Protocol
-from pipeline_lib.configuration.tasks import judged_modalities, streams
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.gradcam import grad_cam
-from pipeline_lib.evaluation.gradcam_maps import GradCam, Over
+from pipeline_lib.config.experiments import Averaged, EvalConfig
+from pipeline_lib.config.tasks import eval_modalities, streams
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
 from pipeline_lib.evaluation.trained import TrainedNetwork
-from pipeline_lib.flow.methods import MotionMethod, create_method
-from pipeline_lib.inference.flow_probe import predict_flow
+from pipeline_lib.inference.gradcam.compute import grad_cam
+from pipeline_lib.inference.gradcam.maps import GradCam, Over
 from pipeline_lib.inference.stream import StreamFrame, encode_stream, sliding_windows
 from pipeline_lib.inference.video import Frames, JpegFlow, JpegVideo, Video, decode_file, encode_frames, memory_index
+from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
-from pipeline_lib.tasks.flow.picture import PredictedFlow
+from pipeline_lib.tasks.flow_probe.predict import predict_flow
+from pipeline_lib.tasks.flow_probe.sample import PredictedFlow
 from pipeline_lib.tasks.outputs import Forward, video_outputs
+from pipeline_lib.utils.errors import UserError
 
 NumClips: TypeAlias = int | Literal["all_frames"]
 
@@ -163,7 +163,7 @@ class Predictor:
         protocol = _protocol(num_clips, num_crops)
 
         def forward(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-            clips = seen_clip(batch, self.config.modality)
+            clips = input_clip(batch, self.config.modality)
             return self.model.forward_features(clips, [endpoint])[endpoint].float().cpu()
 
         return self._run(self.read(video, fps), protocol, forward)
@@ -291,7 +291,7 @@ class Predictor:
 
     def index(self, video: JpegVideo) -> ClipIndex:
         """Build the index that clips are read from, with flow if the model needs it."""
-        if "flow" not in judged_modalities(self.config.task or TASK.name, self.config.modality):
+        if "flow" not in eval_modalities(self.config.task or TASK.name, self.config.modality):
             return memory_index(video)
         if self.config.motion is None:
             raise UserError(f"{self.trained.name} takes flow, but its weights do not say how to compute it.")
@@ -306,23 +306,23 @@ class Predictor:
     def _array_fps(self, fps: float | None) -> float:
         if fps is not None and not 0 < fps < np.inf:
             raise UserError(f"fps must be positive, got {fps}.")
-        return fps or self.frame_format.fps or self.trained.sampling.fps or DEFAULT_RATE
+        return fps or self.frame_format.fps or self.trained.sampling.fps or DEFAULT_FPS
 
-    def _run(self, video: JpegVideo, protocol: Protocol, forward: Forward) -> torch.Tensor:
+    def _run(self, video: JpegVideo, protocol: EvalConfig, forward: Forward) -> torch.Tensor:
         clips = ProtocolClips(self.index(video), protocol, self.trained.sampling, streams(self.config.modality))
         (result,) = video_outputs(clips, self.trained.computed(forward), self.trained.device)
         return torch.stack(result.outputs)
 
-    def _classify(self, video: JpegVideo, protocol: Protocol) -> Prediction:
+    def _classify(self, video: JpegVideo, protocol: EvalConfig) -> Prediction:
         if self.config.task != TASK.name:
             raise UserError(f"{self.trained.name} is not a video classifier. Use a model that was fine-tuned as one.")
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
         return Prediction(self.classes, softmax(logits.numpy()).mean(axis=0), len(logits), video.num_frames)
 
 
-def _protocol(num_clips: Any, num_crops: Literal[1, 3] = 1) -> Protocol:
+def _protocol(num_clips: Any, num_crops: Literal[1, 3] = 1) -> EvalConfig:
     try:
-        return Protocol(num_clips=num_clips, num_crops=num_crops)
+        return EvalConfig(num_clips=num_clips, num_crops=num_crops)
     except ValueError:
         raise UserError(
             f"num_clips must be at least 1 or 'all_frames', and num_crops 1 or 3; got {num_clips!r} and {num_crops!r}."

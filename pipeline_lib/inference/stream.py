@@ -9,11 +9,11 @@ from typing import TypeAlias
 
 import simplejpeg
 
-from pipeline_lib.clips.sampling import DEFAULT_RATE
-from pipeline_lib.configuration.data import FrameFormat
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
 from pipeline_lib.inference.video import FrameEncoder, Frames, num_repeats, to_uint8
-from pipeline_lib.media.decoder import DecodingError, DecodingOptions, decode_video
+from pipeline_lib.utils.errors import UserError
 
 # A camera may pause for a long time and never ends. poll() accepts at most 2³¹ ms.
 _STALL_SECONDS, _TOTAL_SECONDS = 86_400.0, 1e9
@@ -48,7 +48,7 @@ def read_stdin(frame_format: FrameFormat) -> Iterator[tuple[Iterator[StreamFrame
     options = DecodingOptions(
         frame_format.short_side,
         frame_format.fps,
-        keep_damaged=True,
+        keep_corrupt=True,
         stall_seconds=_STALL_SECONDS,
         total_seconds=_TOTAL_SECONDS,
     )
@@ -60,7 +60,7 @@ def read_stdin(frame_format: FrameFormat) -> Iterator[tuple[Iterator[StreamFrame
                     "python -m pipeline_lib predict - …"
                 )
             jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
-            yield enumerate(jpegs), raw.fps or DEFAULT_RATE
+            yield enumerate(jpegs), raw.fps or DEFAULT_FPS
     except DecodingError as error:
         raise UserError(
             f"standard input: {error}. Use a container that can be read without seeking, for example: "

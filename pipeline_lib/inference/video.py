@@ -19,22 +19,22 @@ import numpy as np
 import simplejpeg
 import torch
 
-from pipeline_lib.clips.columns import Labels, Texts
-from pipeline_lib.clips.index import FLOW_STORED, ClipIndex
-from pipeline_lib.configuration.data import FrameFormat, Motion
-from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.configuration.specification import FramesSpecification
-from pipeline_lib.device import choose_device
-from pipeline_lib.errors import UserError
-from pipeline_lib.flow.film import compute
-from pipeline_lib.flow.methods import MotionMethod, create_method
-from pipeline_lib.flow.motion_stage import decode_frame, motion_images
-from pipeline_lib.flow.quantization import encode_image
-from pipeline_lib.manifests.content import is_utf8, printable
-from pipeline_lib.manifests.pool import guarded_probe
-from pipeline_lib.manifests.probing import probe_file
-from pipeline_lib.media.decoder import DecodingError, expand_range, scale_options, yuv_planes
-from pipeline_lib.media.frames_stage import extract_video
+from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.job_specs import FramesSpec
+from pipeline_lib.data.loading.columns import Labels, Texts
+from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex
+from pipeline_lib.data.manifest.content import is_utf8, printable
+from pipeline_lib.data.manifest.probe import probe_file
+from pipeline_lib.data.manifest.probe_pool import guarded_probe
+from pipeline_lib.data.video.decode import DecodingError, expand_range, scale_options, yuv_planes
+from pipeline_lib.data.video.extract_frames import extract_video
+from pipeline_lib.motion.base import MotionMethod, create_method
+from pipeline_lib.motion.extract import decode_frame, motion_images
+from pipeline_lib.motion.quantize import encode_image
+from pipeline_lib.motion.visualize import compute
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ def decode_file(path: Path, frame_format: FrameFormat, num_threads: int) -> Jpeg
         raise UserError(f"{path}: {probe.problem}.")
     if probe.problem:
         logger.warning("%s: %s. Using the frames that decode.", path, probe.problem)
-    spec = FramesSpecification(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
+    spec = FramesSpec(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
     try:
         video = extract_video(probe.to_json() | {"path": resolved, "sampled_digest": ""}, spec, num_threads)
     except DecodingError as error:

@@ -16,11 +16,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm, start_as_differences
-from pipeline_lib.models.network import ClipInput, StagedNetwork
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, StagedNetwork
+from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm, init_frame_diff_
 from pipeline_lib.models.nonlocal_block import NonLocal
-from pipeline_lib.models.options import GatePooling, Gates, InceptionOptions, Padding, TemporalStart
+from pipeline_lib.models.options import GatePooling, Gates, InceptionOptions, Padding, TemporalInit
 
 # Widths: branch 0; branch 1 reduce, out; branch 2 reduce, out; branch 3.
 MIXED: dict[str, tuple[int, int, int, int, int, int]] = {
@@ -204,13 +204,13 @@ class InceptionHead(nn.Module):
         return logits
 
 
-def initialize(network: nn.Module, temporal_start: TemporalStart) -> None:
-    """Apply TF-slim's init (normal with std 0.01, truncated at 2 std), and ``temporal_start`` to temporal convs."""
+def initialize(network: nn.Module, temporal_init: TemporalInit) -> None:
+    """Apply TF-slim's init (normal with std 0.01, truncated at 2 std), and ``temporal_init`` to temporal convs."""
     for name, module in network.named_modules():
         if not isinstance(module, nn.Conv3d):
             continue
         if name.endswith("temporal.conv") and module.bias is not None:
-            nn.init.dirac_(module.weight) if temporal_start == "identity" else nn.init.kaiming_normal_(module.weight)
+            nn.init.dirac_(module.weight) if temporal_init == "identity" else nn.init.kaiming_normal_(module.weight)
             nn.init.zeros_(module.bias)
         elif name.startswith("head"):
             nn.init.xavier_uniform_(module.weight)
@@ -303,8 +303,8 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     # Figure 2: average pooling spans two time steps if the last blocks are 3D, and one if they are 2D.
     head = InceptionHead(channels, num_classes, config.dropout or 0.0, 2 if is_temporal["Mixed_5c"] else 1)
     network = StagedNetwork(stages, head, ClipInput(in_channels), num_classes)
-    initialize(network, config.temporal_start)
-    if config.stem_start == "differences":
+    initialize(network, config.temporal_init)
+    if config.stem_init == "differences":
         # With stride 2 and 'SAME' padding, this tap and the next never read padding on even-length clips.
-        start_as_differences(stem.spatial.conv.weight, stem_time // 2 - 1, DIFFERENCES_GAIN)
+        init_frame_diff_(stem.spatial.conv.weight, stem_time // 2 - 1, DIFFERENCES_GAIN)
     return network

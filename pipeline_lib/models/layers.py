@@ -24,7 +24,7 @@ def same_padding(size: int, kernel: int, stride: int) -> tuple[int, int]:
     return total // 2, total - total // 2
 
 
-class _TimeConvolution(torch.autograd.Function):
+class _TemporalConv(torch.autograd.Function):
     """Temporal convolution that computes its weight gradient with matmuls.
 
     oneDNN is up to 4× slower for this gradient, which is half of the layer's training time
@@ -50,7 +50,7 @@ class _TimeConvolution(torch.autograd.Function):
                 gradient, x_BCTP, weight, None, (ctx.stride, 1), padding, (1, 1), False, (0, 0), 1, (True, False, False)
             )[0]
         if ctx.needs_input_grad[1]:
-            grad_weight = _gradient_of_taps(
+            grad_weight = _temporal_weight_grad(
                 gradient.permute(0, 2, 3, 1), x_BCTP.permute(0, 2, 3, 1), weight, ctx.stride
             )
         if ctx.needs_input_grad[2]:
@@ -58,8 +58,8 @@ class _TimeConvolution(torch.autograd.Function):
         return grad_input, grad_weight, grad_bias, None
 
 
-def _gradient_of_taps(gradient_BTPC: Tensor, x_BTPC: Tensor, weight: Tensor, stride: int) -> Tensor:
-    """Compute the weight gradient of ``_TimeConvolution``, one temporal tap at a time."""
+def _temporal_weight_grad(gradient_BTPC: Tensor, x_BTPC: Tensor, weight: Tensor, stride: int) -> Tensor:
+    """Compute the weight gradient of ``_TemporalConv``, one temporal tap at a time."""
     kernel, num_frames = weight.shape[2], x_BTPC.shape[1]
     taps = []
     for offset in range(-(kernel // 2), kernel // 2 + 1):
@@ -138,7 +138,7 @@ class PaddedConv3d(nn.Conv3d):
         x, weight, stride = x_BCTHW.reshape(b, c, t, h * w), self.weight.squeeze(4), self.stride[0]
         # Export runs without gradients and needs a plain convolution. For 1×1×1 both paths are equally fast.
         if self.kernel_size[0] > 1 and torch.is_grad_enabled():
-            y = cast(Tensor, _TimeConvolution.apply(x, weight, self.bias, stride))  # type: ignore[no-untyped-call]
+            y = cast(Tensor, _TemporalConv.apply(x, weight, self.bias, stride))  # type: ignore[no-untyped-call]
         else:
             y = F.conv2d(x, weight, self.bias, (stride, 1), (self.kernel_size[0] // 2, 0))
         return y.reshape(b, self.out_channels, -1, h, w)
@@ -266,7 +266,7 @@ class SelfGate(nn.Module):
         return x_BCTHW * weights
 
 
-def he_initialize(modules: Iterable[nn.Module]) -> None:
+def kaiming_init(modules: Iterable[nn.Module]) -> None:
     """Apply Kaiming normal init (fan-out, ReLU) to all 3D convolutions (He et al., ICCV 2015)."""
     for module in modules:
         for convolution in module.modules():
@@ -275,7 +275,7 @@ def he_initialize(modules: Iterable[nn.Module]) -> None:
 
 
 @torch.no_grad()
-def start_as_differences(weight: Tensor, tap: int, gain: float) -> None:
+def init_frame_diff_(weight: Tensor, tap: int, gain: float) -> None:
     """Turn random filters into temporal difference filters over two adjacent frames, in place.
 
     Args:

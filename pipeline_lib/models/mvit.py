@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor, nn
 from torchvision.models.video.mvit import MSBlockConfig, MViT
 
-from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.network import ClipInput, HookedNetwork, PooledHead
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, HookedNetwork, PooledHead
 from pipeline_lib.models.options import MViTOptions
 
 KERNEL = [3, 3, 3]

@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from pipeline_lib.configuration.networks import ImageNet, NetworkOptions
+from pipeline_lib.config.models import ImageNet, NetworkOptions
 
 LAST_LAYER = 10
 """Index of the last Inception layer that can be 3D (S3D-G, Figure 2)."""
@@ -29,8 +29,8 @@ Kind = Literal["2d", "3d", "2plus1d"]
 Padding = Literal["same", "symmetric"]
 WidthRule = Literal["torchvision", "per_convolution"]
 Gates = Literal["none", "temporal_convolutions", "branches", "blocks"]
-TemporalStart = Literal["identity", "random"]
-StemStart = Literal["random", "differences"]
+TemporalInit = Literal["identity", "random"]
+StemInit = Literal["random", "differences"]
 GatePooling = Literal["space_time", "space", "time"]
 Odd = Annotated[int, AfterValidator(_odd)]
 Positive = Annotated[int, Field(ge=1)]
@@ -81,14 +81,14 @@ class InceptionOptions(NetworkOptions):
     """Override whether BatchNorm learns a scale. torchvision's 2D Inception v1 weights need one."""
     temporal_stride: bool = True
     """False removes temporal strides and pooling, which makes I2D invariant to frame order."""
-    temporal_start: TemporalStart = "identity"
+    temporal_init: TemporalInit = "identity"
     """Initialization of the k×1×1 convolutions in separable layers.
 
     With ``identity`` (the released code), an inflated image model initially processes each frame independently.
     ``random`` (He et al. 2015) mixes frames from the first step and learns motion sooner when training from scratch.
     """
-    stem_start: StemStart = "random"
-    """Initialization of the stem. Ignored when weights are loaded from ``start``.
+    stem_init: StemInit = "random"
+    """Initialization of the stem. Ignored when weights are loaded from ``init_from``.
 
     ``random`` follows the released code. ``differences`` initializes each filter as a difference of adjacent frames, so
     an RGB model trained from scratch learns motion classes in far fewer steps (docs/claim.md).
@@ -103,7 +103,7 @@ class InceptionOptions(NetworkOptions):
     """BatchNorm epsilon."""
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> Self:
+    def _check_consistency(self) -> Self:
         if self.convolution == "full" and self.separable_stem:
             raise ValueError("separable_stem: true needs convolution: separable")
         if self.convolution == "full" and self.gates == "temporal_convolutions":
@@ -112,9 +112,9 @@ class InceptionOptions(NetworkOptions):
                 "one; write branches or blocks"
             )
         spans_frames = self.stem_kernel > 1 and self.first_temporal_layer == 0 <= self.last_temporal_layer
-        if self.stem_start == "differences" and (self.separable_stem or not spans_frames):
+        if self.stem_init == "differences" and (self.separable_stem or not spans_frames):
             raise ValueError(
-                "stem_start: differences needs a stem that is one convolution over several frames: separable_stem: "
+                "stem_init: differences needs a stem that is one convolution over several frames: separable_stem: "
                 "false, stem_kernel: 3 or more, and layer 0 among the temporal layers"
             )
         return self
@@ -170,7 +170,7 @@ class InceptionOptions(NetworkOptions):
 
 
 class PredictedFlowOptions(NetworkOptions):
-    """Options for an S3D-G temporal stream on flow predicted from RGB (pipeline_lib/models/predicted_flow.py)."""
+    """Options for an S3D-G temporal stream on flow predicted from RGB (pipeline_lib/tasks/flow_probe/model.py)."""
 
     endpoint: str = "MaxPool_3a_3x3"
     """Last backbone layer of the flow predictor ("3A" in D3D)."""
@@ -184,7 +184,7 @@ class PredictedFlowOptions(NetworkOptions):
     """Minimum number of channels per layer."""
     norm_scale: bool = False
     """Learn BatchNorm scales. Needed if the temporal stream was inflated from torchvision's Inception v1."""
-    temporal_start: TemporalStart = "identity"
+    temporal_init: TemporalInit = "identity"
     """Initialization of the k×1×1 convolutions. See ``InceptionOptions``."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
     """BatchNorm momentum (PyTorch convention)."""
@@ -215,7 +215,7 @@ class PredictedFlowOptions(NetworkOptions):
         return self.stream, "flow"
 
 
-class _ResNetRelative(NetworkOptions):
+class _ResNetBaseOptions(NetworkOptions):
     """Base options for models that can be initialized from a 2D ResNet."""
 
     depth: Literal[18, 34, 50]
@@ -232,7 +232,7 @@ class _ResNetRelative(NetworkOptions):
         return {"image network": "ResNet", "depth": self.depth, "width": self.width}
 
 
-class ResNetOptions(_ResNetRelative):
+class ResNetOptions(_ResNetBaseOptions):
     """Options for R2D, f-R2D, MCx, rMCx, R3D and R(2+1)D (pipeline_lib/models/resnet3d.py)."""
 
     kinds: tuple[Kind, ...] = Field(default=("3d",) * 5, min_length=5, max_length=5)
@@ -277,7 +277,7 @@ class ResNetOptions(_ResNetRelative):
         }
 
 
-class SlowOptions(_ResNetRelative):
+class SlowOptions(_ResNetBaseOptions):
     """Options for SlowFast's Slow-only models and MoDist's pathways (pipeline_lib/models/slow_resnet.py)."""
 
     depth: Literal[18, 34, 50] = 50
@@ -286,8 +286,8 @@ class SlowOptions(_ResNetRelative):
     """Temporal kernel size of conv1: 5 in MoDist (section 3.3), 1 in PySlowFast."""
     stem_temporal_stride: Positive = 1
     """Temporal stride of conv1: 2 in both MoDist pathways (Table 1), 1 in PySlowFast."""
-    stem_start: StemStart = "random"
-    """Initialization of conv1. Ignored when weights are loaded from ``start``.
+    stem_init: StemInit = "random"
+    """Initialization of conv1. Ignored when weights are loaded from ``init_from``.
 
     ``differences`` initializes each filter as a difference of adjacent frames, so an RGB model trained from scratch
     initially responds only to motion (docs/claim.md).
@@ -307,7 +307,7 @@ class SlowOptions(_ResNetRelative):
     num_hidden: int = Field(default=0, ge=0)
     """Number of hidden layers in the head. 0 gives a linear classifier."""
     zero_init_final_norm: bool = True
-    """Zero-initialize the scale of each residual block's last BatchNorm. Ignored when loading from ``start``.
+    """Zero-initialize the scale of each residual block's last BatchNorm. Ignored when loading from ``init_from``.
 
     Matches ``ZERO_INIT_FINAL_BN: True`` in MoDist's release (amazon-science/self-supervised-maclr, configs/UCF101) and
     PySlowFast's configs/Kinetics/SLOW_8x8_R50.yaml.
@@ -324,14 +324,14 @@ class SlowOptions(_ResNetRelative):
     """BatchNorm epsilon."""
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> Self:
+    def _check_consistency(self) -> Self:
         if self.frames != "clip" and {*self.temporal_kernels, self.stem_kernel} != {1}:
             raise ValueError(f"frames: {self.frames} is a 2D network; its temporal kernels must be 1")
         if self.frames == "stacked" and self.stem_temporal_stride != 1:
             raise ValueError("stem_temporal_stride: frames that are stacked are one image, and a stride needs several")
-        if self.stem_start == "differences" and self.stem_kernel == 1:
+        if self.stem_init == "differences" and self.stem_kernel == 1:
             raise ValueError(
-                "stem_start: differences needs a stem that is one convolution over several frames: stem_kernel: "
+                "stem_init: differences needs a stem that is one convolution over several frames: stem_kernel: "
                 "3 or more"
             )
         return self
@@ -380,7 +380,7 @@ class MViTOptions(NetworkOptions):
     """Stochastic depth rate of the last block. It increases linearly from 0 at the first block."""
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> Self:
+    def _check_consistency(self) -> Self:
         if sum(self.depths) < 2:
             raise ValueError(f"depths: {list(self.depths)} has fewer than two blocks")
         if self.width % self.num_heads:
@@ -427,7 +427,7 @@ class SwinOptions(NetworkOptions):
     """Stochastic depth rate of the last block. It increases linearly from 0 at the first block."""
 
     @model_validator(mode="after")
-    def _parts_fit(self) -> Self:
+    def _check_consistency(self) -> Self:
         if sum(self.depths) < 2:
             raise ValueError(f"depths: {list(self.depths)} has fewer than two blocks")
         channels = [self.width * 2**stage for stage in range(len(self.depths))]

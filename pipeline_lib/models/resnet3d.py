@@ -10,19 +10,19 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.layers import ConvNorm, Triple, batch_norm, he_initialize
-from pipeline_lib.models.network import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.models.layers import ConvNorm, Triple, batch_norm, kaiming_init
 from pipeline_lib.models.options import Kind, ResNetOptions, WidthRule
 
 BLOCKS = {18: (2, 2, 2, 2), 34: (3, 4, 6, 3)}
 WIDTHS = (64, 128, 256, 512)
 GROUPS = ("conv1", "conv2_x", "conv3_x", "conv4_x", "conv5_x")
 # Midplanes between the stem's 1×7×7 and 3×1×1, as in facebookresearch/VMZ and torchvision. The formula would give 83.
-STEM_MIDDLE = 45
+STEM_MIDPLANES = 45
 
 
-def middle_width(in_channels: int, out_channels: int, t: int = 3, d: int = 3) -> int:
+def get_midplanes(in_channels: int, out_channels: int, t: int = 3, d: int = 3) -> int:
     """Return the midplanes M at which a (2+1)D pair has about as many parameters as a t×d×d conv (section 3.5)."""
     return (t * d * d * in_channels * out_channels) // (d * d * in_channels + t * out_channels)
 
@@ -92,9 +92,9 @@ class BasicBlock(nn.Module):
         momentum: float,
     ) -> None:
         super().__init__()
-        midplanes1 = middle_width(in_channels, out_channels)
+        midplanes1 = get_midplanes(in_channels, out_channels)
         # torchvision reuses the first convolution's M. The paper computes M for each convolution.
-        midplanes2 = midplanes1 if width_rule == "torchvision" else middle_width(out_channels, out_channels)
+        midplanes2 = midplanes1 if width_rule == "torchvision" else get_midplanes(out_channels, out_channels)
 
         def convolution(c_in: int, step: Triple, middle: int, activation: bool) -> Convolution:
             return Convolution(
@@ -149,7 +149,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             7,
             (1, 2, 2),
             kind=config.kinds[0],
-            middle=max(STEM_MIDDLE * config.width // 64, 1),
+            middle=max(STEM_MIDPLANES * config.width // 64, 1),
             activation=True,
             eps=config.batch_norm_eps,
             momentum=config.batch_norm_momentum,
@@ -175,7 +175,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             )
             channels, stride = out_channels, (1, 1, 1)
         stages[GROUPS[index + 1]] = nn.Sequential(*blocks)
-    he_initialize(stages.values())
+    kaiming_init(stages.values())
     return StagedNetwork(
         stages,
         PooledHead(channels, num_classes, config.dropout or 0.0),

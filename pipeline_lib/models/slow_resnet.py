@@ -9,16 +9,16 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from pipeline_lib.configuration.messages import parsed
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.layers import (
     ConvNorm,
     PaddedMaxPool3d,
     Triple,
     batch_norm,
-    he_initialize,
-    start_as_differences,
+    init_frame_diff_,
+    kaiming_init,
 )
-from pipeline_lib.models.network import ClipInput, PooledHead, StagedNetwork
 from pipeline_lib.models.options import SlowOptions
 
 BLOCKS = {18: (2, 2, 2, 2), 34: (3, 4, 6, 3), 50: (3, 4, 6, 3)}
@@ -118,11 +118,11 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
             )
             channels = out_channels
         stages[f"res{index + 2}"] = nn.Sequential(*blocks)
-    he_initialize(stages.values())
-    if config.stem_start == "differences":
+    kaiming_init(stages.values())
+    if config.stem_init == "differences":
         # The gain cancels the Kaiming std. With stride 2, this tap and the next never read padding on even-length
         # clips.
-        start_as_differences(stem.conv.weight, config.stem_kernel // 2, math.sqrt(config.width * math.prod(kernel) / 2))
+        init_frame_diff_(stem.conv.weight, config.stem_kernel // 2, math.sqrt(config.width * math.prod(kernel) / 2))
     return StagedNetwork(
         stages,
         PooledHead(channels, num_classes, config.dropout or 0.0, config.num_hidden),

@@ -6,8 +6,8 @@ from typing import Any
 from torch import Tensor, nn
 from torchvision.models.video.swin_transformer import PatchEmbed3d, SwinTransformer3d
 
-from pipeline_lib.configuration.messages import parsed
-from pipeline_lib.models.network import ClipInput, HookedNetwork, PooledHead
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, HookedNetwork, PooledHead
 from pipeline_lib.models.options import SwinOptions
 
 

@@ -14,12 +14,13 @@ from typing import Any, Protocol
 from torch import nn
 
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.protocol_clips import ProtocolClips
+from pipeline_lib.config.tasks import task_package
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 
 
-class PredictionPart(AbstractContextManager["PredictionPart"], Protocol):
+class PartialPredictions(AbstractContextManager["PartialPredictions"], Protocol):
     """A partially written predictions file that can be resumed after an interruption.
 
     Attributes:
@@ -65,7 +66,7 @@ class Task(Protocol):
         """
         ...
 
-    def open_part(self, final: Path, origin: str, classes: Sequence[str]) -> PredictionPart:
+    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialPredictions:
         """Open or resume a partial predictions file. ``origin`` is the cache key of its inputs."""
         ...
 
@@ -78,6 +79,6 @@ class Task(Protocol):
 
 
 def load_task(name: str) -> Task:
-    """Load a task by the name of its folder in ``pipeline_lib/tasks``."""
-    task: Task = importlib.import_module(f"pipeline_lib.tasks.{name}.task").TASK
+    """Load a task by its name in ``TASKS``."""
+    task: Task = importlib.import_module(f"{task_package(name)}.task").TASK
     return task

@@ -9,8 +9,8 @@ import numpy as np
 from scipy.special import ndtri, stdtrit
 
 NUM_RESAMPLES = 10_000
-DRAWS_AT_ONCE = 1 << 24
-LEAST_GROUPS = 3
+MAX_CHUNK_ITEMS = 1 << 24
+MIN_GROUPS = 3
 """With only two groups, equal gains are common by chance and would give a zero-width interval."""
 
 
@@ -28,9 +28,9 @@ class ResampledGroups:
 
     @classmethod
     def of(cls, ids: Sequence[str], groups: Mapping[str, str] | None = None) -> "ResampledGroups":
-        """Group ``ids`` by ``groups`` (id → group), or use single videos if there are fewer than ``LEAST_GROUPS``."""
+        """Group ``ids`` by ``groups`` (id → group), or use single videos if there are fewer than ``MIN_GROUPS``."""
         names = [groups.get(id, id) for id in ids] if groups else ids
-        if len(set(names)) < LEAST_GROUPS:
+        if len(set(names)) < MIN_GROUPS:
             names = ids
         indices = {name: i for i, name in enumerate(dict.fromkeys(names))}
         return cls(tuple(indices), np.array([indices[name] for name in names], dtype=np.int64))
@@ -56,7 +56,7 @@ class Difference:
         error: standard error over runs, or 0 with one run each.
         degrees: degrees of freedom of ``error``.
         num_splits: number of splits averaged.
-        degrees_of_groups: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
+        group_dof: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
         resampled: names of the resampled groups, or empty if unknown.
     """
 
@@ -70,7 +70,7 @@ class Difference:
     error: float = 0.0
     degrees: float = 0.0
     num_splits: int = 1
-    degrees_of_groups: float = math.inf
+    group_dof: float = math.inf
     resampled: frozenset[str] = field(default=frozenset(), repr=False)
 
     @classmethod
@@ -109,8 +109,8 @@ class Difference:
             num_second=len(second),
             paired=paired,
             error=math.sqrt(sum(variance for variance, _ in variances)),
-            degrees=_degrees_of_sum(variances),
-            degrees_of_groups=degrees,
+            degrees=_welch_dof(variances),
+            group_dof=degrees,
             resampled=names,
         )
 
@@ -126,7 +126,7 @@ class Difference:
         names = [split.resampled for split in found]
         correlation = np.array([[len(a & b) / math.sqrt(len(a) * len(b) or 1) for a in names] for b in names])
         np.fill_diagonal(correlation, 1.0)
-        degrees = _degrees_of_sum([((split.below + split.above) ** 2, split.degrees_of_groups) for split in found])
+        degrees = _welch_dof([((split.below + split.above) ** 2, split.group_dof) for split in found])
         below, above = np.array([[split.below, split.above] for split in found]).T / len(found)
         return cls(
             mean=float(np.mean([split.mean for split in found])),
@@ -137,10 +137,10 @@ class Difference:
             num_second=min(split.num_second for split in found),
             paired=all(split.paired for split in found),
             error=math.hypot(*(split.error for split in found)) / len(found),
-            degrees=_degrees_of_sum([(split.error**2, split.degrees) for split in found]),
+            degrees=_welch_dof([(split.error**2, split.degrees) for split in found]),
             num_splits=len(found),
             # Splits that share all their groups have the degrees of freedom of a single split.
-            degrees_of_groups=max(1.0, degrees * len(found) / correlation.sum()),
+            group_dof=max(1.0, degrees * len(found) / correlation.sum()),
             resampled=frozenset().union(*names),
         )
 
@@ -151,29 +151,29 @@ class Difference:
         This is the expanded percentile interval of Hesterberg, "What teachers should know about the bootstrap", The
         American Statistician 2015.
         """
-        degrees = self.degrees_of_groups
+        degrees = self.group_dof
         return 1.0 if math.isinf(degrees) else float(stdtrit(degrees, 0.975) / ndtri(0.975))
 
     @property
-    def of_training(self) -> float:
+    def run_margin(self) -> float:
         """Half-width of the t interval over training runs alone."""
         return float(stdtrit(self.degrees, 0.975)) * self.error if self.degrees else 0.0
 
     @property
     def low(self) -> float:
         """Lower end of the 95% CI."""
-        return self.mean - math.hypot(self._expansion * self.below, self.of_training)
+        return self.mean - math.hypot(self._expansion * self.below, self.run_margin)
 
     @property
     def high(self) -> float:
         """Upper end of the 95% CI."""
-        return self.mean + math.hypot(self._expansion * self.above, self.of_training)
+        return self.mean + math.hypot(self._expansion * self.above, self.run_margin)
 
     @property
     def over(self) -> str:
         """Description of the sources of variance that the CI covers."""
         fewer, more = sorted((self.num_first, self.num_second))
-        videos = "videos" if math.isinf(self.degrees_of_groups) else "groups of videos"
+        videos = "videos" if math.isinf(self.group_dof) else "groups of videos"
         if more == 1:
             sources = f"{videos}; one training run each"
         elif fewer > 1:
@@ -188,7 +188,7 @@ class Difference:
         return {name: getattr(self, name) for name in names}
 
 
-def _degrees_of_sum(known: Sequence[tuple[float, float]]) -> float:
+def _welch_dof(known: Sequence[tuple[float, float]]) -> float:
     """Return the Welch-Satterthwaite degrees of freedom for (squared standard error, degrees of freedom) pairs."""
     total = sum(variance for variance, _ in known)
     denominator = sum(variance**2 / degrees for variance, degrees in known if variance)
@@ -224,7 +224,7 @@ def _resampled_means(values: np.ndarray, of_videos: np.ndarray) -> np.ndarray:
     distinct, counts = np.unique(groups, axis=0, return_counts=True)
     rng, probs = np.random.default_rng(0), counts / len(groups)
     # Work in chunks to bound memory: a continuous metric has a distinct value per video.
-    chunk_size = max(1, DRAWS_AT_ONCE // len(distinct))
+    chunk_size = max(1, MAX_CHUNK_ITEMS // len(distinct))
     totals = np.concatenate(
         [
             rng.multinomial(len(groups), probs, size=min(chunk_size, NUM_RESAMPLES - done)) @ distinct

@@ -7,28 +7,28 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import DamageError, damage_named
-from pipeline_lib.configuration.experiments import Averaged
-from pipeline_lib.configuration.tasks import TASKS
-from pipeline_lib.errors import UserError
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named
+from pipeline_lib.config.experiments import Averaged
+from pipeline_lib.config.tasks import TASKS, task_package
+from pipeline_lib.utils.errors import UserError
 
 
 def task_module(task: str) -> str:
     """Return the name of a task's inference module."""
-    return f"pipeline_lib.tasks.{task}.task"
+    return f"{task_package(task)}.task"
 
 
 def metrics_module(task: str) -> str:
     """Return the name of a task's metrics module."""
-    return f"pipeline_lib.tasks.{task}.metrics"
+    return f"{task_package(task)}.metrics"
 
 
 def combination_module(task: str) -> str:
     """Return the name of a task's ensembling module."""
-    return f"pipeline_lib.tasks.{task}.combination"
+    return f"{task_package(task)}.combination"
 
 
-def judged_manifest(record: Record) -> str:
+def manifest_hash(record: Record) -> str:
     """Return the digest of the manifest that the predictions were made on, or "" if unknown."""
     inputs = {**record.get("inputs", {}), **record.get("beside", {})}
     return next((str(value) for name, value in inputs.items() if name.startswith("manifests/")), "")
@@ -36,31 +36,31 @@ def judged_manifest(record: Record) -> str:
 
 def task_of(predictions: Path) -> str:
     """Return the task of a predictions file. Raise ``UserError`` for any other file."""
-    with damage_named(predictions, "the rules evaluate_run and ensemble make it"):
+    with corruption_named(predictions, "the rules evaluate_run and ensemble make it"):
         task = (require_record(predictions).get("parameters") or {}).get("task")
     if task not in TASKS:
-        raise DamageError(predictions, "it is not a file of predictions")
+        raise CorruptFileError(predictions, "it is not a file of predictions")
     return str(task)
 
 
-class Wanted(NamedTuple):
+class ExportOptions(NamedTuple):
     """Export options: the ``top`` classes per video or box, and AVA's label map ``actions`` for its format."""
 
     top: int
     actions: Path | None = None
 
 
-def write_text(predictions: Path, output: Path, form: str, wanted: Wanted) -> int:
-    """Export predictions in one of their task's ``FORMS`` and return the number of videos written.
+def write_text(predictions: Path, output: Path, form: str, wanted: ExportOptions) -> int:
+    """Export predictions in one of their task's ``EXPORT_FORMATS`` and return the number of videos written.
 
     Raises:
         UserError: the task has no such format, or a required option is missing.
     """
     task = task_of(predictions)
-    module = f"pipeline_lib.tasks.{task}.predictions"
-    exporters: Mapping[str, Callable[[Path, Path, Wanted], int]] = {}
+    module = f"{task_package(task)}.predictions"
+    exporters: Mapping[str, Callable[[Path, Path, ExportOptions], int]] = {}
     if find_spec(module) is not None:
-        exporters = importlib.import_module(module).FORMS
+        exporters = importlib.import_module(module).EXPORT_FORMATS
     if form not in exporters:
         supported = f"are written as {' or '.join(exporters)}" if exporters else "have no form as text"
         raise UserError(f"--form {form}: predictions of the task `{task}` {supported}.")
@@ -68,11 +68,11 @@ def write_text(predictions: Path, output: Path, form: str, wanted: Wanted) -> in
 
 
 def check_predictions(predictions: Path) -> None:
-    """Verify all checksums of a predictions file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
-    importlib.import_module(f"pipeline_lib.tasks.{task_of(predictions)}.scores").check(predictions)
+    """Verify all checksums of a predictions file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
+    importlib.import_module(f"{task_package(task_of(predictions))}.scores").check(predictions)
 
 
-def figures_of(task: str, predictions: Path) -> dict[str, Any]:
+def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details.
 
     Raises:

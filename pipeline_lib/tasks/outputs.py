@@ -5,13 +5,13 @@ from typing import Any, NamedTuple
 
 import torch
 
-from pipeline_lib.clips.batches import to_network_input
-from pipeline_lib.clips.gpu_decoding import decoded
-from pipeline_lib.clips.protocol_clips import ProtocolClips
-from pipeline_lib.clips.sampling import ClipRequest
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.gpu_decoding import decoded
+from pipeline_lib.data.loading.sampling import ClipRequest
 
 Forward = Callable[[dict[str, torch.Tensor]], Any]
-"""Maps a batch from ``to_network_input`` to a sequence or tensor with one output per clip, on the CPU."""
+"""Maps a batch from ``to_model_input`` to a sequence or tensor with one output per clip, on the CPU."""
 
 
 class VideoOutputs(NamedTuple):
@@ -49,7 +49,7 @@ def video_outputs(
     pending: dict[int, dict[int, Any]] = {}
     for keys, loaded in clips.loader(num_workers, device, is_done):
         for computed, batch in clips.passes(keys, decoded(loaded, device)):
-            outputs = forward(to_network_input(batch, device))
+            outputs = forward(to_model_input(batch, device))
             for (row, clip), output in zip(computed, outputs, strict=True):
                 pending.setdefault(row, {})[clip] = output
         for row in dict.fromkeys(row for row, _ in keys):

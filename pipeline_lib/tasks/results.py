@@ -11,10 +11,11 @@ from typing import Any, Protocol
 import numpy as np
 from markupsafe import Markup
 
-from pipeline_lib.configuration.specification import ReportedExperiment
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.job_specs import ReportedExperiment
+from pipeline_lib.config.tasks import task_package
 from pipeline_lib.tasks.differences import Difference
-from pipeline_lib.tasks.drawing import Drawing
+from pipeline_lib.tasks.plotting import Plot
+from pipeline_lib.utils.errors import UserError
 
 
 @dataclass(frozen=True)
@@ -107,8 +108,8 @@ class Column:
         name: key in ``metrics.json``.
         label: name used in the papers.
         interval: keys of the single-run CI bounds, or None.
-        printed: whether papers report it.
-        best_of: k of a top-k metric. It is hidden if there are at most k classes.
+        reported: whether papers report it.
+        top_k: k of a top-k metric. It is hidden if there are at most k classes.
         unit: ``%`` displays a fraction as a percentage. Other units are not scaled.
         rising: whether higher is better.
     """
@@ -116,15 +117,15 @@ class Column:
     name: str
     label: str
     interval: tuple[str, str] | None = None
-    printed: bool = True
-    best_of: int = 1
+    reported: bool = True
+    top_k: int = 1
     unit: str = "%"
     rising: bool = True
 
-    def says_something(self, metrics: Mapping[str, Any]) -> bool:
+    def is_informative(self, metrics: Mapping[str, Any]) -> bool:
         """Return whether an evaluation has this metric and it is not trivially 100%."""
-        num_classes = int(metrics.get("num_classes", self.best_of + 1))
-        return self.name in metrics["metrics"] and (self.best_of == 1 or self.best_of < num_classes)
+        num_classes = int(metrics.get("num_classes", self.top_k + 1))
+        return self.name in metrics["metrics"] and (self.top_k == 1 or self.top_k < num_classes)
 
     @property
     def factor(self) -> float:
@@ -172,14 +173,14 @@ class Mistake:
         truth: ground-truth labels.
         prediction: predicted class.
         confidence: probability of the predicted class.
-        of_truth: highest probability of a ground-truth label.
+        label_prob: highest probability of a ground-truth label.
     """
 
     id: str
     truth: str
     prediction: str
     confidence: float
-    of_truth: float
+    label_prob: float
 
 
 @dataclass(frozen=True)
@@ -222,7 +223,7 @@ class Presentation(Protocol):
     """
 
     columns: tuple[Column, ...]
-    drawings: tuple[Drawing[TaskResults], ...]
+    plots: tuple[Plot[TaskResults], ...]
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the displayed columns in a few sentences."""
@@ -278,7 +279,7 @@ def load_presentation(task: str) -> Presentation:
 
 def presentation_module(task: str) -> str:
     """Return the name of a task's presentation module."""
-    return f"pipeline_lib.tasks.{task}.presentation"
+    return f"{task_package(task)}.presentation"
 
 
 def signed(value: float, places: int = 1) -> str:

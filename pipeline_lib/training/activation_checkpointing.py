@@ -16,18 +16,18 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from pipeline_lib.errors import gpu_is_full
-from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.training.batch_norm import batch_norms
+from pipeline_lib.utils.errors import gpu_is_full
 
 # GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
 _SPARE_FRACTION = 0.05
 # Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
-_COPIES_OF_WEIGHTS = 4
+_STATE_COPIES = 4
 
 
 @contextmanager
-def _counted_already(block: nn.Module) -> Iterator[None]:
+def _no_bn_update(block: nn.Module) -> Iterator[None]:
     """Keep BatchNorm running statistics from being updated again during recomputation."""
     norms = batch_norms(block)
     saved = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
@@ -46,12 +46,12 @@ def _run(block: nn.Module, forward: Callable[..., Any], *inputs: Any) -> Any:
         return forward(*inputs)
 
     def contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-        return nullcontext(), _counted_already(block)
+        return nullcontext(), _no_bn_update(block)
 
     return checkpoint(forward, *inputs, use_reentrant=False, context_fn=contexts)
 
 
-def checkpoint_activations(module: nn.Module) -> None:
+def apply_activation_checkpointing(module: nn.Module) -> None:
     """Enable activation checkpointing on every block of every ``VideoNetwork`` in a module. Keeps state dict keys."""
     for network in module.modules():
         if isinstance(network, VideoNetwork):
@@ -59,7 +59,7 @@ def checkpoint_activations(module: nn.Module) -> None:
                 block.__dict__["forward"] = partial(_run, block, block.forward)
 
 
-def has_room(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
+def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
     """Return True if a forward and backward pass fits in device memory without activation checkpointing.
 
     Args:
@@ -79,7 +79,7 @@ def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes:
     """Return True if a forward and backward pass leaves memory for the training state plus ``spare_bytes``."""
     saved_buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
     weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    state_bytes = _COPIES_OF_WEIGHTS * sum(weight.numel() * weight.element_size() for weight in weights)
+    state_bytes = _STATE_COPIES * sum(weight.numel() * weight.element_size() for weight in weights)
     reserved = None
     try:
         reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)

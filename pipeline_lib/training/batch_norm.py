@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 Batch = TypeVar("Batch")
 
 
-class _FixedStatistics(_BatchNorm):
+class _FrozenStatsBN(_BatchNorm):
     """BatchNorm that always uses its running statistics. The affine parameters remain trainable."""
 
     def train(self, mode: bool = True) -> Self:  # noqa: ARG002
@@ -20,31 +20,31 @@ class _FixedStatistics(_BatchNorm):
         return super().train(False)
 
 
-class FixedBatchNorm2d(_FixedStatistics, nn.BatchNorm2d):
+class FrozenStatsBN2d(_FrozenStatsBN, nn.BatchNorm2d):
     """BatchNorm2d with frozen running statistics."""
 
 
-class FixedBatchNorm3d(_FixedStatistics, nn.BatchNorm3d):
+class FrozenStatsBN3d(_FrozenStatsBN, nn.BatchNorm3d):
     """BatchNorm3d with frozen running statistics."""
 
 
-def fix_statistics(network: nn.Module) -> None:
+def freeze_bn_stats(network: nn.Module) -> None:
     """Freeze the running statistics of all BatchNorm layers."""
-    _replace(network, nn.BatchNorm2d, FixedBatchNorm2d)
-    _replace(network, nn.BatchNorm3d, FixedBatchNorm3d)
+    _replace(network, nn.BatchNorm2d, FrozenStatsBN2d)
+    _replace(network, nn.BatchNorm3d, FrozenStatsBN3d)
 
 
 def freeze(network: nn.Module) -> None:
     """Freeze the running statistics and affine parameters of all BatchNorm layers."""
     for module in batch_norms(network):
         module.requires_grad_(False)
-    fix_statistics(network)
+    freeze_bn_stats(network)
 
 
 def batch_norms(network: nn.Module) -> list[_BatchNorm]:
     """Return all BatchNorm layers whose statistics are not frozen."""
     norms = [module for module in network.modules() if isinstance(module, _BatchNorm)]
-    return [module for module in norms if not isinstance(module, _FixedStatistics)]
+    return [module for module in norms if not isinstance(module, _FrozenStatsBN)]
 
 
 def set_momentum(network: nn.Module, momentum: float) -> None:
@@ -93,7 +93,7 @@ def _sum_over_ranks(values: torch.Tensor) -> torch.Tensor:
     return total
 
 
-class SynchronizedBatchNorm3d(nn.BatchNorm3d):
+class CpuSyncBatchNorm3d(nn.BatchNorm3d):
     """SyncBatchNorm for CPU tensors, which ``nn.SyncBatchNorm`` does not support.
 
     Uses differentiable all-reduce on gloo, and computes the variance in two passes to match single-process BatchNorm.
@@ -131,13 +131,13 @@ class SynchronizedBatchNorm3d(nn.BatchNorm3d):
 
 
 def synchronize(network: nn.Module, device: torch.device) -> None:
-    """Convert all ``BatchNorm3d`` layers in place to ``SyncBatchNorm`` (CUDA) or ``SynchronizedBatchNorm3d`` (CPU)."""
-    _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else SynchronizedBatchNorm3d)
+    """Convert all ``BatchNorm3d`` layers in place to ``SyncBatchNorm`` (CUDA) or ``CpuSyncBatchNorm3d`` (CPU)."""
+    _replace(network, nn.BatchNorm3d, nn.SyncBatchNorm if device.type == "cuda" else CpuSyncBatchNorm3d)
 
 
 def separate(network: nn.Module) -> None:
     """Revert ``synchronize`` so that the model can run on a single rank."""
-    for norm_type in (nn.SyncBatchNorm, SynchronizedBatchNorm3d):
+    for norm_type in (nn.SyncBatchNorm, CpuSyncBatchNorm3d):
         _replace(network, norm_type, nn.BatchNorm3d)
 
 

@@ -3,8 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass
 
-from pipeline_lib.configuration.training import Recipe
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.utils.errors import UserError
 
 
 @dataclass(frozen=True)
@@ -31,19 +31,19 @@ class BatchPlan:
     Micro-batch losses are weighted by size, so the step loss is the mean over the global batch for any world size.
 
     Attributes:
-        global_batch: Number of clips per optimizer step.
+        global_batch_size: Number of clips per optimizer step.
         groups: BatchNorm batch sizes in global batch order. All are equal except that the last may be smaller.
         parts: Micro-batches of each rank, at least one per rank.
         synchronized: Whether each group is spread over all ranks (SyncBatchNorm).
     """
 
-    global_batch: int
+    global_batch_size: int
     groups: tuple[int, ...]
     parts: tuple[tuple[Part, ...], ...]
     synchronized: bool
 
     @property
-    def num_ranks(self) -> int:
+    def world_size(self) -> int:
         """World size."""
         return len(self.parts)
 
@@ -53,14 +53,14 @@ class BatchPlan:
         return max(part.num_clips for parts in self.parts for part in parts)
 
     @property
-    def num_accumulated(self) -> int:
+    def accum_steps(self) -> int:
         """Largest number of gradient accumulation steps on any rank."""
         return max(map(len, self.parts))
 
     @property
     def total_weight(self) -> float:
         """Sum of ``weight`` over the micro-batches of all ranks."""
-        return self.global_batch / self.micro_batch
+        return self.global_batch_size / self.micro_batch
 
     def weight(self, part: Part) -> float:
         """Return a micro-batch's loss weight: its size relative to the largest micro-batch, or 0 for a dummy."""
@@ -71,47 +71,47 @@ class BatchPlan:
         bn_summary = f"batch normalization sees {self.groups[0]} clips"
         if self.groups[-1] != self.groups[0]:
             bn_summary += f", in the last group {self.groups[-1]}"
-        processes = f"{self.num_ranks} process{'es' if self.num_ranks > 1 else ''}"
-        if self.micro_batch * self.num_ranks * self.num_accumulated == self.global_batch:
+        processes = f"{self.world_size} process{'es' if self.world_size > 1 else ''}"
+        if self.micro_batch * self.world_size * self.accum_steps == self.global_batch_size:
             return (
-                f"global batch {self.global_batch} = {self.micro_batch} clips per forward pass × {processes} × "
-                f"{self.num_accumulated} accumulated passes; {bn_summary}"
+                f"global batch {self.global_batch_size} = {self.micro_batch} clips per forward pass × {processes} × "
+                f"{self.accum_steps} accumulated passes; {bn_summary}"
             )
         num_passes = Counter(sum(part.counts for part in parts) for parts in self.parts)
         breakdown = ", ".join(f"{count} × {passes}" for passes, count in sorted(num_passes.items(), reverse=True))
         return (
-            f"global batch {self.global_batch} in {len(self.groups)} groups; processes × forward passes of up to "
+            f"global batch {self.global_batch_size} in {len(self.groups)} groups; processes × forward passes of up to "
             f"{self.micro_batch} clips: {breakdown}; {bn_summary}; processes with less to do wait for the others"
         )
 
 
-def plan_batches(recipe: Recipe, num_ranks: int, synchronized: bool = False) -> BatchPlan:
+def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) -> BatchPlan:
     """Split the global batch into BatchNorm groups and assign them to ranks.
 
-    Groups have ``recipe.batch_norm_batch`` clips regardless of the world size (6 in S3D-G and D3D, on 56 and 64 GPUs).
-    If that is None, the global batch is divided evenly among the ranks. Group k goes to rank k % ``num_ranks``. With
+    Groups have ``recipe.micro_batch_size`` clips regardless of the world size (6 in S3D-G and D3D, on 56 and 64 GPUs).
+    If that is None, the global batch is divided evenly among the ranks. Group k goes to rank k % ``world_size``. With
     ``synchronized`` (SyncBatchNorm), every group is split across all ranks instead.
 
     Raises:
         UserError: If a synchronized group has fewer clips than there are ranks.
     """
-    total, size = recipe.global_batch, recipe.batch_norm_batch
+    total, size = recipe.global_batch_size, recipe.micro_batch_size
     if size is None:
-        groups = [total] if synchronized else _even(total, min(num_ranks, total))
+        groups = [total] if synchronized else _even(total, min(world_size, total))
     else:
         groups = [size] * (total // size) + ([total % size] if total % size else [])
-    if synchronized and min(groups) < num_ranks:
+    if synchronized and min(groups) < world_size:
         raise UserError(
-            f"recipe.synchronize_batch_norm: {num_ranks} processes cannot share a batch normalization of "
-            f"{min(groups)} clips (recipe.batch_norm_batch: {size}, recipe.global_batch: {total}). Use at most "
-            f"{min(groups)} processes, or a larger batch_norm_batch that divides global_batch."
+            f"recipe.sync_bn: {world_size} processes cannot share a batch normalization of "
+            f"{min(groups)} clips (recipe.micro_batch_size: {size}, recipe.global_batch_size: {total}). Use at most "
+            f"{min(groups)} processes, or a larger micro_batch_size that divides global_batch_size."
         )
-    parts: list[list[Part]] = [[] for _ in range(num_ranks)]
+    parts: list[list[Part]] = [[] for _ in range(world_size)]
     offset = 0
     for group, num_clips in enumerate(groups):
-        rank_sizes = enumerate(_even(num_clips, num_ranks)) if synchronized else [(group % num_ranks, num_clips)]
+        rank_sizes = enumerate(_even(num_clips, world_size)) if synchronized else [(group % world_size, num_clips)]
         for rank, micro_batch_size in rank_sizes:
-            parts[rank].append(Part(offset, micro_batch_size, len(parts[rank]) * num_ranks + rank))
+            parts[rank].append(Part(offset, micro_batch_size, len(parts[rank]) * world_size + rank))
             offset += micro_batch_size
     idle = Part(0, groups[0], 0, counts=False)
     return BatchPlan(total, tuple(groups), tuple(tuple(rank_parts) or (idle,) for rank_parts in parts), synchronized)

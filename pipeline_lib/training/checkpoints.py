@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.plain_data import parse_json
+from pipeline_lib.utils.safe_load import parse_json
 
 
 def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:

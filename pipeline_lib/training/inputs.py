@@ -8,8 +8,11 @@ from itertools import accumulate
 from torch.utils.data import Dataset
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import DamageError
-from pipeline_lib.clips.dataset import (
+from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.tasks import TASKS, eval_modalities
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.dataset import (
     Batch,
     ClipReader,
     MicroBatchSampler,
@@ -17,20 +20,17 @@ from pipeline_lib.clips.dataset import (
     clip_loader,
     directional_labels,
 )
-from pipeline_lib.clips.index import ClipIndex, build_index
-from pipeline_lib.clips.keyframe_clips import TrainingKeyframes
-from pipeline_lib.clips.views import PairedClips, StartCounts
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.configuration.tasks import TASKS, judged_modalities
-from pipeline_lib.configuration.training import Sampling
-from pipeline_lib.errors import UserError
+from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.objectives.base import TrainingObjective
+from pipeline_lib.objectives.modist.views import PairedClips, StartCounts
+from pipeline_lib.tasks.detection.clips import TrainingKeyframes
 from pipeline_lib.training.batch_plan import BatchPlan
-from pipeline_lib.training.objectives.base import TrainingObjective
 from pipeline_lib.training.validation import curve_videos
+from pipeline_lib.utils.errors import UserError
 
 
-def open_training_list(
-    specification: TrainingSpecification, layout: Layout, objective: TrainingObjective, overfit: int | None = None
+def open_train_index(
+    specification: TrainingSpec, layout: Layout, objective: TrainingObjective, overfit: int | None = None
 ) -> ClipIndex:
     """Build the index of training videos, keeping only the first ``overfit`` videos if given.
 
@@ -56,21 +56,21 @@ def open_training_list(
     return index if overfit is None else index.first(overfit)
 
 
-def open_validation_list(specification: TrainingSpecification, layout: Layout) -> ClipIndex | None:
+def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | None:
     """Build the index of validation videos.
 
     Returns None if the run does not validate, or if it only wants a validation curve and the subset is unavailable.
 
     Raises:
-        UserError: If ``validation_steps`` is set and the subset is empty or a file is missing or unreadable.
+        UserError: If ``val_every`` is set and the subset is empty or a file is missing or unreadable.
     """
     recipe, task = specification.recipe, specification.objective.task
     wants_curve = task is not None and curve_videos(recipe) > 0
-    if not recipe.validation_steps and not wants_curve:
+    if not recipe.val_every and not wants_curve:
         return None
     dataset_and_format = (specification.dataset, specification.frame_format)
     assert task is not None, "only a network that a task judges is validated"
-    motion = specification.motion if "flow" in judged_modalities(task, specification.modality) else None
+    motion = specification.motion if "flow" in eval_modalities(task, specification.modality) else None
     try:
         index = build_index(
             layout,
@@ -81,9 +81,9 @@ def open_validation_list(specification: TrainingSpecification, layout: Layout) -
             "validation",
             with_keyframes=TASKS[task].needs_keyframes,
         )
-        return index.with_whole_frames() if specification.objective.finds_boxes else index
+        return index.with_whole_frames() if specification.objective.proposes_boxes else index
     except UserError as error:
-        if recipe.validation_steps or isinstance(error, DamageError):
+        if recipe.val_every or isinstance(error, CorruptFileError):
             raise
         # The curve is only for monitoring, and not every dataset has a validation subset.
         print(f"no validation curve: {error}", file=sys.stderr)
@@ -91,7 +91,7 @@ def open_validation_list(specification: TrainingSpecification, layout: Layout) -
 
 
 def training_clips(
-    index: ClipIndex, objective: TrainingObjective, specification: TrainingSpecification, decodes: bool = True
+    index: ClipIndex, objective: TrainingObjective, specification: TrainingSpec, decodes: bool = True
 ) -> Dataset[Batch]:
     """Build the training dataset, indexed by global sample index.
 
@@ -109,16 +109,16 @@ def training_clips(
     recipe = specification.recipe
     if specification.objective.needs_keyframes:
         settings, allow_flip = specification.objective, flip_mode != "forbidden"
-        boxes, whole_frames = settings.learned_boxes, settings.sees_whole_frames
+        boxes, whole_frames = settings.learned_boxes, settings.uses_whole_frames
         return TrainingKeyframes(
-            reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch, boxes, whole_frames
+            reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch_size, boxes, whole_frames
         )
     return TrainingClips(
-        reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixing, recipe.global_batch
+        reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixing, recipe.global_batch_size
     )
 
 
-def clip_bytes(sampling: Sampling, objective: TrainingObjective) -> int:
+def clip_bytes(sampling: SamplingConfig, objective: TrainingObjective) -> int:
     """Return the size of one sample's pixels in bytes, assuming three channels per modality and view."""
     num_clips = len(objective.modalities) * (1 if objective.views is None else 2)
     return 3 * sampling.num_frames * sampling.crop**2 * num_clips
@@ -168,6 +168,6 @@ class MicroBatches:
         )
 
     def _load(self, first: int, last: int, places: Sequence[tuple[int, int]]) -> Iterator[Batch]:
-        sampler = MicroBatchSampler(first, last, self.plan.global_batch, places)
+        sampler = MicroBatchSampler(first, last, self.plan.global_batch_size, places)
         batch_bytes = self.clip_bytes * max(size for _, size in places)
         return iter(clip_loader(self.clips, sampler, self.num_workers, self.pin_memory, batch_bytes))

@@ -13,7 +13,7 @@ import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.configuration.training import Recipe
+from pipeline_lib.config.training import Recipe
 
 
 def tag(name: str) -> str:
@@ -88,7 +88,7 @@ class MetricsLog:
                 self._writer.close()
 
 
-class Means:
+class AverageMeter:
     """Running averages of named scalars, accumulated on the device to avoid a sync per step."""
 
     def __init__(self) -> None:
@@ -131,7 +131,7 @@ class Metrics:
 
     def __init__(self, recipe: Recipe, label: str, device: torch.device, log: Path | None, tensorboard: Path) -> None:
         self.recipe, self.label, self.device = recipe, label, device
-        self._means = Means()
+        self._means = AverageMeter()
         self._path, self._tensorboard, self.log = log, tensorboard, b""
         """Log contents up to the last checkpoint."""
         self._log: MetricsLog | None = None
@@ -159,7 +159,7 @@ class Metrics:
     def step_done(self, step: int, rate: float) -> None:
         """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate ``rate``."""
         note = ""
-        if step % self.recipe.log_steps == 0 or step == self.recipe.steps:
+        if step % self.recipe.log_every == 0 or step == self.recipe.steps:
             # Reset on every rank, because all ranks resume from rank 0's checkpoint.
             values = {"rate": rate, **self._means.take()}
             if self._log is not None:
@@ -171,7 +171,7 @@ class Metrics:
 
     def _rates(self, step: int) -> dict[str, float]:
         now = time.monotonic()
-        num_clips = (step - self._last_step) * self.recipe.global_batch
+        num_clips = (step - self._last_step) * self.recipe.global_batch_size
         stats = {
             "clips_per_second": num_clips / max(now - self._last_time, 1e-9),
             "gigabytes": peak_gigabytes(self.device),

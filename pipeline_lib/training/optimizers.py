@@ -5,10 +5,10 @@ from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from pipeline_lib.configuration.training import Optimizer
+from pipeline_lib.config.training import OptimizerConfig
 
 
-def parameter_groups(network: nn.Module, settings: Optimizer) -> list[dict[str, object]]:
+def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict[str, object]]:
     """Group the trainable parameters, separating norm layers and biases if they have their own weight decay."""
     params = [parameter for parameter in network.parameters() if parameter.requires_grad]
     if settings.weight_decay_norm is None or settings.weight_decay_norm == settings.weight_decay:
@@ -25,7 +25,7 @@ def parameter_groups(network: nn.Module, settings: Optimizer) -> list[dict[str, 
     ]
 
 
-def build_optimizer(network: nn.Module, settings: Optimizer, rate: float) -> torch.optim.Optimizer:
+def build_optimizer(network: nn.Module, settings: OptimizerConfig, rate: float) -> torch.optim.Optimizer:
     """Build the recipe's fused SGD or AdamW optimizer with initial learning rate ``rate``."""
     groups = parameter_groups(network, settings)
     if settings.name == "adamw":

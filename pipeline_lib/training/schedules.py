@@ -2,28 +2,28 @@
 
 import math
 
-from pipeline_lib.configuration.training import Schedule
+from pipeline_lib.config.training import Schedule
 
 
-def scaled(schedule: Schedule, global_batch: int) -> Schedule:
-    """Scale the learning rates by ``global_batch / per_clips``, if ``per_clips`` is set.
+def scaled(schedule: Schedule, global_batch_size: int) -> Schedule:
+    """Scale the learning rates by ``global_batch_size / base_batch_size``, if ``base_batch_size`` is set.
 
     This is the linear scaling rule (Goyal et al. 2017, section 2.1). VMZ applies it per GPU (``base_lr · num_gpus``;
     facebookresearch/VMZ, c2/tools/train_net.py).
     """
-    if schedule.per_clips is None:
+    if schedule.base_batch_size is None:
         return schedule
     names = ("lr", "warmup_start_lr")
-    lrs = {name: getattr(schedule, name) * global_batch / schedule.per_clips for name in names}
-    return schedule.model_copy(update={**lrs, "per_clips": None})
+    lrs = {name: getattr(schedule, name) * global_batch_size / schedule.base_batch_size for name in names}
+    return schedule.model_copy(update={**lrs, "base_batch_size": None})
 
 
-def rate_arithmetic(schedule: Schedule, global_batch: int) -> str:
+def describe_lr(schedule: Schedule, global_batch_size: int) -> str:
     """Describe the peak learning rate and its scaling in one line for the log."""
-    if schedule.per_clips is None:
+    if schedule.base_batch_size is None:
         return f"rate {schedule.lr:g}"
-    peak_lr = scaled(schedule, global_batch).lr
-    return f"rate {schedule.lr:g} per {schedule.per_clips} clips × {global_batch} clips = {peak_lr:g}"
+    peak_lr = scaled(schedule, global_batch_size).lr
+    return f"rate {schedule.lr:g} per {schedule.base_batch_size} clips × {global_batch_size} clips = {peak_lr:g}"
 
 
 def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:
@@ -31,23 +31,23 @@ def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:
 
     ``schedule`` must already be ``scaled`` to the global batch size.
 
-    The step schedule multiplies by ``factor`` at each milestone and resets to ``lr`` at each restart (as for I3D's flow
+    The step schedule multiplies by ``gamma`` at each milestone and resets to ``lr`` at each restart (as for I3D's flow
     stream: google-deepmind/kinetics-i3d, README.md, "Provided checkpoints"). The cosine schedule is SGDR (Loshchilov &
     Hutter 2017) without restarts. Warmup is linear from ``warmup_start_lr`` to the schedule's value at the end of
     warmup (Goyal et al. 2017, section 2.2; PySlowFast's ``get_lr_at_epoch``).
     """
     if step >= schedule.warmup_steps:
-        return _full_rate(schedule, step, num_steps)
+        return _base_lr_at(schedule, step, num_steps)
     # If a short run ends during warmup, ramp towards the initial lr: the cosine is undefined past num_steps.
-    end_lr = _full_rate(schedule, schedule.warmup_steps if schedule.warmup_steps < num_steps else 0, num_steps)
+    end_lr = _base_lr_at(schedule, schedule.warmup_steps if schedule.warmup_steps < num_steps else 0, num_steps)
     start_lr = schedule.warmup_start_lr
     return start_lr + (end_lr - start_lr) * (step + 1) / schedule.warmup_steps
 
 
-def _full_rate(schedule: Schedule, step: int, num_steps: int) -> float:
+def _base_lr_at(schedule: Schedule, step: int, num_steps: int) -> float:
     """Return the learning rate without warmup."""
     if schedule.name == "cosine":
         return 0.5 * schedule.lr * (1.0 + math.cos(math.pi * step / num_steps))
     last_restart = max((restart for restart in schedule.restarts if restart <= step), default=0)
     num_decays = sum(last_restart < milestone <= step for milestone in schedule.milestones)
-    return schedule.lr * schedule.factor**num_decays
+    return schedule.lr * schedule.gamma**num_decays

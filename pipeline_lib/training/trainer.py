@@ -12,25 +12,25 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from pipeline_lib.clips.batches import to_network_input
-from pipeline_lib.clips.dataset import Batch
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.sampling import DROPOUT, generator
-from pipeline_lib.configuration.training import Recipe
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.dataset import Batch
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import DROPOUT, generator
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training import batch_norm
-from pipeline_lib.training.distribution import Ranks, mean_in_rank_order
+from pipeline_lib.training.build_model import autocast
+from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
+from pipeline_lib.training.distributed import DistContext, mean_in_rank_order
 from pipeline_lib.training.inputs import MicroBatches
 from pipeline_lib.training.metrics_log import Metrics
-from pipeline_lib.training.networks import autocast
-from pipeline_lib.training.objectives.base import EndpointForward, Forward, Outputs
 from pipeline_lib.training.optimizers import averaged, build_optimizer
-from pipeline_lib.training.saving import Saving
 from pipeline_lib.training.schedules import learning_rate, scaled
 from pipeline_lib.training.signals import StopRequest
 from pipeline_lib.training.skipping import SkippedSteps
 from pipeline_lib.training.timing import PhaseTimes
 from pipeline_lib.training.validation import Validation
+from pipeline_lib.utils.errors import UserError
 
 
 class Losses(Protocol):
@@ -53,7 +53,7 @@ class Runtime:
     """
 
     device: torch.device
-    ranks: Ranks
+    ranks: DistContext
     compile: bool
     request: StopRequest
 
@@ -76,7 +76,7 @@ class Trainer:
 
     def __init__(
         self,
-        module: EndpointForward,
+        module: TrainModule,
         losses: Losses,
         batches: MicroBatches,
         index: ClipIndex,
@@ -84,7 +84,7 @@ class Trainer:
         seed: int,
         runtime: Runtime,
         metrics: Metrics,
-        saving: Saving,
+        saving: CheckpointPolicy,
         validation: Validation | None,
     ) -> None:
         self.module, self.losses, self.batches, self.index = module, losses, batches, index
@@ -92,7 +92,7 @@ class Trainer:
         self.metrics, self.saving, self.validation = metrics, saving, validation
         self.step = 0
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        self.schedule = scaled(recipe.schedule, recipe.global_batch)
+        self.schedule = scaled(recipe.schedule, recipe.global_batch_size)
         self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
         self.average = None if recipe.ema_decay is None else averaged(module, recipe.ema_decay)
         self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
@@ -112,7 +112,7 @@ class Trainer:
         with self.metrics.shown(self.step):
             while self.step < num_steps:
                 lr = learning_rate(self.schedule, self.step, num_steps)
-                stop = self._one_step(model, batches, lr)
+                stop = self._train_step(model, batches, lr)
                 self.step += 1
                 self.metrics.step_done(self.step, lr)
                 validated = self._validate()
@@ -122,7 +122,7 @@ class Trainer:
                     return False
         return True
 
-    def _one_step(self, model: Any, batches: Iterator[Batch], rate: float) -> bool:
+    def _train_step(self, model: Any, batches: Iterator[Batch], rate: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
         plan = self.batches.plan
         for group in self.optimizer.param_groups:
@@ -135,7 +135,7 @@ class Trainer:
         for part in parts:
             with self.times.phase("data"):
                 raw_batch = next(batches)
-                batch = to_network_input(raw_batch, self.runtime.device)
+                batch = to_model_input(raw_batch, self.runtime.device)
             videos.append(raw_batch["videos"])
             # Sync gradients only in each rank's last backward pass. DDP matches all-reduces by order, so ranks may have
             # different numbers of micro-batches as long as each has one. DDP averages over ranks, so the loss weights
@@ -146,7 +146,7 @@ class Trainer:
                 with self.times.phase("forward"):
                     losses = self._forward(model, batch, part.number)
                 with self.times.phase("backward"):
-                    torch.autograd.backward(losses["total"] * weight / (plan.total_weight / plan.num_ranks))
+                    torch.autograd.backward(losses["total"] * weight / (plan.total_weight / plan.world_size))
             for name, value in losses.items():
                 value = value.detach().double() * weight
                 sums[name] = sums[name] + value if name in sums else value
@@ -178,8 +178,8 @@ class Trainer:
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
         """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
-        if self.recipe.optimizer.clip_gradient_norm is not None:
-            nn.utils.clip_grad_norm_(self.weights, self.recipe.optimizer.clip_gradient_norm)
+        if self.recipe.optimizer.max_grad_norm is not None:
+            nn.utils.clip_grad_norm_(self.weights, self.recipe.optimizer.max_grad_norm)
         self.optimizer.step()
         self.module.end_step(self.runtime.ranks)
         if self.average is not None:
@@ -193,7 +193,7 @@ class Trainer:
             f"the loss is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
             f"Clips of the step are from {ids}. "
             f"Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. "
-            "Lower recipe.schedule.lr, set recipe.optimizer.clip_gradient_norm, or look at those videos. With a "
+            "Lower recipe.schedule.lr, set recipe.optimizer.max_grad_norm, or look at those videos. With a "
             "higher max_skipped_steps the training goes on from that checkpoint."
         )
 
@@ -212,7 +212,7 @@ class Trainer:
         module.train(was_training)
         self.metrics.write(self.step, values)
         # A monitoring-only curve does not select a model, so it needs no checkpoint.
-        return bool(self.recipe.validation_steps)
+        return bool(self.recipe.val_every)
 
     def _save(self) -> None:
         score = None if self.validation is None else self.validation.score
@@ -223,7 +223,7 @@ class Trainer:
         """Wrap the module in ``torch.compile`` and DDP as configured."""
         runtime = self.runtime
         model: Any = torch.compile(self.module) if runtime.compile else self.module
-        if runtime.ranks.num_ranks == 1:
+        if runtime.ranks.world_size == 1:
             return model
         device_ids = [runtime.ranks.local_rank] if runtime.device.type == "cuda" else None
         ddp_model = DistributedDataParallel(model, device_ids=device_ids, gradient_as_bucket_view=True)
@@ -250,7 +250,7 @@ class Trainer:
         """
         checkpoint = self.saving.checkpoints.latest()
         step = 0 if checkpoint is None else checkpoint[0]
-        main_step = self.runtime.ranks.from_first(step)
+        main_step = self.runtime.ranks.broadcast_object(step)
         if step != main_step:
             folder = self.saving.checkpoints.folder
             raise UserError(
@@ -278,9 +278,9 @@ class Trainer:
         return self._earlier + time.monotonic() - self._began
 
     @property
-    def kept(self) -> EndpointForward:
+    def kept(self) -> TrainModule:
         """The module to validate and export: the EMA if enabled, otherwise the trained module."""
-        return self.module if self.average is None else cast(EndpointForward, self.average.module)
+        return self.module if self.average is None else cast(TrainModule, self.average.module)
 
     def final_network(self) -> nn.Module:
         """Return the model to export, with the best or last weights and PreciseBN as the recipe specifies.
@@ -288,12 +288,12 @@ class Trainer:
         Call on a single rank, after the others have finished.
         """
         if self.recipe.final_weights == "best":
-            self._return_to_best()
-        if self.recipe.reestimate_batch_norm:
-            self._reestimate_batch_norm()
+            self._load_best()
+        if self.recipe.precise_bn_batches:
+            self._precise_bn()
         return self.kept.finished()
 
-    def _return_to_best(self) -> None:
+    def _load_best(self) -> None:
         checkpoint = self.saving.checkpoints.best()
         if checkpoint is None:
             print("no readable best checkpoint: the last weights are kept", file=sys.stderr)
@@ -302,15 +302,15 @@ class Trainer:
         self._load_weights(state)
         print(f"the best weights are those of step {step}", file=sys.stderr)
 
-    def _reestimate_batch_norm(self) -> None:
+    def _precise_bn(self) -> None:
         recipe, module = self.recipe, self.kept
         # The other ranks have exited, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
         # Use batches past the last step, which have not contributed to the running statistics.
-        batches = self.batches.of_all_ranks(recipe.steps, recipe.reestimate_batch_norm)
+        batches = self.batches.of_all_ranks(recipe.steps, recipe.precise_bn_batches)
 
         def forward(batch: Batch) -> None:
             torch.manual_seed(0)
-            self.losses(module, to_network_input(batch, self.runtime.device))
+            self.losses(module, to_model_input(batch, self.runtime.device))
 
         batch_norm.reestimate(module, forward, batches)

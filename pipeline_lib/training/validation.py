@@ -1,6 +1,6 @@
 """Validation during training, on one center clip per video.
 
-If ``recipe.validation_steps`` is set, the results can be used for model selection. By default a small sample of the
+If ``recipe.val_every`` is set, the results can be used for model selection. By default a small sample of the
 validation subset is evaluated for a monitoring-only curve, which makes overfitting visible.
 """
 
@@ -11,17 +11,17 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.sampling import VALIDATION, generator
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.tasks import judged_modalities
-from pipeline_lib.configuration.training import Recipe
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.tasks import eval_modalities
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import VALIDATION, generator
 from pipeline_lib.tasks.base import Task
 from pipeline_lib.tasks.outputs import video_outputs
-from pipeline_lib.training.distribution import Ranks
-from pipeline_lib.training.networks import autocast
+from pipeline_lib.training.build_model import autocast
+from pipeline_lib.training.distributed import DistContext
 
-CENTRAL_CLIP = Protocol(num_clips=1)
+CENTER_CLIP = EvalConfig(num_clips=1)
 
 CURVE_CHECKS = 10
 """Number of evaluations per run for the monitoring curve."""
@@ -38,20 +38,20 @@ CURVE_VIDEOS = (8, 256)
 def curve_videos(recipe: Recipe) -> int:
     """Return the number of validation videos for the monitoring curve.
 
-    Returns 0 if the recipe sets ``validation_steps`` (even to 0) or the run is very short.
+    Returns 0 if the recipe sets ``val_every`` (even to 0) or the run is very short.
     """
     min_videos, max_videos = CURVE_VIDEOS
-    count = min(max_videos, recipe.steps * recipe.global_batch // CLIPS_PER_CURVE_VIDEO)
-    return count if recipe.validation_steps is None and count >= min_videos else 0
+    count = min(max_videos, recipe.steps * recipe.global_batch_size // CLIPS_PER_CURVE_VIDEO)
+    return count if recipe.val_every is None and count >= min_videos else 0
 
 
-def judged_rows(index: ClipIndex, recipe: Recipe, seed: int) -> np.ndarray:
+def eval_rows(index: ClipIndex, recipe: Recipe, seed: int) -> np.ndarray:
     """Return the sorted indices of the validation videos, which are fixed for the whole run.
 
     The monitoring curve uses the videos whose IDs have the smallest SHA-256, so curves are comparable across
     experiments, seeds and machines.
     """
-    if recipe.validation_steps:
+    if recipe.val_every:
         return np.sort(generator(seed, VALIDATION, 0).permutation(len(index))[: recipe.validation_videos])
     ranked = sorted(range(len(index)), key=lambda row: hashlib.sha256(str(index.ids[row]).encode()).digest())
     return np.sort(np.array(ranked[: curve_videos(recipe)], dtype=np.int64))
@@ -72,7 +72,7 @@ class Validation:
         recipe: Provides the interval, number of videos and clip size. Clips are centered and not flipped.
         task: Defines the predictions and metrics, as in the ``evaluate`` stage.
         modality: Input modality of the model.
-        seed: Selects the videos if ``recipe.validation_videos`` limits their number (see ``judged_rows``).
+        seed: Selects the videos if ``recipe.validation_videos`` limits their number (see ``eval_rows``).
         batch: Batch size.
         ranks: Distributed context. Videos are sharded across ranks.
         num_workers: Number of loader workers.
@@ -87,20 +87,20 @@ class Validation:
         modality: str,
         seed: int,
         batch: int,
-        ranks: Ranks,
+        ranks: DistContext,
         num_workers: int,
         decodes: bool = True,
     ) -> None:
         self.index, self.task, self.modality = index, task, modality
         self.ranks, self.num_workers = ranks, num_workers
-        self.steps = recipe.validation_steps or max(1, recipe.steps // CURVE_CHECKS)
+        self.steps = recipe.val_every or max(1, recipe.steps // CURVE_CHECKS)
         self.precision = recipe.precision
         self.score: Score | None = None
-        rows = judged_rows(index, recipe, seed)
+        rows = eval_rows(index, recipe, seed)
         self.num_videos = len(rows)
-        local_rows = rows[ranks.rank :: ranks.num_ranks].tolist()
-        modalities = judged_modalities(task.name, modality)
-        self.clips = task.clips(index, CENTRAL_CLIP, recipe.sampling, modalities, local_rows, batch, decodes)
+        local_rows = rows[ranks.rank :: ranks.world_size].tolist()
+        modalities = eval_modalities(task.name, modality)
+        self.clips = task.clips(index, CENTER_CLIP, recipe.sampling, modalities, local_rows, batch, decodes)
 
     def is_due(self, step: int, num_steps: int) -> bool:
         """Return True every ``self.steps`` steps and at the last step."""

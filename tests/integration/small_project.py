@@ -35,12 +35,12 @@ frame_formats:
   short64_native: {short_side: 48, jpeg_quality: 90}
 recipes:
   demo_rgb: &recipe
-    schedule: {name: step, lr: 0.01, milestones: [8], factor: 0.1}
+    schedule: {name: step, lr: 0.01, milestones: [8], gamma: 0.1}
     steps: 10
-    global_batch: 4
-    reestimate_batch_norm: 2
+    global_batch_size: 4
+    precise_bn_batches: 2
     sampling: {num_frames: 8, crop: 32, short_side: [40, 48]}
-    checkpoint_steps: 2
+    save_every: 2
   demo_flow: *recipe
   demo_finetune: *recipe
 experiments:

@@ -6,11 +6,11 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.configuration.experiments import Experiment
-from pipeline_lib.models.catalog import NETWORKS
+from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.models.options import InceptionOptions, PredictedFlowOptions, ResNetOptions, SlowOptions
-from pipeline_lib.planning.plan import Plan
-from pipeline_lib.planning.run import with_sources
+from pipeline_lib.models.registry import NETWORKS
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.run import with_sources
 
 SIDE = 40
 _NARROW: dict[type, dict[str, Any]] = {
@@ -134,9 +134,9 @@ def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:
 def _recipe(changes: dict[str, Any]) -> dict[str, Any]:
     """What every recipe becomes, apart from the frames of its clips."""
     return {
-        "global_batch": 4,
-        "batch_norm_batch": 2,
-        "checkpoint_steps": 1000,
+        "global_batch_size": 4,
+        "micro_batch_size": 2,
+        "save_every": 1000,
         "sampling": {"crop": 32, "resize": [SIDE, SIDE], "short_side": None, "stride": 1},
     } | changes
 
@@ -151,18 +151,18 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
         if not isinstance(entry, Experiment):
             continue
         recipe = plan.configuration.recipes[entry.recipe]
-        recipes[entry.recipe] = _recipe({"reestimate_batch_norm": min(recipe.reestimate_batch_norm, 1)})
+        recipes[entry.recipe] = _recipe({"precise_bn_batches": min(recipe.precise_bn_batches, 1)})
         experiments[run.experiment] = {"model": {"options": _NARROW[NETWORKS[entry.model.name].options_model]}}
-        sampling = entry.recipe_changes.get("sampling", {})
+        sampling = entry.overrides.get("sampling", {})
         if "crop" in sampling or "short_side" in sampling:
-            experiments[run.experiment]["recipe_changes"] = {
+            experiments[run.experiment]["overrides"] = {
                 "sampling": {"crop": 32, "short_side": None, "resize": [SIDE, SIDE]}
             }
         if entry.objective.name == "modist":
             experiments[run.experiment]["objective"] = {"bank_size": 8, "hidden_width": 16, "dimension": 8}
     return {
-        "start": "random",
-        "trial": 0.000001,
+        "init_from": "random",
+        "debug_scale": 0.000001,
         "hardware": {"device": "cpu", "num_threads": 1},
         "datasets": make_data(media, folder),
         "frame_formats": {
@@ -172,16 +172,16 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
         # Machines without RAFT's weights have TV-L1.
         "motions": {
             "flow_edges": {"parameters": {"source": "tvl1"}},
-            "raft_back5": {"method": "tvl1", "gap": -5, "parameters": {}},
+            "raft_back5": {"method": "tvl1", "frame_offset": -5, "parameters": {}},
         },
         "protocols": {
             **{name: {"num_clips": 2} for name in ("ten_clips", "twenty_clips", "fifty_clips", "hundred_clips")},
-            **{name: {"at_least": 16} for name in ("all_frames_250", "all_frames_250_reversed")},
-            **{name: {"at_least": 16, "at_most": 24} for name in ("all_frames_64", "all_frames_64_reversed")},
+            **{name: {"min_frames": 16} for name in ("all_frames_250", "all_frames_250_reversed")},
+            **{name: {"min_frames": 16, "max_frames": 24} for name in ("all_frames_64", "all_frames_64_reversed")},
             **{name: {"num_clips": 1, "crop": 32} for name in ("thirty_views", "thirty_views_128", "one_view_256")},
             # No detector's weights: the annotated boxes.
             **{
-                name: {"proposals": None, "judged_classes": None}
+                name: {"proposals": None, "eval_classes": None}
                 for name in ("person_boxes", "ava_boxes", "ava_boxes_slowfast")
             },
         },

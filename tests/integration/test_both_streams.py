@@ -20,9 +20,9 @@ BOTH = """
     motion: tvl1_small
     model: {name: s3dg_slim, options: {depth_multiplier: 0.0625}}
     recipe: demo_rgb
-    recipe_changes: {steps: 0, schedule: {milestones: []}}
-    start: baseline_demo
-    flow_start: teacher_demo
+    overrides: {steps: 0, schedule: {milestones: []}}
+    init_from: baseline_demo
+    flow_init_from: teacher_demo
     protocols: [two_clips]
   taught_by_both:
     description: Learns what both know

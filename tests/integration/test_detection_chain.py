@@ -19,12 +19,12 @@ recipes:
   demo_boxes:
     schedule: {milestones: []}
     steps: 3
-    global_batch: 4
-    reestimate_batch_norm: 1
+    global_batch_size: 4
+    precise_bn_batches: 1
     sampling: {num_frames: 4, crop: 32, short_side: [40, 48]}
 experiments:
   random_demo_boxes: &small {model: {options: {depth_multiplier: 0.0625}}}
-  baseline_demo_boxes: {<<: *small, start: random}
+  baseline_demo_boxes: {<<: *small, init_from: random}
   both_demo_boxes:
     description: Two detectors
     members: [random_demo_boxes, baseline_demo_boxes]

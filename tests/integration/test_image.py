@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 # The demo with few videos, and a hundredth of its training.
 SMALL = """
-trial: 0.01
+debug_scale: 0.01
 datasets:
   generated: {generated: {num_train: 16, num_validation: 8}}
   generated_transfer: {generated: {num_train: 16, num_validation: 8}}

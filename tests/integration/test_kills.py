@@ -130,7 +130,7 @@ def test_a_killed_snakemake_leaves_an_orphan_that_spoils_nothing(project: Projec
 
 
 def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Project) -> None:
-    longer = "  demo_flow:\n    <<: *recipe\n    steps: 5000\n    checkpoint_steps: 2\n"
+    longer = "  demo_flow:\n    <<: *recipe\n    steps: 5000\n    save_every: 2\n"
     project.edit("small.yaml", "  demo_flow: *recipe\n", longer)
     drop(project, TEACHER)
     with project.start(TEACHER, cold=True) as snakemake:
@@ -145,10 +145,10 @@ def test_an_interrupt_that_reaches_snakemake_alone_ends_its_training(project: Pr
 @pytest.mark.parametrize("script", ['exec "$@"', '"$@" & wait $!'], ids=["foreground", "background"])
 def test_a_run_ends_with_its_minutes(project: Project, script: str) -> None:
     """Also in a shell's background, where interrupts are ignored."""
-    assert not project.succeed(TEACHER, options=("--config", "minutes=5")).jobs
+    assert not project.succeed(TEACHER, options=("--config", "time_limit_minutes=5")).jobs
     project.edit("small.yaml", "  demo_flow: *recipe\n", "  demo_flow:\n    <<: *recipe\n    steps: 5000\n")
     command = project.command(TEACHER)
-    command[3:3] = ["--config", "minutes=0.1"]
+    command[3:3] = ["--config", "time_limit_minutes=0.1"]
     done = subprocess.run(
         ["bash", "-c", script, "bash", *command], cwd=project.folder, capture_output=True, text=True, timeout=120
     )

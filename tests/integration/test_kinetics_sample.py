@@ -14,7 +14,7 @@ from small_project import Project, copy_sources
 pytestmark = pytest.mark.slow
 
 OVERLAY = """
-start: random
+init_from: random
 datasets:
   kinetics400:
     annotations: {{train: {media}/train.csv, validation: {media}/val.csv}}
@@ -29,12 +29,12 @@ recipes:
   d3d:
     source: memorizes nine clips
     optimizer: {{name: adamw, weight_decay: 1.0e-7}}
-    schedule: {{name: step, lr: 0.002, milestones: [60], factor: 0.1}}
+    schedule: {{name: step, lr: 0.002, milestones: [60], gamma: 0.1}}
     steps: 80
-    global_batch: 9
-    batch_norm_batch: 9
+    global_batch_size: 9
+    micro_batch_size: 9
     batch_norm_momentum: 0.1
-    reestimate_batch_norm: 8
+    precise_bn_batches: 8
     dropout: 0.0
     sampling: {{num_frames: 8, crop: 48, resize: null, short_side: [48, 48]}}
 experiments:
@@ -107,7 +107,7 @@ experiments:
     frame_format: short256_25fps
     model: {name: s3dg_slim, options: {depth_multiplier: 0.125}}
     recipe: d3d
-    recipe_changes: {steps: 2, schedule: {milestones: [1]}}
+    overrides: {steps: 2, schedule: {milestones: [1]}}
     protocols: [memorized]
 """
 
@@ -153,7 +153,7 @@ def test_missing_data_are_named_in_one_message(repository: Path, tmp_path: Path,
     [
         ("datasets: {kinetics400: {num_shard: 4}}", "num_shards"),
         ("experiments: {d3d_demo: {teacher: teacher_dem}}", "teacher_demo"),
-        ("experiments: {teacher_demo: {start: d3d_demo}}", "teacher_demo"),
+        ("experiments: {teacher_demo: {init_from: d3d_demo}}", "teacher_demo"),
         (
             "{motions: {mine: {method: raft, parameters: {weights: absent/raft.pth}}}, "
             "experiments: {teacher_demo: {motion: mine}}}",

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from graphics_cards import pretend_cards
+from fake_gpus import pretend_gpus
 from small_project import Project
 
 pytestmark = pytest.mark.slow
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
     """The small project on a machine whose driver names two cards; torch sees none, so that the CPU computes."""
-    pretend_cards(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
+    pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
     return sources.copy(tmp_path / "project")
 
 
@@ -38,24 +38,24 @@ def test_jobs_get_cards_of_their_own(machine: Project) -> None:
     overlay.write_text("hardware: {gpus_per_training: 2, activation_checkpointing: always}\n" + small)
     plan = machine.plan(training, options=("--printshellcmds",)).text
     # The loader's processes keep to the cores that Snakemake may use.
-    assert "env PIPELINE_CORES=2 python -m pipeline_lib.cards 2 torchrun --standalone --nproc-per-node=2 -m" in plan
+    assert "env PIPELINE_CORES=2 python -m pipeline_lib.utils.gpu 2 torchrun --standalone --nproc-per-node=2 -m" in plan
     assert "gpu_permille=1000" in plan and "--activation-checkpointing always" in plan
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)
     refused = machine.run(training, options=("--dry-run",))
     assert refused.status != 0 and "hardware.gpus_per_training: 3, but 2 GPUs can be used here" in refused.text
     # A job without a GPU needs no card.
     overlay.write_text("hardware: {device: cpu}\n" + small)
-    assert "pipeline_lib.cards" not in machine.plan(training, options=("--printshellcmds",)).text
+    assert "pipeline_lib.utils.gpu" not in machine.plan(training, options=("--printshellcmds",)).text
 
 
 def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(machine: Project) -> None:
     # Instead of the driver's library, what it says.
-    machine.edit("pipeline_lib/cards.py", 'ctypes.CDLL("libcuda.so.1")', "ctypes.CDLL(None)")
-    machine.edit("pipeline_lib/cards.py", "driver.cuDriverGetVersion(ctypes.byref(known))", "known.value = 12040")
+    machine.edit("pipeline_lib/utils/gpu.py", 'ctypes.CDLL("libcuda.so.1")', "ctypes.CDLL(None)")
+    machine.edit("pipeline_lib/utils/gpu.py", "driver.cuDriverGetVersion(ctypes.byref(known))", "known.value = 12040")
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     text = machine.plan(training, options=("--printshellcmds",)).text
     assert len(re.findall(r"built for CUDA \d+, and the driver knows 12\.4 at most\. Update the driver", text)) == 1
-    assert "pipeline_lib.cards" not in text
+    assert "pipeline_lib.utils.gpu" not in text
 
 
 def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -74,7 +74,7 @@ def test_cores_that_a_job_with_a_gpu_could_not_use_are_left_to_others(machine: P
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     command += ["--printshellcmds", "--", training]
     done = subprocess.run(command, cwd=machine.folder, capture_output=True, text=True, check=False)
-    assert "env PIPELINE_CORES=17 python -m pipeline_lib.cards 1 python" in done.stdout, done.stdout + done.stderr
+    assert "env PIPELINE_CORES=17 python -m pipeline_lib.utils.gpu 1 python" in done.stdout, done.stdout + done.stderr
     assert "threads: 17" in done.stdout
     # Seven such jobs fit, or as many of those without a GPU: the frames of two shards do not wait for trainings to end.
     assert done.stdout.count("threads: 18") >= 2 and "threads: 64" not in done.stdout
@@ -84,7 +84,7 @@ def test_all_cores_are_those_of_the_container(sources: Project, tmp_path: Path) 
     project = sources.copy(tmp_path / "project")
     # A container of one core's time on a machine with more, in which Snakemake counts two at least.
     (tmp_path / "cpu.max").write_text("100000 100000\n")
-    project.edit("pipeline_lib/cards.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
+    project.edit("pipeline_lib/utils/gpu.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
     command = [sys.executable, "-m", "snakemake", "--cores", "all", "--configfile", "small.yaml", "--"]
     summary = "output/manifests/generated/summary.json"
     done = subprocess.run([*command, summary], cwd=project.folder, capture_output=True, text=True, check=False)

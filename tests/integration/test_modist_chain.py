@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 SMALL = """
 motions:
-  flow_back5: {method: tvl1, gap: -5, bound: 60.0, parameters: {num_warps: 3, iterations: 20}}
+  flow_back5: {method: tvl1, frame_offset: -5, bound: 60.0, parameters: {num_warps: 3, iterations: 20}}
 datasets:
   generated_long:
     generated: {family: motions, num_train: 12, num_validation: 8, num_frames: 18, short_side: 48, seed: 3}
@@ -24,10 +24,10 @@ recipes:
   demo_modist:
     schedule: {warmup_steps: 1}
     steps: 4
-    global_batch: 4
-    reestimate_batch_norm: 2
+    global_batch_size: 4
+    precise_bn_batches: 2
     sampling: {crop: 32, short_side: [40, 48]}
-  demo_linear: {steps: 4, global_batch: 4, sampling: {crop: 32, short_side: [40, 40]}}
+  demo_linear: {steps: 4, global_batch_size: 4, sampling: {crop: 32, short_side: [40, 40]}}
 experiments:
   modist_demo: {model: {options: {width: 8}}, objective: {motion_network: {options: {width: 8}}}}
   rgb_only_demo: {model: {options: {width: 8}}}

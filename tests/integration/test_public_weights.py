@@ -12,7 +12,7 @@ import torchvision
 from safetensors.torch import load_file
 from small_project import Project
 
-from pipeline_lib.models.catalog import resolve
+from pipeline_lib.models.registry import resolve
 from pipeline_lib.models.slow_resnet import build
 
 pytestmark = pytest.mark.slow
@@ -27,10 +27,10 @@ experiments:
     model: {name: torchvision/s3d}
     recipe: demo_finetune
     # So small that the trained network still shows what it started from.
-    recipe_changes:
-      {steps: 1, global_batch: 2, reestimate_batch_norm: 0, schedule: {lr: 1.0e-9, milestones: []},
+    overrides:
+      {steps: 1, global_batch_size: 2, precise_bn_batches: 0, schedule: {lr: 1.0e-9, milestones: []},
        sampling: {num_frames: 16, crop: 48, short_side: [48, 48]}}
-    start: torchvision/s3d
+    init_from: torchvision/s3d
     protocols: [two_clips]
   as_published:
     description: torchvision's R3D-18 as it is
@@ -38,9 +38,9 @@ experiments:
     dataset: judged
     frame_format: short64_native
     model: {name: torchvision/r3d_18}
-    start: torchvision/r3d_18
+    init_from: torchvision/r3d_18
     recipe: public
-    recipe_changes: {sampling: {num_frames: 8, crop: 48, short_side: [48, 48]}}
+    overrides: {sampling: {num_frames: 8, crop: 48, short_side: [48, 48]}}
     protocols: [two_clips]
 """
 JUDGED = "datasets:\n  judged: {subset_of: generated_transfer, own_shards: true, filter: {total: {train: 0}}}\n"
@@ -77,7 +77,7 @@ def test_without_network_a_target_is_refused_before_anything_runs(
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     dry = public.run("from_public", options=("--dry-run",))
     assert dry.status == 0, dry.text
-    assert dry.text.count("warning: experiments.from_public.start") == 1
+    assert dry.text.count("warning: experiments.from_public.init_from") == 1
     outcome = public.run("from_public")
     assert outcome.status != 0 and not outcome.jobs
     message = outcome.text[outcome.text.index("error: ") :]

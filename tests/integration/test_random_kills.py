@@ -68,7 +68,7 @@ def kill_after(project: Project, step: int, num_steps: int, pause: float, number
 
 @pytest.mark.parametrize(("num_kills", "num_steps"), [(2, 120), pytest.param(20, 240, marks=pytest.mark.soak)])
 def test_random_kills_change_no_bit(project: Project, tmp_path: Path, num_kills: int, num_steps: int) -> None:
-    longer = f"  demo_flow:\n    <<: *recipe\n    steps: {num_steps}\n    checkpoint_steps: {CHECKPOINT_STEPS}\n"
+    longer = f"  demo_flow:\n    <<: *recipe\n    steps: {num_steps}\n    save_every: {CHECKPOINT_STEPS}\n"
     project.edit("small.yaml", "  demo_flow: *recipe\n", longer)
     drop(project, TEACHER)
     whole = project.copy(tmp_path / "whole")

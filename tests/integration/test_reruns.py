@@ -13,7 +13,7 @@ from small_project import Project, copy_sources, wait_for, workers
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.media.shards import Shard
+from pipeline_lib.data.video.shards import Shard
 
 TEACHER, STUDENT, BASELINE = (
     f"output/experiments/{name}_demo/1-0/weights.safetensors" for name in ("teacher", "d3d", "baseline")
@@ -96,15 +96,13 @@ def test_planning_writes_nothing(project: Project) -> None:
 def change_what_does_not_matter(project: Project) -> None:
     """Apply an upstream refactoring, edit docstrings and runtime options, and update a library."""
     project.edit("pipeline_lib/training/trainer.py", "\nclass Trainer", "\nREFACTORED = True\n\n\nclass Trainer")
-    append(project, "pipeline_lib/media/shards.py", "\nREFACTORED = True\n")
-    project.edit("pipeline_lib/configuration/training.py", "\n    mixing:", "\n    new_option: int = 3\n    mixing:")
+    append(project, "pipeline_lib/data/video/shards.py", "\nREFACTORED = True\n")
+    project.edit("pipeline_lib/config/training.py", "\n    mixing:", "\n    new_option: int = 3\n    mixing:")
     refresh_lock(project)
-    project.edit("pipeline_lib/flow/quantization.py", '"""', '"""Edited. ')
-    project.edit(
-        "pipeline_lib/configuration/training.py", "new_option: int = 3\n", 'new_option: int = 3\n    """A text."""\n'
-    )
+    project.edit("pipeline_lib/motion/quantize.py", '"""', '"""Edited. ')
+    project.edit("pipeline_lib/config/training.py", "new_option: int = 3\n", 'new_option: int = 3\n    """A text."""\n')
     append(project, "pipeline_lib/models/inception3d.py", "\n# A comment.\n")
-    project.edit("small.yaml", "    checkpoint_steps: 2\n", "    checkpoint_steps: 7\n    log_steps: 3\n")
+    project.edit("small.yaml", "    save_every: 2\n", "    save_every: 7\n    log_every: 3\n")
     append(project, "small.yaml", "hardware: {compile: false, num_threads: 1, gpus_per_training: 4, device: cpu}\n")
     (project.folder / "numpy-9.9.dist-info").mkdir()
     (project.folder / "numpy-9.9.dist-info/METADATA").write_text("Name: numpy\nVersion: 9.9\n")
@@ -118,7 +116,7 @@ def test_updates_docstrings_and_runtime_options_rerun_nothing(project: Project) 
 
 
 def test_a_killed_training_resumes_after_updates_and_after_another_configuration(project: Project) -> None:
-    steps = "  baseline_demo: {recipe_changes: {steps: 20}, "
+    steps = "  baseline_demo: {overrides: {steps: 20}, "
     project.edit("small.yaml", "  baseline_demo: {", steps)
     project.succeed(BASELINE)
     expected = read_record(project.folder / BASELINE)
@@ -191,26 +189,26 @@ def test_a_description_reruns_the_report_and_an_ensemble_follows_its_members(pro
 
 def test_configuration_code_that_runs_in_a_job_reruns_trainings_and_no_data_stage(project: Project) -> None:
     project.edit(
-        "pipeline_lib/configuration/objectives.py",
+        "pipeline_lib/config/objectives.py",
         "teacher_endpoint or self.endpoint",
         "teacher_endpoint or str(self.endpoint)",
     )
     outcome = project.plan("demo")
-    assert outcome.jobs["distill"] == 1 and "configuration.objectives:Distillation" in outcome.text
+    assert outcome.jobs["distill"] == 1 and "config.objectives:Distillation" in outcome.text
     assert not {"generate_videos", "manifest", "extract_frames", "extract_motion"} & set(outcome.jobs)
 
 
 def test_a_new_stage_version_reruns_that_stage(project: Project) -> None:
     lock = json.loads((project.folder / "pipeline_lib/stages.lock").read_text())
-    lock["versions"]["pipeline_lib.training.objectives.distillation"] = 100
+    lock["versions"]["pipeline_lib.objectives.distillation"] = 100
     (project.folder / "pipeline_lib/stages.lock").write_text(json.dumps(lock))
     assert project.plan("demo").folders == STUDENT_AND_FOLLOWERS
 
 
 def test_a_code_edit_reruns_its_stage_and_equal_content_stops_there(project: Project) -> None:
-    append(project, "pipeline_lib/flow/quantization.py", "\nEDITED = 1\n")
+    append(project, "pipeline_lib/motion/quantize.py", "\nEDITED = 1\n")
     outcome = project.plan("demo")
-    assert outcome.jobs["extract_motion"] == 2 and "pipeline_lib.flow.quantization" in outcome.text
+    assert outcome.jobs["extract_motion"] == 2 and "pipeline_lib.motion.quantize" in outcome.text
     assert {"train_teacher", "distill", "finetune"} <= set(outcome.jobs)
     assert not {"generate_videos", "manifest", "extract_frames", "train_baseline"} & set(outcome.jobs)
     assert computed(project, STUDENT) == {f"{FLOW}/000.h5", f"{FLOW}/001.h5"}

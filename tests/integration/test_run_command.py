@@ -45,7 +45,7 @@ def test_a_failed_job_shows_its_error(project: Project) -> None:
 
 @pytest.mark.slow
 def test_a_terminal_shows_step_and_loss_and_an_interrupt_keeps_the_progress(project: Project) -> None:
-    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {recipe_changes: {steps: 5000}, ")
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {overrides: {steps: 5000}, ")
     terminal, child = pty.openpty()
     os.set_blocking(terminal, False)
     screen = bytearray()

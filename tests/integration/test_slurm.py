@@ -38,7 +38,9 @@ def trained(sources: Project, tmp_path_factory: pytest.TempPathFactory) -> tuple
     project = sources.copy(tmp_path_factory.mktemp("slurm") / "project")
     # So that one process computes the same: groups of clips that batch normalization sees in any case, no dropout.
     project.edit(
-        "small.yaml", "    global_batch: 4\n", "    global_batch: 4\n    batch_norm_batch: 2\n    dropout: 0.0\n"
+        "small.yaml",
+        "    global_batch_size: 4\n",
+        "    global_batch_size: 4\n    micro_batch_size: 2\n    dropout: 0.0\n",
     )
     slurm.site_profile(project, nodes=num_nodes(), **TWO_TASKS)
     # As with a large dataset: more shards are ready than jobs may be in the queue.

@@ -9,8 +9,8 @@ import yaml
 from small_project import copy_sources
 from table_overlay import overlay
 
-from pipeline_lib.configuration.tables import PaperTable
-from pipeline_lib.planning.plan import load_plan
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.report.paper_tables.config import PaperTable
 
 pytestmark = pytest.mark.slow
 
@@ -26,7 +26,7 @@ def check(project_folder: Path, name: str, table: PaperTable) -> None:
     assert table.source in text
     for row in table.rows:
         assert row.label in text, row.label
-        for number in row.printed.values():
+        for number in row.reported.values():
             assert re.search(rf"(?<![\d.]){number:g}", text.replace(",", "")), number
     marks = [line for line in text.splitlines() if "Differs from the paper:" in line]
     assert marks and all("a trial of 1e-06 of the recipe's steps" in line for line in marks)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import yaml
 
-from pipeline_lib.planning.plan import Plan, load_plan
+from pipeline_lib.orchestration.plan import Plan, load_plan
 
 Planned = Callable[..., Plan]
 

@@ -19,8 +19,8 @@ from loopback_server import Resource, loopback_server
 from safetensors.torch import save_file
 
 from pipeline_lib.__main__ import command_names, main
-from pipeline_lib.generation.stage import video_path
-from pipeline_lib.planning.plan import load_plan
+from pipeline_lib.data.synthetic.stage import video_path
+from pipeline_lib.orchestration.plan import load_plan
 
 OVERLAY = """
 datasets:
@@ -34,7 +34,7 @@ recipes:
     optimizer: {name: sgd}
     schedule: {name: cosine, lr: 0.01}
     steps: 2
-    global_batch: 2
+    global_batch_size: 2
     sampling: {num_frames: 8, crop: 32, short_side: [48, 48]}
 experiments:
   rgb: &rgb
@@ -50,7 +50,7 @@ experiments:
   probe:
     <<: *rgb
     motion: farneback
-    objective: {name: flow_regression, endpoint: conv2_x, decoder: simple, action_weight: 0.0}
+    objective: {name: flow_regression, endpoint: conv2_x, decoder: simple, ce_weight: 0.0}
   both: {description: Ensemble, members: [rgb, other], protocols: [two_clips]}
 """
 CONFIG = "--configfile smoke.yaml"

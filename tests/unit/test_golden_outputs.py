@@ -37,27 +37,27 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 import pipeline_lib
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.clips.colors import change_colors, draw_colors
-from pipeline_lib.configuration.data import Dataset, FrameFormat, Generated, Motion
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import (
-    EvaluationSpecification,
-    FramesSpecification,
-    ManifestSpecification,
-    MotionSpecification,
-    TrainingSpecification,
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, Generated, Motion
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import (
+    EvaluationSpec,
+    FramesSpec,
+    ManifestSpec,
+    MotionSpec,
+    TrainingSpec,
 )
-from pipeline_lib.configuration.training import Colors
-from pipeline_lib.evaluation.runner import evaluate
-from pipeline_lib.flow.motion_stage import extract_motion
-from pipeline_lib.generation.stage import generate
-from pipeline_lib.generation.videos import draw_scene, render
-from pipeline_lib.manifests.build import build_manifest
-from pipeline_lib.media.ffmpeg import ffmpeg_executable
-from pipeline_lib.media.frames_stage import extract_frames
-from pipeline_lib.media.shards import Shard, ShardPart
-from pipeline_lib.training.run import train
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.config.training import Colors
+from pipeline_lib.data.loading.color_jitter import augment_colors, sample_colors
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.synthetic.stage import generate
+from pipeline_lib.data.synthetic.videos import render, sample_scene
+from pipeline_lib.data.video.extract_frames import extract_frames
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.data.video.shards import Shard, ShardPart
+from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.training.train import train
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "stage_outputs.json"
 LOCK = Path(pipeline_lib.__file__).with_name("stages.lock")
@@ -144,7 +144,7 @@ OBJECTIVES: dict[str, dict[str, Any]] = {
     "distillation_mixed_4f": {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0},
     "distillation_kl": {"name": "distillation", "distance": "kl", "temperature": 2.0},
     "distillation_pooled": {"name": "distillation", "endpoint": "Mixed_5c", "pooled": True, "weight": 50.0},
-    "without_action_loss": {"name": "distillation", "action_weight": 0.0},
+    "without_action_loss": {"name": "distillation", "ce_weight": 0.0},
     "flow_regression": {"name": "flow_regression", "unit": "bound", "decoder_width": 0.25},
     "modist": {"name": "modist"},
     "detection": {"name": "detection"},
@@ -155,7 +155,7 @@ UPDATES: dict[str, dict[str, Any]] = {
     "adamw_cosine": {
         "optimizer": {"name": "adamw", "weight_decay": 0.1},
         "schedule": {"name": "cosine", "lr": 0.01, "milestones": [], "warmup_steps": 2},
-        "reestimate_batch_norm": 2,
+        "precise_bn_batches": 2,
     },
 }
 
@@ -194,7 +194,7 @@ def fixed_gradients() -> Iterator[list[list[float]]]:
         yield updates
 
 
-def make_seeded_run(spec: TrainingSpecification, packed: PackedSet) -> None:
+def make_seeded_run(spec: TrainingSpec, packed: PackedSet) -> None:
     """Write a finished run whose weights are seeded noise, independent of the trainer and of the initialization."""
     path = packed.layout.weights(spec.experiment, spec.split, spec.seed)
     train(spec, packed.root, path.parent, 0)
@@ -223,7 +223,7 @@ def boxes(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.fixture(scope="module")
-def teacher(packed: PackedSet) -> TrainingSpecification:
+def teacher(packed: PackedSet) -> TrainingSpec:
     spec = tiny_teacher(packed, model=UNGATED, recipe={"steps": 1})
     make_seeded_run(spec, packed)
     return spec
@@ -263,18 +263,18 @@ def test_optimizer_updates_at_fixed_gradients(case, packed, tmp_path):
 
 def test_color_jitter():
     random = np.random.default_rng(0)
-    colors = torch.tensor([draw_colors(random, Colors(**MODIST_COLORS)) for _ in range(16)])
+    colors = torch.tensor([sample_colors(random, Colors(**MODIST_COLORS)) for _ in range(16)])
     clips = torch.from_numpy(moving_waves(32, 16, 16)).reshape(16, 2, 16, 16, 3)
-    change = change_colors(clips, colors).double() - clips
+    change = augment_colors(clips, colors).double() - clips
     check_golden("train", "color_jitter", {"change": sketch([change])}, change=0.02)
 
 
 # evaluate
 
 PROTOCOLS = {
-    "three_crops": Protocol(num_clips=2, num_crops=3),
-    "all_frames_flow": Protocol(num_clips="all_frames", reverse=True),
-    "detection": Protocol(num_clips="all_frames"),
+    "three_crops": EvalConfig(num_clips=2, num_crops=3),
+    "all_frames_flow": EvalConfig(num_clips="all_frames", reverse=True),
+    "detection": EvalConfig(num_clips="all_frames"),
 }
 
 
@@ -288,7 +288,7 @@ def test_evaluate(case, packed, boxes, teacher, tmp_path):
             tiny_detector(data, recipe=recipe) if data is boxes else tiny_training(data, model=RESNET, recipe=recipe)
         )
         make_seeded_run(training, data)
-    spec = EvaluationSpecification(task=task, training=training, protocol_name=case, protocol=PROTOCOLS[case])
+    spec = EvaluationSpec(task=task, training=training, protocol_name=case, protocol=PROTOCOLS[case])
     metrics = evaluate(spec, data.root, tmp_path, 0)["metrics"]
     output = {f"metric {name}": [value] for name, value in metrics.items() if isinstance(value, float)}
     with h5py.File(tmp_path / "scores.h5") as file:
@@ -313,7 +313,7 @@ def test_generate(family, num_objects, tmp_path):
         pooled = torch.nn.functional.avg_pool2d(torch.from_numpy(frames).permute(0, 3, 1, 2).double(), 8)
         name = path.relative_to(tmp_path)
         output |= {f"shape {name}": frames.shape, f"pixels {name}": sketch([pooled - pooled.mean()])}
-    rendered = render(draw_scene(config, "train", 0))
+    rendered = render(sample_scene(config, "train", 0))
     output["rendered"] = sketch([rendered - rendered.mean()])
     check_golden("generate", family, output, pixels=0.25, rendered=0.02)
 
@@ -346,8 +346,10 @@ def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def make_manifest(videos: Path, root: Path, **options: Any) -> Layout:
     annotations = {subset: str(videos / f"{subset}.csv") for subset in ("train", "validation")}
-    dataset = Dataset(format="table", annotations=annotations, videos=[str(videos)], max_reject_fraction=0.9, **options)
-    build_manifest(ManifestSpecification(name="golden", dataset=dataset), Layout(root).manifest_folder("golden"), 1)
+    dataset = DatasetConfig(
+        format="table", annotations=annotations, videos=[str(videos)], max_reject_fraction=0.9, **options
+    )
+    build_manifest(ManifestSpec(name="golden", dataset=dataset), Layout(root).manifest_folder("golden"), 1)
     return Layout(root)
 
 
@@ -377,7 +379,7 @@ def test_extract_frames(case, fps, videos, tmp_path):
     # The manifest only lists the files here: this stage decodes them itself.
     layout = make_manifest(videos, tmp_path, num_shards=1)
     frames = FrameFormat(short_side=32, fps=fps)
-    spec = FramesSpecification(dataset="golden", frame_format="small", frames=frames, on_decode_error="reject")
+    spec = FramesSpec(dataset="golden", frame_format="small", frames=frames, on_decode_error="reject")
     extract_frames(spec, layout.shard_list("golden", "000"), tmp_path / "frames.h5", 1, 0.0)
     check_golden("extract_frames", case, describe_shard(tmp_path / "frames.h5", "RGB"), bytes=0.01, pixels=0.02)
 
@@ -386,9 +388,9 @@ def test_extract_frames(case, fps, videos, tmp_path):
 
 MOTIONS = {
     "tvl1": Motion(method="tvl1", bound=4.0),
-    "farneback": Motion(method="farneback", gap=2, bound=4.0),
-    "flow_edges": Motion(method="flow_edges", gap=-2, bound=1.0, parameters={"source": "farneback"}),
-    "frame_difference": Motion(method="frame_difference", gap=-1, bound=255.0),
+    "farneback": Motion(method="farneback", frame_offset=2, bound=4.0),
+    "flow_edges": Motion(method="flow_edges", frame_offset=-2, bound=1.0, parameters={"source": "farneback"}),
+    "frame_difference": Motion(method="frame_difference", frame_offset=-1, bound=255.0),
 }
 
 
@@ -403,7 +405,7 @@ def test_extract_motion(case, weights, tmp_path):
         part.finish({"digest": "test", "parameters": {}}, ["waves"])
     raft = {"model": "small", "weights": str(weights / "raft-small.pth")}
     motion = MOTIONS.get(case) or Motion(method="raft", bound=4.0, parameters=raft)
-    spec = MotionSpecification(dataset="golden", frame_format="small", motion=case, motion_kind=motion, device="cpu")
+    spec = MotionSpec(dataset="golden", frame_format="small", motion=case, motion_kind=motion, device="cpu")
     extract_motion(spec, tmp_path / "frames.h5", tmp_path / "motion.h5", 1, 0.0)
     check_golden("extract_motion", case, describe_shard(tmp_path / "motion.h5", "GRAY"), bytes=0.02, pixels=0.02)
 

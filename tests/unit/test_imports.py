@@ -10,10 +10,10 @@ import pytest
     ("module", "unneeded"),
     [
         ("pipeline_lib", {"torch", "pydantic"}),
-        ("pipeline_lib.planning.plan", {"torch", "torchvision"}),
-        ("pipeline_lib.reporting.report", {"torch"}),
+        ("pipeline_lib.orchestration.plan", {"torch", "torchvision"}),
+        ("pipeline_lib.report.build", {"torch"}),
         # torchvision brings torch's compiler, which takes as long as the rest.
-        ("pipeline_lib.evaluation.runner", {"torchvision", "torch._dynamo"}),
+        ("pipeline_lib.evaluation.evaluate", {"torchvision", "torch._dynamo"}),
     ],
 )
 def test_a_start_imports_no_more_than_it_needs(module: str, unneeded: set[str]) -> None:

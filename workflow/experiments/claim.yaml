@@ -1,11 +1,11 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # Does an RGB network learn motion from a flow teacher better than from the labels alone? Five seeds each (docs/claim.md).
 _common: &common
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   seeds: [0, 1, 2, 3, 4]
 _differences: &differences
   name: s3dg_slim
-  options: {depth_multiplier: 0.25, temporal_start: random, stem_start: differences}
+  options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}
 
 # On generated videos, of which only motion tells the classes.
 _generated: &generated
@@ -93,7 +93,7 @@ egogestar_baseline_long:
   <<: *egogestar_rgb
   description: The baseline with the steps of teacher and student together
   stage: train_baseline
-  recipe_changes: {steps: 800}
+  overrides: {steps: 800}
 
 egogestar_two_stream:
   description: "Two-stream: spatial + temporal"
@@ -115,7 +115,7 @@ egogestar_d3d_mixed4f_long:
   <<: *egogestar_student
   description: "D3D at Mixed_4f with the long baseline's steps"
   objective: *mixed4f
-  recipe_changes: {steps: 800}
+  overrides: {steps: 800}
 
 egogestar_d3d_logits:
   <<: *egogestar_student
@@ -145,7 +145,7 @@ egogestar_56_teacher:
   modality: flow
   motion: tvl1_small
   # Each network has the rate that suits it.
-  recipe_changes: {schedule: {lr: 0.002}}
+  overrides: {schedule: {lr: 0.002}}
 
 egogestar_56_baseline:
   <<: *egogestar_56
@@ -166,7 +166,7 @@ _jhmdb: &jhmdb
   frame_format: short48_native
   model:
     name: modist_r18
-    options: &narrow {width: 16, stem_kernel: 3, temporal_kernels: [1, 1, 3, 1], stem_start: differences}
+    options: &narrow {width: 16, stem_kernel: 3, temporal_kernels: [1, 1, 3, 1], stem_init: differences}
   recipe: claim_jhmdb
   splits: [1, 2, 3]
   protocols: [one_clip]
@@ -177,9 +177,9 @@ jhmdb_teacher:
   stage: train_teacher
   modality: flow
   motion: tvl1_small_gap3
-  model: {name: modist_r18, options: {<<: *narrow, stem_start: random}}
+  model: {name: modist_r18, options: {<<: *narrow, stem_init: random}}
   # In the search twice the steps helped the teacher, and not the baseline.
-  recipe_changes: {steps: 1200}
+  overrides: {steps: 1200}
 
 jhmdb_baseline:
   <<: *jhmdb
@@ -191,7 +191,7 @@ jhmdb_baseline_long:
   <<: *jhmdb
   description: The baseline with twice the steps, stronger crops and dropout
   stage: train_baseline
-  recipe_changes: {steps: 1200, dropout: 0.3, sampling: {area: [0.4, 1.0]}}
+  overrides: {steps: 1200, dropout: 0.3, sampling: {area: [0.4, 1.0]}}
 
 jhmdb_two_stream:
   description: "Two-stream: spatial + temporal"
@@ -236,7 +236,7 @@ _jhmdb_imagenet: &jhmdb_imagenet
   <<: *jhmdb
   frame_format: short90_native
   model: {name: modist_r18}
-  start: timm/resnet18
+  init_from: timm/resnet18
   recipe: claim_jhmdb_imagenet
 
 jhmdb_imagenet_teacher:
@@ -279,9 +279,9 @@ jhmdb_imagenet_both:
   stage: train_teacher
   modality: rgb+flow
   motion: tvl1_small
-  start: jhmdb_imagenet_baseline
-  flow_start: jhmdb_imagenet_teacher
-  recipe_changes: {steps: 0, schedule: {warmup_steps: 0}}
+  init_from: jhmdb_imagenet_baseline
+  flow_init_from: jhmdb_imagenet_teacher
+  overrides: {steps: 0, schedule: {warmup_steps: 0}}
 
 jhmdb_imagenet_hinton_both:
   <<: *jhmdb_imagenet

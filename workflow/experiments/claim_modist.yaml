@@ -21,16 +21,16 @@ _egogestar: &egogestar
   frame_format: short48_8fps
   model:
     name: modist_r18
-    options: {width: 8, stem_kernel: 3, temporal_kernels: [1, 3, 3, 3], stem_start: differences}
+    options: {width: 8, stem_kernel: 3, temporal_kernels: [1, 3, 3, 3], stem_init: differences}
   recipe: claim_egogestar
-  recipe_changes: {steps: 450, validation_steps: 75, checkpoint_steps: 150, schedule: {lr: 0.01}}
+  overrides: {steps: 450, val_every: 75, save_every: 150, schedule: {lr: 0.01}}
   splits: [1, 2, 3, 4]
 
 _egogestar_pretrain: &egogestar_pretrain
   <<: *egogestar
   stage: pretrain
   recipe: claim_modist
-  recipe_changes: {}
+  overrides: {}
   protocols: []
 
 egogestar_modist:
@@ -53,18 +53,18 @@ egogestar_rgb_only:
 _egogestar_linear: &egogestar_linear
   <<: *egogestar
   recipe: claim_linear
-  recipe_changes: {}
-  objective: &linear {name: classification, frozen: true, standardized: true}
+  overrides: {}
+  objective: &linear {name: classification, frozen: true, normalize_features: true}
 
 egogestar_modist_linear:
   <<: *egogestar_linear
   description: Linear classifier on MoDist's features
-  start: egogestar_modist
+  init_from: egogestar_modist
 
 egogestar_rgb_only_linear:
   <<: *egogestar_linear
   description: Linear classifier on RGB-only features
-  start: egogestar_rgb_only
+  init_from: egogestar_rgb_only
 
 egogestar_random_linear:
   <<: *egogestar_linear
@@ -73,12 +73,12 @@ egogestar_random_linear:
 egogestar_modist_full:
   <<: *egogestar
   description: Fine-tuned from MoDist
-  start: egogestar_modist
+  init_from: egogestar_modist
 
 egogestar_rgb_only_full:
   <<: *egogestar
   description: Fine-tuned from RGB-only
-  start: egogestar_rgb_only
+  init_from: egogestar_rgb_only
 
 egogestar_random_full:
   <<: *egogestar
@@ -92,7 +92,7 @@ _jhmdb: &jhmdb
   frame_format: short48_native
   model:
     name: modist_r18
-    options: {width: 16, stem_kernel: 3, temporal_kernels: [1, 1, 3, 1], stem_start: differences}
+    options: {width: 16, stem_kernel: 3, temporal_kernels: [1, 1, 3, 1], stem_init: differences}
   recipe: claim_jhmdb
   splits: [1, 2, 3]
 
@@ -101,7 +101,7 @@ _jhmdb_pretrain: &jhmdb_pretrain
   stage: pretrain
   recipe: claim_modist
   # As of gestures, a clip is most of its video.
-  recipe_changes: {steps: 600, sampling: {num_frames: 8, stride: 4, crop: 40, resize: [48, 48]}}
+  overrides: {steps: 600, sampling: {num_frames: 8, stride: 4, crop: 40, resize: [48, 48]}}
   protocols: []
 
 jhmdb_modist:
@@ -120,18 +120,18 @@ jhmdb_rgb_only:
 _jhmdb_linear: &jhmdb_linear
   <<: *jhmdb
   recipe: claim_linear
-  recipe_changes: {steps: 200, sampling: {num_frames: 8, crop: 40, resize: [48, 48]}}
+  overrides: {steps: 200, sampling: {num_frames: 8, crop: 40, resize: [48, 48]}}
   objective: *linear
 
 jhmdb_modist_linear:
   <<: *jhmdb_linear
   description: Linear classifier on MoDist's features
-  start: jhmdb_modist
+  init_from: jhmdb_modist
 
 jhmdb_rgb_only_linear:
   <<: *jhmdb_linear
   description: Linear classifier on RGB-only features
-  start: jhmdb_rgb_only
+  init_from: jhmdb_rgb_only
 
 jhmdb_random_linear:
   <<: *jhmdb_linear
@@ -140,9 +140,9 @@ jhmdb_random_linear:
 jhmdb_modist_full:
   <<: *jhmdb
   description: Fine-tuned from MoDist
-  start: jhmdb_modist
+  init_from: jhmdb_modist
 
 jhmdb_rgb_only_full:
   <<: *jhmdb
   description: Fine-tuned from RGB-only
-  start: jhmdb_rgb_only
+  init_from: jhmdb_rgb_only

@@ -4,7 +4,7 @@
 _s3dg: &s3dg
   frame_format: short256_25fps
   model: {name: s3dg_slim}
-  start: imagenet
+  init_from: imagenet
   recipe: d3d
   protocols: [all_frames_250]
 

@@ -6,7 +6,7 @@ _k400: &k400
   dataset: kinetics400
   frame_format: short256_25fps
   model: {name: s3dg_slim}
-  start: imagenet
+  init_from: imagenet
   recipe: d3d
   protocols: [all_frames_250]
 _k600: &k600 {<<: *k400, dataset: kinetics600}
@@ -32,7 +32,7 @@ d3d_mixed4f_k600: {<<: *student_k600, description: "D3D distilled at layer 4F, Î
 d3d_mixed4f_mini:
   {<<: *student_mini, description: "D3D distilled at layer 4F, Î» = 100, on Mini-Kinetics-200", objective: *mixed4f}
 
-_without_action: &without_action {name: distillation, action_weight: 0.0}
+_without_action: &without_action {name: distillation, ce_weight: 0.0}
 d3d_without_action_k400: {<<: *student_k400, description: D3D without action loss, objective: *without_action}
 d3d_without_action_k600: {<<: *student_k600, description: "D3D without action loss, on Kinetics-600", objective: *without_action}
 d3d_without_action_mini:
@@ -81,14 +81,14 @@ d3d_from_spatial_mini:
   teacher: baseline_mini
   objective: {name: distillation}
 
-_cosine: &cosine {objective: {name: distillation}, recipe_changes: {schedule: {name: cosine, milestones: []}}}
+_cosine: &cosine {objective: {name: distillation}, overrides: {schedule: {name: cosine, milestones: []}}}
 d3d_cosine_k400: {<<: [*cosine, *student_k400], description: D3D with a cosine schedule}
 d3d_cosine_k600: {<<: [*cosine, *student_k600], description: "D3D with a cosine schedule, on Kinetics-600"}
 d3d_cosine_mini: {<<: [*cosine, *student_mini], description: "D3D with a cosine schedule, on Mini-Kinetics-200"}
 
 # From no paper: AdamW's usual decay and betas, a rate of 1e-3 at 384 clips, 2.5 % of warm-up.
 _adamw: &adamw
-  optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, clip_gradient_norm: 1.0}
+  optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0, max_grad_norm: 1.0}
   schedule: &warm {name: cosine, lr: 0.001, milestones: [], warmup_steps: 3500}
 _adamw_2000: &adamw_2000 {<<: *adamw, schedule: {<<: *warm, warmup_steps: 2000}}
 
@@ -96,33 +96,33 @@ d3d_adamw_k400:
   <<: *student_k400
   description: "D3D with AdamW, a cosine schedule and clipped gradients"
   objective: {name: distillation}
-  recipe_changes: *adamw
+  overrides: *adamw
 d3d_adamw_k600:
   <<: *student_k600
   description: "D3D with AdamW, a cosine schedule and clipped gradients, on Kinetics-600"
   objective: {name: distillation}
-  recipe_changes: *adamw
+  overrides: *adamw
 d3d_adamw_mini:
   <<: *student_mini
   description: "D3D with AdamW, a cosine schedule and clipped gradients, on Mini-Kinetics-200"
   objective: {name: distillation}
-  recipe_changes: *adamw_2000
+  overrides: *adamw_2000
 
 baseline_adamw_k400:
   <<: *k400
   description: "S3D-G spatial stream with AdamW, a cosine schedule and clipped gradients"
   stage: train_baseline
-  recipe_changes: *adamw
+  overrides: *adamw
 baseline_adamw_k600:
   <<: *k600
   description: "S3D-G spatial stream with AdamW, a cosine schedule and clipped gradients, on Kinetics-600"
   stage: train_baseline
-  recipe_changes: *adamw
+  overrides: *adamw
 baseline_adamw_mini:
   <<: *mini
   description: "S3D-G spatial stream with AdamW, a cosine schedule and clipped gradients, on Mini-Kinetics-200"
   stage: train_baseline
-  recipe_changes: *adamw_2000
+  overrides: *adamw_2000
 
 _flow_k400: &flow_k400 {<<: *k400, stage: pretrain, motion: tvl1}
 _flow_k600: &flow_k600 {<<: *k600, stage: pretrain, motion: tvl1}
@@ -130,7 +130,7 @@ _flow_mini: &flow_mini {<<: *mini, stage: pretrain, motion: tvl1}
 
 # The paper prints no weight. At S3D-G's rate of 0.1 a flow loss of weight 1 is infinite after three steps. With 0.01 a decoder learns
 # on fixed features; clipped gradients let it follow a network that changes.
-_finite: &finite {recipe_changes: {optimizer: {clip_gradient_norm: 5.0}}}
+_finite: &finite {overrides: {optimizer: {max_grad_norm: 5.0}}}
 _loss_pwc: &loss_pwc
   <<: *finite
   objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, weight: 0.01}
@@ -155,39 +155,39 @@ s3dg_flow_loss_simple_mini:
 _predictor: &predictor
   model: &predicted_flow {name: s3dg_predicted_flow}
   recipe: d3d_flow_probe
-  objective: {name: flow_regression, endpoint: predicted_flow, decoder: none, unit: bound, action_weight: 0.0}
+  objective: {name: flow_regression, endpoint: predicted_flow, decoder: none, unit: bound, ce_weight: 0.0}
 
 flow_predictor_k400:
   <<: [*predictor, *flow_k400]
   description: "S3D-G with 3D CNN flow, first part: the layers up to 3A learn TV-L1 (PWC decoder)"
-  start: teacher_k400
+  init_from: teacher_k400
 flow_predictor_k600:
   <<: [*predictor, *flow_k600]
   description: "S3D-G with 3D CNN flow on Kinetics-600, first part: the layers up to 3A learn TV-L1"
-  start: teacher_k600
+  init_from: teacher_k600
 flow_predictor_mini:
   <<: [*predictor, *flow_mini]
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200, first part: the layers up to 3A learn TV-L1"
-  start: teacher_mini
+  init_from: teacher_mini
 
 s3dg_predicted_flow_k400:
   <<: *k400
   description: "S3D-G with 3D CNN flow: flow predictor and temporal stream, trained end to end"
   stage: finetune
   model: *predicted_flow
-  start: flow_predictor_k400
+  init_from: flow_predictor_k400
 s3dg_predicted_flow_k600:
   <<: *k600
   description: "S3D-G with 3D CNN flow on Kinetics-600: flow predictor and temporal stream, end to end"
   stage: finetune
   model: *predicted_flow
-  start: flow_predictor_k600
+  init_from: flow_predictor_k600
 s3dg_predicted_flow_mini:
   <<: *mini
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200: flow predictor and temporal stream, end to end"
   stage: finetune
   model: *predicted_flow
-  start: flow_predictor_mini
+  init_from: flow_predictor_mini
 
 # D3D's section 4.1 names the Simple decoder, section 5.6 the PWC one.
 _simple: &simple {<<: *predictor, model: &simple_flow {name: s3dg_predicted_flow, options: {decoder: simple}}}
@@ -195,34 +195,34 @@ _simple: &simple {<<: *predictor, model: &simple_flow {name: s3dg_predicted_flow
 flow_predictor_simple_k400:
   <<: [*simple, *flow_k400]
   description: "S3D-G with 3D CNN flow, first part, with the Simple decoder"
-  start: teacher_k400
+  init_from: teacher_k400
 flow_predictor_simple_k600:
   <<: [*simple, *flow_k600]
   description: "S3D-G with 3D CNN flow on Kinetics-600, first part, with the Simple decoder"
-  start: teacher_k600
+  init_from: teacher_k600
 flow_predictor_simple_mini:
   <<: [*simple, *flow_mini]
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200, first part, with the Simple decoder"
-  start: teacher_mini
+  init_from: teacher_mini
 
 s3dg_predicted_flow_simple_k400:
   <<: *k400
   description: "S3D-G with 3D CNN flow (Simple decoder): flow predictor and temporal stream, trained end to end"
   stage: finetune
   model: *simple_flow
-  start: flow_predictor_simple_k400
+  init_from: flow_predictor_simple_k400
 s3dg_predicted_flow_simple_k600:
   <<: *k600
   description: "S3D-G with 3D CNN flow on Kinetics-600 (Simple decoder): predictor and temporal stream, end to end"
   stage: finetune
   model: *simple_flow
-  start: flow_predictor_simple_k600
+  init_from: flow_predictor_simple_k600
 s3dg_predicted_flow_simple_mini:
   <<: *mini
   description: "S3D-G with 3D CNN flow on Mini-Kinetics-200 (Simple decoder): predictor and temporal stream, end to end"
   stage: finetune
   model: *simple_flow
-  start: flow_predictor_simple_mini
+  init_from: flow_predictor_simple_mini
 
 _non_local: &non_local {stage: train_baseline, model: {name: nl_s3dg}}
 nl_s3dg_k400: {<<: [*non_local, *k400], description: "S3D-G with two non-local blocks, spatial stream"}
@@ -242,46 +242,46 @@ i3d_two_stream_mini:
 # How much motion features hold at 3A; on Kinetics-400 and at every layer: flow_probes.yaml.
 _probe_k600: &probe_k600 {<<: *flow_k600, recipe: d3d_flow_probe, protocols: [one_clip]}
 _probe_mini: &probe_mini {<<: *flow_mini, recipe: d3d_flow_probe, protocols: [one_clip]}
-_read_simple: &read_simple {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, action_weight: 0.0, freeze: true}
-_read_pwc: &read_pwc {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, action_weight: 0.0, freeze: true}
+_read_simple: &read_simple {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, ce_weight: 0.0, freeze: true}
+_read_pwc: &read_pwc {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, ce_weight: 0.0, freeze: true}
 
 baseline_flow_probe_simple_k600:
   <<: *probe_k600
   description: "How much motion the features of baseline_k600 hold: a simple decoder at 3A, network frozen"
-  start: baseline_k600
+  init_from: baseline_k600
   objective: *read_simple
 baseline_flow_probe_pwc_k600:
   <<: *probe_k600
   description: "How much motion the features of baseline_k600 hold: a pwc decoder at 3A, network frozen"
-  start: baseline_k600
+  init_from: baseline_k600
   objective: *read_pwc
 d3d_flow_probe_simple_k600:
   <<: *probe_k600
   description: "How much motion the features of d3d_k600 hold: a simple decoder at 3A, network frozen"
-  start: d3d_k600
+  init_from: d3d_k600
   objective: *read_simple
 d3d_flow_probe_pwc_k600:
   <<: *probe_k600
   description: "How much motion the features of d3d_k600 hold: a pwc decoder at 3A, network frozen"
-  start: d3d_k600
+  init_from: d3d_k600
   objective: *read_pwc
 baseline_flow_probe_simple_mini:
   <<: *probe_mini
   description: "How much motion the features of baseline_mini hold: a simple decoder at 3A, network frozen"
-  start: baseline_mini
+  init_from: baseline_mini
   objective: *read_simple
 baseline_flow_probe_pwc_mini:
   <<: *probe_mini
   description: "How much motion the features of baseline_mini hold: a pwc decoder at 3A, network frozen"
-  start: baseline_mini
+  init_from: baseline_mini
   objective: *read_pwc
 d3d_flow_probe_simple_mini:
   <<: *probe_mini
   description: "How much motion the features of d3d_mini hold: a simple decoder at 3A, network frozen"
-  start: d3d_mini
+  init_from: d3d_mini
   objective: *read_simple
 d3d_flow_probe_pwc_mini:
   <<: *probe_mini
   description: "How much motion the features of d3d_mini hold: a pwc decoder at 3A, network frozen"
-  start: d3d_mini
+  init_from: d3d_mini
   objective: *read_pwc

@@ -3,7 +3,7 @@
 _demo: &demo
   dataset: generated
   frame_format: short64_native
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   protocols: [two_clips]
 
 teacher_demo:
@@ -17,7 +17,7 @@ teacher_demo:
 # With a random stem, luck decides when the baseline finds the motion: two seeds were ten points apart.
 _demo_rgb: &demo_rgb
   <<: *demo
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random, stem_start: differences}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}}
 
 baseline_demo:
   <<: *demo_rgb
@@ -44,7 +44,7 @@ d3d_demo_transfer:
   stage: finetune
   dataset: generated_transfer
   recipe: demo_finetune
-  start: d3d_demo
+  init_from: d3d_demo
 
 rgb_flow_demo:
   description: "Two-stream: spatial + temporal"

@@ -7,7 +7,7 @@ _demo: &demo
   stage: finetune
   dataset: generated_boxes
   frame_format: short96_native
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random, stem_start: differences}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}}
   recipe: demo_boxes
   objective: {name: detection, endpoint: Mixed_4f}
   protocols: [keyframes]
@@ -15,12 +15,12 @@ _demo: &demo
 d3d_demo_boxes:
   <<: *demo
   description: Detector on the distilled network
-  start: d3d_demo
+  init_from: d3d_demo
 
 baseline_demo_boxes:
   <<: *demo
   description: Detector on the network without distillation
-  start: baseline_demo
+  init_from: baseline_demo
 
 random_demo_boxes:
   <<: *demo
@@ -40,22 +40,22 @@ _ava: &ava
 modist_ava:
   <<: *ava
   description: Detector on MoDist's features, AVA
-  start: modist_k400
+  init_from: modist_k400
 
 rgb_only_ava:
   <<: *ava
   description: Detector on RGB-only features, AVA
-  start: rgb_only_k400
+  init_from: rgb_only_k400
 
 supervised_ava:
   <<: *ava
   description: Detector on supervised features (Kinetics-400), AVA
-  start: supervised_k400
+  init_from: supervised_k400
 
 imagenet_ava:
   <<: *ava
   description: Detector on ImageNet's features, AVA
-  start: imagenet
+  init_from: imagenet
 
 scratch_ava:
   <<: *ava
@@ -72,12 +72,12 @@ _s3dg_ava: &s3dg_ava
 s3dg_ava:
   <<: *s3dg_ava
   description: Detector on S3D-G, AVA
-  start: baseline_k400
+  init_from: baseline_k400
 
 d3d_ava:
   <<: *s3dg_ava
   description: Detector on D3D, AVA
-  start: d3d_k400
+  init_from: d3d_k400
 
 # S3D-G, section 5.3: three splits of JHMDB, the first of UCF101-24. The network finds its own boxes, and sees RGB and flow.
 _own_boxes: &own_boxes
@@ -95,8 +95,8 @@ s3dg_own_boxes_jhmdb:
   dataset: jhmdb
   splits: [1, 2, 3]
   model: &s3dg_paper {name: s3dg_paper}
-  start: s3dg_k400
-  flow_start: s3dg_flow_k400
+  init_from: s3dg_k400
+  flow_init_from: s3dg_flow_k400
 
 i3d_own_boxes_jhmdb:
   <<: *own_boxes
@@ -104,24 +104,24 @@ i3d_own_boxes_jhmdb:
   dataset: jhmdb
   splits: [1, 2, 3]
   model: &i3d {name: i3d}
-  start: i3d_rgb_k400
-  flow_start: i3d_flow_k400
+  init_from: i3d_rgb_k400
+  flow_init_from: i3d_flow_k400
 
 s3dg_own_boxes_ucf101_24:
   <<: *own_boxes
   description: S3D-G's detector, UCF101-24, RGB and flow
   dataset: ucf101_24
   model: *s3dg_paper
-  start: s3dg_k400
-  flow_start: s3dg_flow_k400
+  init_from: s3dg_k400
+  flow_init_from: s3dg_flow_k400
 
 i3d_own_boxes_ucf101_24:
   <<: *own_boxes
   description: The same detector on I3D, UCF101-24, RGB and flow
   dataset: ucf101_24
   model: *i3d
-  start: i3d_rgb_k400
-  flow_start: i3d_flow_k400
+  init_from: i3d_rgb_k400
+  flow_init_from: i3d_flow_k400
 
 # The same networks in the boxes of a person detector, each alone, and the mean of their scores.
 _jhmdb: &jhmdb
@@ -137,14 +137,14 @@ _jhmdb: &jhmdb
 s3dg_jhmdb:
   <<: *jhmdb
   description: Detector on S3D-G, JHMDB, RGB
-  start: s3dg_k400
+  init_from: s3dg_k400
 
 s3dg_flow_jhmdb:
   <<: *jhmdb
   description: Detector on S3D-G, JHMDB, flow
   modality: flow
   motion: tvl1
-  start: s3dg_flow_k400
+  init_from: s3dg_flow_k400
 
 s3dg_two_stream_jhmdb:
   description: Detector on S3D-G, JHMDB, RGB and flow, scores averaged

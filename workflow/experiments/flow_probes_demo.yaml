@@ -5,59 +5,59 @@ _probe: &probe
   stage: finetune
   dataset: generated
   frame_format: short64_native
-  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_start: random}}
+  model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   motion: tvl1_small
   recipe: demo_probe
   seeds: [0, 1, 2]   # 0 and 1 read the networks of these seeds; 2 reads the first with another decoder
   protocols: [two_clips]
-_read: &read {name: flow_regression, decoder: pwc, decoder_width: 0.25, action_weight: 0.0, freeze: true}
+_read: &read {name: flow_regression, decoder: pwc, decoder_width: 0.25, ce_weight: 0.0, freeze: true}
 
 baseline_flow_probe_3a_demo:
   <<: *probe
   description: "The baseline's features at 3A, frozen"
-  start: baseline_demo
+  init_from: baseline_demo
   objective: {<<: *read, endpoint: MaxPool_3a_3x3}
 
 baseline_flow_probe_3c_demo:
   <<: *probe
   description: "The baseline's features at 3C, frozen"
-  start: baseline_demo
+  init_from: baseline_demo
   objective: {<<: *read, endpoint: Mixed_3c}
 
 baseline_flow_probe_4c_demo:
   <<: *probe
   description: "The baseline's features at 4C, frozen"
-  start: baseline_demo
+  init_from: baseline_demo
   objective: {<<: *read, endpoint: Mixed_4c}
 
 baseline_flow_probe_4f_demo:
   <<: *probe
   description: "The baseline's features at 4F, frozen"
-  start: baseline_demo
+  init_from: baseline_demo
   objective: {<<: *read, endpoint: Mixed_4f}
 
 d3d_flow_probe_3a_demo:
   <<: *probe
   description: "D3D's features at 3A, frozen"
-  start: d3d_demo
+  init_from: d3d_demo
   objective: {<<: *read, endpoint: MaxPool_3a_3x3}
 
 d3d_flow_probe_3c_demo:
   <<: *probe
   description: "D3D's features at 3C, frozen"
-  start: d3d_demo
+  init_from: d3d_demo
   objective: {<<: *read, endpoint: Mixed_3c}
 
 d3d_flow_probe_4c_demo:
   <<: *probe
   description: "D3D's features at 4C, frozen"
-  start: d3d_demo
+  init_from: d3d_demo
   objective: {<<: *read, endpoint: Mixed_4c}
 
 d3d_flow_probe_4f_demo:
   <<: *probe
   description: "D3D's features at 4F, frozen"
-  start: d3d_demo
+  init_from: d3d_demo
   objective: {<<: *read, endpoint: Mixed_4f}
 
 # What the decoder finds where all of the motion is: the flow stream sees the flow that is decoded (D3D, Table 1).
@@ -65,47 +65,47 @@ teacher_flow_probe_3a_demo:
   <<: *probe
   description: "The flow stream's features at 3A, frozen"
   modality: flow
-  start: teacher_demo
+  init_from: teacher_demo
   objective: {<<: *read, endpoint: MaxPool_3a_3x3}
 
 # The same of MoDist's demo. Its networks see 8 frames, every second one.
 _modist: &modist
   <<: *probe
   model: {name: modist_r18, options: {width: 16, zero_init_final_norm: false}}
-  recipe_changes: {sampling: {num_frames: 8, stride: 2}}
+  overrides: {sampling: {num_frames: 8, stride: 2}}
 
 modist_flow_probe_res2_demo:
   <<: *modist
   description: "MoDist's features at res2, frozen"
-  start: modist_demo
+  init_from: modist_demo
   objective: {<<: *read, endpoint: res2}
 
 modist_flow_probe_res3_demo:
   <<: *modist
   description: "MoDist's features at res3, frozen"
-  start: modist_demo
+  init_from: modist_demo
   objective: {<<: *read, endpoint: res3}
 
 modist_flow_probe_res4_demo:
   <<: *modist
   description: "MoDist's features at res4, frozen"
-  start: modist_demo
+  init_from: modist_demo
   objective: {<<: *read, endpoint: res4}
 
 rgb_only_flow_probe_res2_demo:
   <<: *modist
   description: "RGB-only's features at res2, frozen"
-  start: rgb_only_demo
+  init_from: rgb_only_demo
   objective: {<<: *read, endpoint: res2}
 
 rgb_only_flow_probe_res3_demo:
   <<: *modist
   description: "RGB-only's features at res3, frozen"
-  start: rgb_only_demo
+  init_from: rgb_only_demo
   objective: {<<: *read, endpoint: res3}
 
 rgb_only_flow_probe_res4_demo:
   <<: *modist
   description: "RGB-only's features at res4, frozen"
-  start: rgb_only_demo
+  init_from: rgb_only_demo
   objective: {<<: *read, endpoint: res4}

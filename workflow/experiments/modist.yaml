@@ -45,19 +45,19 @@ _demo_linear: &demo_linear
   <<: *demo
   stage: finetune
   recipe: demo_linear
-  objective: {name: classification, frozen: true, standardized: true}
+  objective: {name: classification, frozen: true, normalize_features: true}
   protocols: [two_clips]
   retrieval: two_clips
 
 modist_demo_linear:
   <<: *demo_linear
   description: Linear classifier on MoDist's features
-  start: modist_demo
+  init_from: modist_demo
 
 rgb_only_demo_linear:
   <<: *demo_linear
   description: Linear classifier on RGB-only features
-  start: rgb_only_demo
+  init_from: rgb_only_demo
 
 random_demo_linear:
   <<: *demo_linear
@@ -82,7 +82,7 @@ modist_r18_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 18 layers at 128²
   model: {name: modist_r18}
-  recipe_changes: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
 
 rgb_only_k400:
   <<: *pretrain
@@ -136,22 +136,22 @@ rgb_only_100_epochs_k400:
   description: RGB-only on Kinetics-400, 100 epochs
   motion: null
   objective: *rgb_only
-  recipe_changes: {steps: 23400}
+  overrides: {steps: 23400}
 
 modist_100_epochs_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 100 epochs
-  recipe_changes: {steps: 23400}
+  overrides: {steps: 23400}
 
 modist_200_epochs_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 200 epochs
-  recipe_changes: {steps: 46800}
+  overrides: {steps: 46800}
 
 modist_400_epochs_k400:
   <<: *pretrain
   description: MoDist on Kinetics-400, 400 epochs
-  recipe_changes: {steps: 93600}
+  overrides: {steps: 93600}
 
 # Table 3's linear protocol: 8×8 inputs.
 _linear_8: &linear_8
@@ -159,57 +159,57 @@ _linear_8: &linear_8
   frame_format: short256_native
   model: {name: modist_r50}
   recipe: modist_linear
-  recipe_changes: {sampling: {num_frames: 8}}
+  overrides: {sampling: {num_frames: 8}}
   objective: {name: classification, frozen: true}
   protocols: [thirty_views]
   retrieval: ten_clips
 _ucf101_8: &ucf101_8 {<<: *linear_8, dataset: ucf101}
-_hmdb51_8: &hmdb51_8 {<<: *linear_8, dataset: hmdb51, recipe_changes: {steps: 2790, sampling: {num_frames: 8}}}
+_hmdb51_8: &hmdb51_8 {<<: *linear_8, dataset: hmdb51, overrides: {steps: 2790, sampling: {num_frames: 8}}}
 
 rgb_only_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on rgb_only_mini for UCF101, start: rgb_only_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on rgb_only_mini for UCF101, init_from: rgb_only_mini}
 rgb_only_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on rgb_only_mini for HMDB51, start: rgb_only_mini}
-modist_mini_ucf101_linear_8: {<<: *ucf101_8, description: Linear classifier (8×8) on modist_mini for UCF101, start: modist_mini}
-modist_mini_hmdb51_linear_8: {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_mini for HMDB51, start: modist_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on rgb_only_mini for HMDB51, init_from: rgb_only_mini}
+modist_mini_ucf101_linear_8: {<<: *ucf101_8, description: Linear classifier (8×8) on modist_mini for UCF101, init_from: modist_mini}
+modist_mini_hmdb51_linear_8: {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_mini for HMDB51, init_from: modist_mini}
 modist_frame_difference_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_frame_difference_mini for UCF101, start: modist_frame_difference_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_frame_difference_mini for UCF101, init_from: modist_frame_difference_mini}
 modist_frame_difference_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_frame_difference_mini for HMDB51, start: modist_frame_difference_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_frame_difference_mini for HMDB51, init_from: modist_frame_difference_mini}
 modist_flow_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_flow_mini for UCF101, start: modist_flow_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_flow_mini for UCF101, init_from: modist_flow_mini}
 modist_flow_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_flow_mini for HMDB51, start: modist_flow_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_flow_mini for HMDB51, init_from: modist_flow_mini}
 modist_no_jitter_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_jitter_mini for UCF101, start: modist_no_jitter_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_jitter_mini for UCF101, init_from: modist_no_jitter_mini}
 modist_no_jitter_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_jitter_mini for HMDB51, start: modist_no_jitter_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_jitter_mini for HMDB51, init_from: modist_no_jitter_mini}
 modist_no_threshold_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_threshold_mini for UCF101, start: modist_no_threshold_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_threshold_mini for UCF101, init_from: modist_no_threshold_mini}
 modist_no_threshold_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_threshold_mini for HMDB51, start: modist_no_threshold_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_threshold_mini for HMDB51, init_from: modist_no_threshold_mini}
 modist_no_motion_loss_mini_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_motion_loss_mini for UCF101, start: modist_no_motion_loss_mini}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_no_motion_loss_mini for UCF101, init_from: modist_no_motion_loss_mini}
 modist_no_motion_loss_mini_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_motion_loss_mini for HMDB51, start: modist_no_motion_loss_mini}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_no_motion_loss_mini for HMDB51, init_from: modist_no_motion_loss_mini}
 rgb_only_100_epochs_k400_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on rgb_only_100_epochs_k400 for UCF101, start: rgb_only_100_epochs_k400}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on rgb_only_100_epochs_k400 for UCF101, init_from: rgb_only_100_epochs_k400}
 rgb_only_100_epochs_k400_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on rgb_only_100_epochs_k400 for HMDB51, start: rgb_only_100_epochs_k400}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on rgb_only_100_epochs_k400 for HMDB51, init_from: rgb_only_100_epochs_k400}
 modist_100_epochs_k400_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_100_epochs_k400 for UCF101, start: modist_100_epochs_k400}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_100_epochs_k400 for UCF101, init_from: modist_100_epochs_k400}
 modist_100_epochs_k400_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_100_epochs_k400 for HMDB51, start: modist_100_epochs_k400}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_100_epochs_k400 for HMDB51, init_from: modist_100_epochs_k400}
 modist_200_epochs_k400_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_200_epochs_k400 for UCF101, start: modist_200_epochs_k400}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_200_epochs_k400 for UCF101, init_from: modist_200_epochs_k400}
 modist_200_epochs_k400_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_200_epochs_k400 for HMDB51, start: modist_200_epochs_k400}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_200_epochs_k400 for HMDB51, init_from: modist_200_epochs_k400}
 modist_400_epochs_k400_ucf101_linear_8:
-  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_400_epochs_k400 for UCF101, start: modist_400_epochs_k400}
+  {<<: *ucf101_8, description: Linear classifier (8×8) on modist_400_epochs_k400 for UCF101, init_from: modist_400_epochs_k400}
 modist_400_epochs_k400_hmdb51_linear_8:
-  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_400_epochs_k400 for HMDB51, start: modist_400_epochs_k400}
-modist_k400_ucf101_linear_8: {<<: *ucf101_8, description: Linear classifier (8×8) on modist_k400 for UCF101, start: modist_k400}
-modist_k400_hmdb51_linear_8: {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_k400 for HMDB51, start: modist_k400}
+  {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_400_epochs_k400 for HMDB51, init_from: modist_400_epochs_k400}
+modist_k400_ucf101_linear_8: {<<: *ucf101_8, description: Linear classifier (8×8) on modist_k400 for UCF101, init_from: modist_k400}
+modist_k400_hmdb51_linear_8: {<<: *hmdb51_8, description: Linear classifier (8×8) on modist_k400 for HMDB51, init_from: modist_k400}
 
 # Table 2: 32×8 inputs, linear and full.
 _linear: &linear
@@ -232,69 +232,69 @@ modist_ucf101_linear:
   <<: *linear
   description: Linear classifier on modist_k400 for UCF101
   dataset: ucf101
-  start: modist_k400
+  init_from: modist_k400
 
 # Figure 3 looks at it beside modist_ucf101_linear.
 rgb_only_ucf101_linear:
   <<: *linear
   description: Linear classifier on rgb_only_k400 for UCF101
   dataset: ucf101
-  start: rgb_only_k400
+  init_from: rgb_only_k400
 
 modist_hmdb51_linear:
   <<: *linear
   description: Linear classifier on modist_k400 for HMDB51
   dataset: hmdb51
-  recipe_changes: {steps: 2790}
-  start: modist_k400
+  overrides: {steps: 2790}
+  init_from: modist_k400
 
 modist_ucf101_full:
   <<: *full
   description: Fine-tuned from modist_k400 for UCF101
   dataset: ucf101
-  start: modist_k400
+  init_from: modist_k400
 
 modist_hmdb51_full:
   <<: *full
   description: Fine-tuned from modist_k400 for HMDB51
   dataset: hmdb51
-  recipe_changes: {steps: 11160, schedule: {warmup_steps: 1897}}
-  start: modist_k400
+  overrides: {steps: 11160, schedule: {warmup_steps: 1897}}
+  init_from: modist_k400
 
 modist_r18_ucf101_linear:
   <<: *linear
   description: Linear classifier on modist_r18_k400 for UCF101
   dataset: ucf101
-  start: modist_r18_k400
+  init_from: modist_r18_k400
   model: {name: modist_r18}
-  recipe_changes: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
   protocols: [thirty_views_128]
 
 modist_r18_hmdb51_linear:
   <<: *linear
   description: Linear classifier on modist_r18_k400 for HMDB51
   dataset: hmdb51
-  start: modist_r18_k400
+  init_from: modist_r18_k400
   model: {name: modist_r18}
-  recipe_changes: {steps: 2790, sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {steps: 2790, sampling: {crop: 128, short_side: [128, 160]}}
   protocols: [thirty_views_128]
 
 modist_r18_ucf101_full:
   <<: *full
   description: Fine-tuned from modist_r18_k400 for UCF101
   dataset: ucf101
-  start: modist_r18_k400
+  init_from: modist_r18_k400
   model: {name: modist_r18}
-  recipe_changes: {sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {sampling: {crop: 128, short_side: [128, 160]}}
   protocols: [thirty_views_128]
 
 modist_r18_hmdb51_full:
   <<: *full
   description: Fine-tuned from modist_r18_k400 for HMDB51
   dataset: hmdb51
-  start: modist_r18_k400
+  init_from: modist_r18_k400
   model: {name: modist_r18}
-  recipe_changes: {steps: 11160, schedule: {warmup_steps: 1897}, sampling: {crop: 128, short_side: [128, 160]}}
+  overrides: {steps: 11160, schedule: {warmup_steps: 1897}, sampling: {crop: 128, short_side: [128, 160]}}
   protocols: [thirty_views_128]
 
 scratch_ucf101_full:
@@ -306,7 +306,7 @@ scratch_hmdb51_full:
   <<: *full
   description: Trained on HMDB51 alone
   dataset: hmdb51
-  recipe_changes: {steps: 11160, schedule: {warmup_steps: 1897}}
+  overrides: {steps: 11160, schedule: {warmup_steps: 1897}}
 
 # Table 4: Something-Something V2. The paper follows PySlowFast for what it does not print (section 4.3): segments of the whole
 # video, one view.
@@ -321,25 +321,25 @@ _ssv2: &ssv2
 modist_ssv2_full:
   <<: *ssv2
   description: Fine-tuned on Something-Something V2, from modist_k400
-  start: modist_k400
+  init_from: modist_k400
 
 modist_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from modist_k400
-  recipe_changes: {reestimate_batch_norm: 0}   # a frozen trunk keeps its statistics
-  start: modist_k400
+  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  init_from: modist_k400
   objective: {name: classification, frozen: true}
 
 rgb_only_ssv2_full:
   <<: *ssv2
   description: Fine-tuned on Something-Something V2, from rgb_only_k400
-  start: rgb_only_k400
+  init_from: rgb_only_k400
 
 rgb_only_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from rgb_only_k400
-  recipe_changes: {reestimate_batch_norm: 0}   # a frozen trunk keeps its statistics
-  start: rgb_only_k400
+  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  init_from: rgb_only_k400
   objective: {name: classification, frozen: true}
 
 scratch_ssv2_full:
@@ -369,52 +369,52 @@ slow_r50_k400:
 supervised_ssv2_full:
   <<: *ssv2
   description: Fine-tuned on Something-Something V2, from supervised_k400
-  start: supervised_k400
+  init_from: supervised_k400
 
 supervised_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from supervised_k400
-  recipe_changes: {reestimate_batch_norm: 0}   # a frozen trunk keeps its statistics
-  start: supervised_k400
+  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  init_from: supervised_k400
   objective: {name: classification, frozen: true}
 
 # Table 6: the full protocol on a share of UCF101's training videos; the steps shrink with the share, to 3,000 at least.
 _ucf101: &ucf101 {<<: *full, dataset: ucf101}
-_1: &percent_1 {<<: *ucf101, train_fraction: 0.01, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
-_5: &percent_5 {<<: *ucf101, train_fraction: 0.05, recipe_changes: {steps: 3000, schedule: {warmup_steps: 510}}}
-_20: &percent_20 {<<: *ucf101, train_fraction: 0.2, recipe_changes: {steps: 5960, schedule: {warmup_steps: 1013}}}
-_40: &percent_40 {<<: *ucf101, train_fraction: 0.4, recipe_changes: {steps: 11920, schedule: {warmup_steps: 2026}}}
-_60: &percent_60 {<<: *ucf101, train_fraction: 0.6, recipe_changes: {steps: 17880, schedule: {warmup_steps: 3040}}}
-_80: &percent_80 {<<: *ucf101, train_fraction: 0.8, recipe_changes: {steps: 23840, schedule: {warmup_steps: 4053}}}
+_1: &percent_1 {<<: *ucf101, train_fraction: 0.01, overrides: {steps: 3000, schedule: {warmup_steps: 510}}}
+_5: &percent_5 {<<: *ucf101, train_fraction: 0.05, overrides: {steps: 3000, schedule: {warmup_steps: 510}}}
+_20: &percent_20 {<<: *ucf101, train_fraction: 0.2, overrides: {steps: 5960, schedule: {warmup_steps: 1013}}}
+_40: &percent_40 {<<: *ucf101, train_fraction: 0.4, overrides: {steps: 11920, schedule: {warmup_steps: 2026}}}
+_60: &percent_60 {<<: *ucf101, train_fraction: 0.6, overrides: {steps: 17880, schedule: {warmup_steps: 3040}}}
+_80: &percent_80 {<<: *ucf101, train_fraction: 0.8, overrides: {steps: 23840, schedule: {warmup_steps: 4053}}}
 
-modist_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from modist_k400", start: modist_k400}
-rgb_only_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-modist_ucf101_5_percent: {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from modist_k400", start: modist_k400}
-rgb_only_ucf101_5_percent: {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-modist_ucf101_20_percent: {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from modist_k400", start: modist_k400}
+modist_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from modist_k400", init_from: modist_k400}
+rgb_only_ucf101_1_percent: {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+modist_ucf101_5_percent: {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from modist_k400", init_from: modist_k400}
+rgb_only_ucf101_5_percent: {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+modist_ucf101_20_percent: {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from modist_k400", init_from: modist_k400}
 rgb_only_ucf101_20_percent:
-  {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-modist_ucf101_40_percent: {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from modist_k400", start: modist_k400}
+  {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+modist_ucf101_40_percent: {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from modist_k400", init_from: modist_k400}
 rgb_only_ucf101_40_percent:
-  {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-modist_ucf101_60_percent: {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from modist_k400", start: modist_k400}
+  {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+modist_ucf101_60_percent: {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from modist_k400", init_from: modist_k400}
 rgb_only_ucf101_60_percent:
-  {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-modist_ucf101_80_percent: {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from modist_k400", start: modist_k400}
+  {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+modist_ucf101_80_percent: {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from modist_k400", init_from: modist_k400}
 rgb_only_ucf101_80_percent:
-  {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
-rgb_only_ucf101_100_percent: {<<: *ucf101, description: "Fine-tuned on 100 % of UCF101, from rgb_only_k400", start: rgb_only_k400}
+  {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
+rgb_only_ucf101_100_percent: {<<: *ucf101, description: "Fine-tuned on 100 % of UCF101, from rgb_only_k400", init_from: rgb_only_k400}
 supervised_ucf101_1_percent:
-  {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_1, description: "Fine-tuned on 1 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_5_percent:
-  {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_5, description: "Fine-tuned on 5 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_20_percent:
-  {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_20, description: "Fine-tuned on 20 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_40_percent:
-  {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_40, description: "Fine-tuned on 40 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_60_percent:
-  {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_60, description: "Fine-tuned on 60 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_80_percent:
-  {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *percent_80, description: "Fine-tuned on 80 % of UCF101, from supervised_k400", init_from: supervised_k400}
 supervised_ucf101_100_percent:
-  {<<: *ucf101, description: "Fine-tuned on 100 % of UCF101, from supervised_k400", start: supervised_k400}
+  {<<: *ucf101, description: "Fine-tuned on 100 % of UCF101, from supervised_k400", init_from: supervised_k400}

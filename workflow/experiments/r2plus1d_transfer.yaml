@@ -23,17 +23,17 @@ r3d_34_8f_sports1m:
   <<: *spatial
   description: "R3D, 34 layers, 8 frames, on Sports-1M"
   model: {name: r3d_34}
-  recipe_changes: {sampling: {num_frames: 8}}
+  overrides: {sampling: {num_frames: 8}}
 
 r2plus1d_34_8f_rgb_sports1m:
   <<: *spatial
   description: "R(2+1)D, 34 layers, 8 frames, RGB, on Sports-1M"
-  recipe_changes: {sampling: {num_frames: 8}}
+  overrides: {sampling: {num_frames: 8}}
 
 r2plus1d_34_8f_flow_sports1m:
   <<: *temporal
   description: "R(2+1)D, 34 layers, 8 frames, Farneback flow, on Sports-1M"
-  recipe_changes: {sampling: {num_frames: 8}}
+  overrides: {sampling: {num_frames: 8}}
 
 r2plus1d_34_8f_two_stream_sports1m:
   description: "R(2+1)D, 34 layers, 8 frames, two-stream, on Sports-1M"
@@ -43,12 +43,12 @@ r2plus1d_34_8f_two_stream_sports1m:
 r2plus1d_34_32f_rgb_sports1m:
   <<: *spatial
   description: "R(2+1)D, 34 layers, 32 frames, RGB, on Sports-1M"
-  recipe_changes: {sampling: {num_frames: 32}}
+  overrides: {sampling: {num_frames: 32}}
 
 r2plus1d_34_32f_flow_sports1m:
   <<: *temporal
   description: "R(2+1)D, 34 layers, 32 frames, Farneback flow, on Sports-1M"
-  recipe_changes: {sampling: {num_frames: 32}}
+  overrides: {sampling: {num_frames: 32}}
 
 r2plus1d_34_32f_two_stream_sports1m:
   description: "R(2+1)D, 34 layers, 32 frames, two-stream, on Sports-1M"
@@ -67,7 +67,7 @@ r2plus1d_34_rgb_sports1m_k400:
   dataset: kinetics400
   frame_format: short128_30fps
   recipe: r2plus1d_finetune
-  start: r2plus1d_34_32f_rgb_sports1m
+  init_from: r2plus1d_34_32f_rgb_sports1m
 
 r2plus1d_34_flow_sports1m_k400:
   <<: *tuned
@@ -77,7 +77,7 @@ r2plus1d_34_flow_sports1m_k400:
   modality: flow
   motion: farneback
   recipe: r2plus1d_finetune
-  start: r2plus1d_34_32f_flow_sports1m
+  init_from: r2plus1d_34_32f_flow_sports1m
 
 r2plus1d_34_two_stream_sports1m_k400:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on Kinetics-400"
@@ -93,7 +93,7 @@ r2plus1d_34_rgb_sports1m_ucf101:
   description: "R(2+1)D, 34 layers, RGB, from Sports-1M on UCF101, three splits"
   dataset: ucf101
   recipe: r2plus1d_ucf101
-  start: r2plus1d_34_32f_rgb_sports1m
+  init_from: r2plus1d_34_32f_rgb_sports1m
 
 r2plus1d_34_flow_sports1m_ucf101:
   <<: *splits
@@ -102,7 +102,7 @@ r2plus1d_34_flow_sports1m_ucf101:
   recipe: r2plus1d_ucf101
   modality: flow
   motion: farneback
-  start: r2plus1d_34_32f_flow_sports1m
+  init_from: r2plus1d_34_32f_flow_sports1m
 
 r2plus1d_34_two_stream_sports1m_ucf101:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on UCF101, three splits"
@@ -114,7 +114,7 @@ r2plus1d_34_rgb_sports1m_hmdb51:
   description: "R(2+1)D, 34 layers, RGB, from Sports-1M on HMDB51, three splits"
   dataset: hmdb51
   recipe: r2plus1d_hmdb51
-  start: r2plus1d_34_32f_rgb_sports1m
+  init_from: r2plus1d_34_32f_rgb_sports1m
 
 r2plus1d_34_flow_sports1m_hmdb51:
   <<: *splits
@@ -123,7 +123,7 @@ r2plus1d_34_flow_sports1m_hmdb51:
   recipe: r2plus1d_hmdb51
   modality: flow
   motion: farneback
-  start: r2plus1d_34_32f_flow_sports1m
+  init_from: r2plus1d_34_32f_flow_sports1m
 
 r2plus1d_34_two_stream_sports1m_hmdb51:
   description: "R(2+1)D, 34 layers, two-stream, from Sports-1M on HMDB51, three splits"
@@ -135,7 +135,7 @@ r2plus1d_34_rgb_k400_ucf101:
   description: "R(2+1)D, 34 layers, RGB, from Kinetics-400 on UCF101, three splits"
   dataset: ucf101
   recipe: r2plus1d_ucf101
-  start: r2plus1d_34_rgb_k400
+  init_from: r2plus1d_34_rgb_k400
 
 r2plus1d_34_flow_k400_ucf101:
   <<: *splits
@@ -144,7 +144,7 @@ r2plus1d_34_flow_k400_ucf101:
   recipe: r2plus1d_ucf101
   modality: flow
   motion: farneback
-  start: r2plus1d_34_flow_k400
+  init_from: r2plus1d_34_flow_k400
 
 r2plus1d_34_two_stream_k400_ucf101:
   description: "R(2+1)D, 34 layers, two-stream, from Kinetics-400 on UCF101, three splits"
@@ -156,7 +156,7 @@ r2plus1d_34_rgb_k400_hmdb51:
   description: "R(2+1)D, 34 layers, RGB, from Kinetics-400 on HMDB51, three splits"
   dataset: hmdb51
   recipe: r2plus1d_hmdb51
-  start: r2plus1d_34_rgb_k400
+  init_from: r2plus1d_34_rgb_k400
 
 r2plus1d_34_flow_k400_hmdb51:
   <<: *splits
@@ -165,7 +165,7 @@ r2plus1d_34_flow_k400_hmdb51:
   recipe: r2plus1d_hmdb51
   modality: flow
   motion: farneback
-  start: r2plus1d_34_flow_k400
+  init_from: r2plus1d_34_flow_k400
 
 r2plus1d_34_two_stream_k400_hmdb51:
   description: "R(2+1)D, 34 layers, two-stream, from Kinetics-400 on HMDB51, three splits"

@@ -7,8 +7,8 @@ _resnet: &resnet
   frame_format: short128_30fps
   recipe: r2plus1d
   protocols: [ten_clips]
-_frames_8: &frames_8 {<<: *resnet, recipe_changes: {sampling: {num_frames: 8}}}
-_frames_16: &frames_16 {<<: *resnet, recipe_changes: {sampling: {num_frames: 16}}}
+_frames_8: &frames_8 {<<: *resnet, overrides: {sampling: {num_frames: 8}}}
+_frames_16: &frames_16 {<<: *resnet, overrides: {sampling: {num_frames: 16}}}
 
 r2d_18_8f_k400: {<<: *frames_8, description: "R2D, 18 layers, 8 frames", model: {name: r2d_18, options: {num_frames: 8}}}
 r2d_18_16f_k400: {<<: *frames_16, description: "R2D, 18 layers, 16 frames", model: {name: r2d_18, options: {num_frames: 16}}}
@@ -40,26 +40,26 @@ r2plus1d_18_24f_k400:
   <<: *resnet
   description: "R(2+1)D, 18 layers, 24 frames (Fig. 5)"
   model: {name: r2plus1d_18}
-  recipe_changes: {sampling: {num_frames: 24}}
+  overrides: {sampling: {num_frames: 24}}
 
 r2plus1d_18_32f_k400:
   <<: *resnet
   description: "R(2+1)D, 18 layers, 32 frames (Fig. 5, Table 3)"
   model: {name: r2plus1d_18}
-  recipe_changes: {sampling: {num_frames: 32}}
+  overrides: {sampling: {num_frames: 32}}
   protocols: [ten_clips, one_clip, five_clips, twenty_clips, fifty_clips, hundred_clips]
 
 r2plus1d_18_40f_k400:
   <<: *resnet
   description: "R(2+1)D, 18 layers, 40 frames (Fig. 5)"
   model: {name: r2plus1d_18}
-  recipe_changes: {sampling: {num_frames: 40}}
+  overrides: {sampling: {num_frames: 40}}
 
 r2plus1d_18_48f_k400:
   <<: *resnet
   description: "R(2+1)D, 18 layers, 48 frames (Fig. 5)"
   model: {name: r2plus1d_18}
-  recipe_changes: {sampling: {num_frames: 48}}
+  overrides: {sampling: {num_frames: 48}}
 
 r2plus1d_18_8f_to_32f_k400:
   <<: *resnet
@@ -67,7 +67,7 @@ r2plus1d_18_8f_to_32f_k400:
   stage: finetune
   model: {name: r2plus1d_18}
   recipe: r2plus1d_long
-  start: r2plus1d_18_8f_k400
+  init_from: r2plus1d_18_8f_k400
 
 # Figure 3: training and testing error of 18 and 34 layers; the paper does not print the clips' length for it, Table 2's 16.
 r3d_34_16f_k400: {<<: *frames_16, description: "R3D, 34 layers, 16 frames (Fig. 3)", model: {name: r3d_34}}
@@ -77,7 +77,7 @@ r2plus1d_34_rgb_k400:
   <<: *resnet
   description: "R(2+1)D, 34 layers, 32 frames, RGB, from scratch"
   model: {name: r2plus1d_34}
-  recipe_changes: {sampling: {num_frames: 32}}
+  overrides: {sampling: {num_frames: 32}}
 
 r2plus1d_34_flow_k400:
   <<: *resnet
@@ -86,7 +86,7 @@ r2plus1d_34_flow_k400:
   modality: flow
   motion: farneback
   model: {name: r2plus1d_34}
-  recipe_changes: {sampling: {num_frames: 32}}
+  overrides: {sampling: {num_frames: 32}}
 
 r2plus1d_34_two_stream_k400:
   description: "R(2+1)D, 34 layers, two-stream"

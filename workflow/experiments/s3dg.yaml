@@ -6,7 +6,7 @@ _kinetics: &kinetics
   stage: train_baseline
   dataset: kinetics400
   frame_format: short256_25fps
-  start: imagenet
+  init_from: imagenet
   recipe: s3dg
   protocols: [all_frames_250]
 
@@ -100,7 +100,7 @@ _something: &something
   stage: train_baseline
   dataset: something_v1
   frame_format: short256_native
-  start: imagenet
+  init_from: imagenet
   recipe: something_something
   protocols: [all_frames_64]
 
@@ -141,25 +141,25 @@ s3dg_ucf101:
   description: "S3D-G from Kinetics-400 on UCF101, three splits"
   dataset: ucf101
   model: {name: s3dg_paper}
-  start: s3dg_k400
+  init_from: s3dg_k400
 
 s3dg_hmdb51:
   <<: *splits
   description: "S3D-G from Kinetics-400 on HMDB51, three splits"
   dataset: hmdb51
   model: {name: s3dg_paper}
-  start: s3dg_k400
+  init_from: s3dg_k400
 
 i3d_ucf101:
   <<: *splits
   description: "I3D from Kinetics-400 on UCF101, three splits"
   dataset: ucf101
   model: {name: i3d}
-  start: i3d_rgb_k400
+  init_from: i3d_rgb_k400
 
 i3d_hmdb51:
   <<: *splits
   description: "I3D from Kinetics-400 on HMDB51, three splits"
   dataset: hmdb51
   model: {name: i3d}
-  start: i3d_rgb_k400
+  init_from: i3d_rgb_k400

@@ -6,7 +6,7 @@ _mini: &mini
   stage: train_baseline
   dataset: mini_kinetics200
   frame_format: short256_25fps
-  start: imagenet
+  init_from: imagenet
   recipe: mini_kinetics
   protocols: [all_frames_250]
 
@@ -14,7 +14,7 @@ _something: &something
   stage: train_baseline
   dataset: something_v1
   frame_format: short256_native
-  start: imagenet
+  init_from: imagenet
   recipe: something_something
   protocols: [all_frames_64]
 

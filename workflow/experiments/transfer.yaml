@@ -11,25 +11,25 @@ d3d_ucf101:
   <<: *finetune
   description: D3D from Kinetics-400 on UCF101
   dataset: ucf101
-  start: d3d_k400
+  init_from: d3d_k400
 
 d3d_k600_ucf101:
   <<: *finetune
   description: D3D from Kinetics-600 on UCF101
   dataset: ucf101
-  start: d3d_k600
+  init_from: d3d_k600
 
 d3d_hmdb51:
   <<: *finetune
   description: D3D from Kinetics-400 on HMDB51
   dataset: hmdb51
-  start: d3d_k400
+  init_from: d3d_k400
 
 d3d_k600_hmdb51:
   <<: *finetune
   description: D3D from Kinetics-600 on HMDB51
   dataset: hmdb51
-  start: d3d_k600
+  init_from: d3d_k600
 
 d3d_d3d_ucf101:
   description: D3D + D3D (Kinetics-400 and Kinetics-600) on UCF101
@@ -47,28 +47,28 @@ d3d_ucf101_splits:
   <<: *finetune
   description: D3D from Kinetics-400 on UCF101, three splits
   dataset: ucf101
-  start: d3d_k400
+  init_from: d3d_k400
   splits: [1, 2, 3]
 
 d3d_k600_ucf101_splits:
   <<: *finetune
   description: D3D from Kinetics-600 on UCF101, three splits
   dataset: ucf101
-  start: d3d_k600
+  init_from: d3d_k600
   splits: [1, 2, 3]
 
 d3d_hmdb51_splits:
   <<: *finetune
   description: D3D from Kinetics-400 on HMDB51, three splits
   dataset: hmdb51
-  start: d3d_k400
+  init_from: d3d_k400
   splits: [1, 2, 3]
 
 d3d_k600_hmdb51_splits:
   <<: *finetune
   description: D3D from Kinetics-600 on HMDB51, three splits
   dataset: hmdb51
-  start: d3d_k600
+  init_from: d3d_k600
   splits: [1, 2, 3]
 
 d3d_d3d_ucf101_splits:

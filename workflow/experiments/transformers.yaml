@@ -11,13 +11,13 @@ _transformer: &transformer
 _mvit: &mvit
   <<: *transformer
   model: {name: torchvision/mvit_v2_s}
-  start: torchvision/mvit_v2_s
+  init_from: torchvision/mvit_v2_s
 
 _swin: &swin
   <<: *transformer
   model: {name: torchvision/swin3d_t}
-  start: torchvision/swin3d_t
-  recipe_changes: {sampling: {num_frames: 32, stride: 2}}   # as its public weights were trained
+  init_from: torchvision/swin3d_t
+  overrides: {sampling: {num_frames: 32, stride: 2}}   # as its public weights were trained
 
 _teacher: &teacher
   <<: *transformer
@@ -25,18 +25,18 @@ _teacher: &teacher
   modality: flow
   motion: tvl1
   model: {name: s3dg_slim}
-  start: imagenet
+  init_from: imagenet
   recipe: d3d
 
 teacher_16x4_k400:
   <<: *teacher
   description: S3D-G temporal stream (TV-L1) on 16 frames, 4 apart, of Kinetics-400, a teacher
-  recipe_changes: {sampling: {num_frames: 16, stride: 4, resize: null, short_side: [256, 320]}}
+  overrides: {sampling: {num_frames: 16, stride: 4, resize: null, short_side: [256, 320]}}
 
 teacher_32x2_k400:
   <<: *teacher
   description: S3D-G temporal stream (TV-L1) on 32 frames, 2 apart, of Kinetics-400, a teacher
-  recipe_changes: {sampling: {num_frames: 32, stride: 2, resize: null, short_side: [256, 320]}}
+  overrides: {sampling: {num_frames: 32, stride: 2, resize: null, short_side: [256, 320]}}
 
 mvit_v2_s_k400:
   <<: *mvit

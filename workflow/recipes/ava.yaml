@@ -9,12 +9,12 @@ schedule:
   name: step
   lr: 0.1
   milestones: [30200, 45300]   # after 10 and 15 epochs
-  factor: 0.1
+  gamma: 0.1
   warmup_steps: 15100          # 5 epochs
   warmup_start_lr: 0.000125
 steps: 60400                   # 20 epochs
-global_batch: 64
-batch_norm_batch: 8            # 8 GPUs × 8 clips
-sampling: {num_frames: 8, stride: 8, fps: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
+global_batch_size: 64
+micro_batch_size: 8            # 8 GPUs × 8 clips
+sampling: {num_frames: 8, stride: 8, fps: 30, pad_mode: clamp, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

@@ -3,9 +3,9 @@ source: "Chosen on the baseline alone, on folds of the training list of the firs
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.001, warmup_steps: 40}
 steps: 800
-global_batch: 24
+global_batch_size: 24
 batch_norm_momentum: 0.1
-reestimate_batch_norm: 20
+precise_bn_batches: 20
 sampling: {num_frames: 16, spacing: segments, crop: 56, short_side: [64, 64]}
 dropout: 0.0
-checkpoint_steps: 100
+save_every: 100

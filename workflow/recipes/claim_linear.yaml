@@ -3,7 +3,7 @@ source: "A linear classifier on frozen features, for two CPU cores (docs/claim_m
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.03}
 steps: 100
-global_batch: 32
+global_batch_size: 32
 sampling: {num_frames: 16, spacing: segments, crop: 32, resize: [36, 36]}
 dropout: 0.0
-checkpoint_steps: 100
+save_every: 100

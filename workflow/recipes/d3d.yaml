@@ -11,10 +11,10 @@ schedule:
   lr: 0.1         # S3D-G section 3.2
   # The papers print none for 140k steps; these are S3D-G's 60k and 70k of 80k, in proportion.
   milestones: [105000, 122500]
-  factor: 0.1
+  gamma: 0.1
 steps: 140000            # D3D section 5.3
-global_batch: 384        # 64 GPUs × 6 clips (D3D section 5.3)
-batch_norm_batch: 6      # each GPU normalizes its own 6 clips
+global_batch_size: 384        # 64 GPUs × 6 clips (D3D section 5.3)
+micro_batch_size: 6      # each GPU normalizes its own 6 clips
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2             # keep probability 0.8 (s3dg.py)
 precision: bfloat16

@@ -6,10 +6,10 @@ schedule:
   name: step
   lr: 0.01        # S3D-G: 0.01 for 6k steps, then 0.001 for 2k; here in proportion to 10k
   milestones: [7500]
-  factor: 0.1
+  gamma: 0.1
 steps: 10000             # D3D section 5.4
-global_batch: 60         # 10 GPUs × 6 clips
-batch_norm_batch: 6
+global_batch_size: 60         # 10 GPUs × 6 clips
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2
 precision: bfloat16

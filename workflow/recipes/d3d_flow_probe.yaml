@@ -7,13 +7,13 @@ schedule:
   # The paper prints no rate. S3D-G's, which belongs to its 336 clips, in proportion: 0.0036 for these 12. With 0.1 itself
   # a decoder diverges within 22 steps (docs/probes.md).
   lr: 0.1
-  per_clips: 336
+  base_batch_size: 336
   # The papers print none for 100k steps; these are S3D-G's 60k and 70k of 80k, in proportion.
   milestones: [75000, 87500]
-  factor: 0.1
+  gamma: 0.1
 steps: 100000            # D3D section 5.2
-global_batch: 12         # 2 GPUs × 6 clips (D3D section 5.2)
-batch_norm_batch: 6
+global_batch_size: 12         # 2 GPUs × 6 clips (D3D section 5.2)
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2
 precision: bfloat16

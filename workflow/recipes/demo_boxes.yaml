@@ -2,10 +2,10 @@
 source: "Chosen for the generated set on two CPU cores; the shape is D3D's (SGD, momentum 0.9, rate divided by 10)."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}
 # The loss is a mean over the eight classes too, which makes gradients eight times smaller than those of the demo's other recipes.
-schedule: {name: step, lr: 0.2, milestones: [320], factor: 0.1}
+schedule: {name: step, lr: 0.2, milestones: [320], gamma: 0.1}
 steps: 400
-global_batch: 12
+global_batch_size: 12
 batch_norm_momentum: 0.1
-reestimate_batch_norm: 20
-sampling: {num_frames: 8, past_end: clamp, crop: 84, short_side: [96, 96]}
-checkpoint_steps: 100
+precise_bn_batches: 20
+sampling: {num_frames: 8, pad_mode: clamp, crop: 84, short_side: [96, 96]}
+save_every: 100

@@ -3,9 +3,9 @@ source: "Chosen for the generated set on two CPU cores."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.001, warmup_steps: 20}
 steps: 120
-global_batch: 24
+global_batch_size: 24
 batch_norm_momentum: 0.1
-reestimate_batch_norm: 20
+precise_bn_batches: 20
 sampling: {num_frames: 8, stride: 2, crop: 56, short_side: [64, 64]}
 dropout: 0.0
-checkpoint_steps: 40
+save_every: 40

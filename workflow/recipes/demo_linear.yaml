@@ -3,7 +3,7 @@ source: "Chosen for the generated set on two CPU cores: a linear classifier on f
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0}
 schedule: {name: cosine, lr: 0.1}
 steps: 300
-global_batch: 32
+global_batch_size: 32
 sampling: {num_frames: 8, stride: 2, crop: 56, short_side: [64, 64]}
 dropout: 0.0
-checkpoint_steps: 100
+save_every: 100

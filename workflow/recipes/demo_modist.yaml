@@ -3,14 +3,14 @@ source: "Chosen for the generated set on two CPU cores; the shape is MoDist's (S
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-5}
 schedule: {name: cosine, lr: 0.06, warmup_steps: 50}
 steps: 600
-global_batch: 24
-synchronize_batch_norm: true
-reestimate_batch_norm: 20
+global_batch_size: 24
+sync_bn: true
+precise_bn_batches: 20
 sampling:
   num_frames: 8
   stride: 2
   crop: 56
   short_side: [64, 72]
-  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
+  color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
-checkpoint_steps: 100
+save_every: 100

@@ -9,10 +9,10 @@ schedule:
   # 0.1 until 97k, 0.01 until 104.5k, 0.001 until 115k; 0.1 until 140k, 0.01 until 150k, 0.001 until 155k.
   milestones: [97000, 104500, 140000, 150000]
   restarts: [115000]
-  factor: 0.1
+  gamma: 0.1
 steps: 155000
-global_batch: 384        # 64 replicas × 6 clips
-batch_norm_batch: 6
+global_batch_size: 384        # 64 replicas × 6 clips
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, short_side: [256, 256], crop: 224}   # aspect kept, "the smallest dimension is 256"
 dropout: 0.5
 precision: bfloat16

@@ -6,10 +6,10 @@ schedule:
   name: step
   lr: 0.1
   milestones: [97000, 108000]   # 0.01 until 108k, 0.001 until 115k
-  factor: 0.1
+  gamma: 0.1
 steps: 115000
-global_batch: 384        # 64 replicas × 6 clips
-batch_norm_batch: 6
+global_batch_size: 384        # 64 replicas × 6 clips
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, short_side: [256, 256], crop: 224}   # aspect kept, "the smallest dimension is 256"
 dropout: 0.5
 precision: bfloat16

@@ -4,14 +4,14 @@
 source: >-
   D3D (Stroud et al. 2020), section 5.5: 500k synchronous steps on 11 GPUs, 50 frames, crops and flips. Size of the frames: S3D-G (Xie et
   al. 2018), section 5.3. Chosen here: 3 clips a GPU; the rate of TensorFlow's Object Detection API for one clip (0.0003) times 33; cosine
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0, clip_gradient_norm: 10.0}
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0, max_grad_norm: 10.0}
 schedule: {name: cosine, lr: 0.01, warmup_steps: 1000, warmup_start_lr: 0.0003}
 steps: 500000
-global_batch: 33
-batch_norm_batch: 3
-sampling: {num_frames: 50, stride: 1, fps: 30, past_end: clamp, resize: [320, 400], crop: 320}
+global_batch_size: 33
+micro_batch_size: 3
+sampling: {num_frames: 50, stride: 1, fps: 30, pad_mode: clamp, resize: [320, 400], crop: 320}
 dropout: 0.0
 frozen_batch_norm: true
 precision: bfloat16
-checkpoint_steps: 2000
-log_steps: 100
+save_every: 2000
+log_every: 100

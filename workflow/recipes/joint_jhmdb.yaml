@@ -4,14 +4,14 @@
 source: >-
   S3D-G (Xie et al. 2018), section 5.3: 600k steps, 20 frames of 320 × 400 pixels. The rest is that of tensorflow/models,
   research/object_detection/samples/configs/faster_rcnn_resnet101_ava_v2.1.config
-optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0, clip_gradient_norm: 10.0}
-schedule: {name: step, lr: 0.0003, milestones: [480000], factor: 0.1}   # there after 1.2 of 1.5 million steps
+optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0, max_grad_norm: 10.0}
+schedule: {name: step, lr: 0.0003, milestones: [480000], gamma: 0.1}   # there after 1.2 of 1.5 million steps
 steps: 600000
-global_batch: 1
+global_batch_size: 1
 # No augmentation: D3D (section 5.5) names cropping and flipping as its own addition.
-sampling: {num_frames: 20, stride: 1, past_end: clamp, resize: [320, 400], crop: 320, augmentation: none}
+sampling: {num_frames: 20, stride: 1, pad_mode: clamp, resize: [320, 400], crop: 320, augmentation: none}
 dropout: 0.0
 frozen_batch_norm: true
 precision: bfloat16
-checkpoint_steps: 5000
-log_steps: 100
+save_every: 5000
+log_every: 100

@@ -6,10 +6,10 @@ schedule:
   name: step
   lr: 0.1
   milestones: [60000, 70000]   # 0.01 at 60k, 0.001 at 70k
-  factor: 0.1
+  gamma: 0.1
 steps: 80000
-global_batch: 336        # 56 GPUs × 6 clips
-batch_norm_batch: 6
+global_batch_size: 336        # 56 GPUs × 6 clips
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2
 precision: bfloat16

@@ -8,17 +8,17 @@ schedule:
   lr: 0.32        # at a batch of 1,024
   warmup_steps: 1170     # 5 epochs
 steps: 140400            # 600 epochs
-global_batch: 1024       # divides the banks' 65,536 rows
-batch_norm_batch: 256    # over all processes: 8 GPUs × 32 videos, of two clips each, in 4 passes
-synchronize_batch_norm: true   # so that batch statistics do not tell a query its key
+global_batch_size: 1024       # divides the banks' 65,536 rows
+micro_batch_size: 256    # over all processes: 8 GPUs × 32 videos, of two clips each, in 4 passes
+sync_bn: true   # so that batch statistics do not tell a query its key
 sampling:
   num_frames: 8
   stride: 8
   fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
-  past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
+  pad_mode: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]
-  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
+  color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16
-checkpoint_steps: 1000
+save_every: 1000

@@ -10,19 +10,19 @@ optimizer:
   weight_decay_norm: 0.0 # defaults.py, BN.WEIGHT_DECAY
 schedule: {name: cosine, lr: 0.01, warmup_steps: 5066, warmup_start_lr: 0.001}
 steps: 29800
-global_batch: 64
-batch_norm_batch: 8      # 8 GPUs × 8 clips
-reestimate_batch_norm: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
+global_batch_size: 64
+micro_batch_size: 8      # 8 GPUs × 8 clips
+precise_bn_batches: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
 sampling:
   num_frames: 32
   stride: 8
   fps: 30  # defaults.py, DATA.TARGET_FPS
-  past_end: clamp        # slowfast/datasets/decoder.py
+  pad_mode: clamp        # slowfast/datasets/decoder.py
   crop: 224
   short_side: [256, 256]
   area: [0.3, 1.0]       # TRAIN_JITTER_AREAS
   aspect: [0.5, 2.0]     # TRAIN_JITTER_ASPECT_RATIOS
   # COLOR_JITTER.PROB and GRAYSCALE.PROB; the ratios are those of defaults.py, which also leave the blur out.
-  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.6, gray: 0.5}
+  color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.6, grayscale_prob: 0.5}
 dropout: 0.5
 precision: bfloat16

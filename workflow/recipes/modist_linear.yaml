@@ -5,13 +5,13 @@ source: "MoDist, section 4.2 (protocol and 32×8 inputs); all else of its releas
 optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nesterov: defaults.py, SOLVER.NESTEROV
 schedule: {name: cosine, lr: 32.0}
 steps: 7450
-global_batch: 256
-batch_norm_batch: 16     # decides only the memory, because the trunk's statistics are fixed
+global_batch_size: 256
+micro_batch_size: 16     # decides only the memory, because the trunk's statistics are fixed
 sampling:
   num_frames: 32
   stride: 8
   fps: 30  # defaults.py, DATA.TARGET_FPS
-  past_end: clamp        # slowfast/datasets/decoder.py
+  pad_mode: clamp        # slowfast/datasets/decoder.py
   crop: 224
   short_side: [256, 256]
   area: [0.3, 1.0]       # TRAIN_JITTER_AREAS

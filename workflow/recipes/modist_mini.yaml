@@ -7,16 +7,16 @@ schedule:
   lr: 0.32
   warmup_steps: 295      # 5 epochs
 steps: 5900              # 100 epochs
-global_batch: 1024
-batch_norm_batch: 256
-synchronize_batch_norm: true
+global_batch_size: 1024
+micro_batch_size: 256
+sync_bn: true
 sampling:
   num_frames: 8
   stride: 8
   fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
-  past_end: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
+  pad_mode: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
   short_side: [256, 320]
-  colors: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, gray: 0.2, blur: 0.5}   # MoDist, section 4.1
+  color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0
 precision: bfloat16

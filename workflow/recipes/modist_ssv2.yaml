@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # Something-Something V2, full. 168,913 / 16 = 10,557 steps an epoch. The recipe "mostly follows the official implementation" of
 # SlowFast (section 4.3): what the paper does not print is from facebookresearch/SlowFast, configs/SSv2/SLOWFAST_16x8_R50.yaml.
-# The linear protocol changes one key, because a frozen trunk keeps its statistics: reestimate_batch_norm: 0.
+# The linear protocol changes one key, because a frozen trunk keeps its statistics: precise_bn_batches: 0.
 source: "MoDist, section 4.3: 16×8, batch 16 over 8 GPUs, 22 epochs, 0.03, ÷ 10 at 14 and 18, warm-up 0.19 epochs from 1e-4; all else: SlowFast's SSv2 configuration"
 optimizer:
   name: sgd
@@ -13,14 +13,14 @@ schedule:
   name: step
   lr: 0.03
   milestones: [147798, 190026]   # epochs 14 and 18
-  factor: 0.1
+  gamma: 0.1
   warmup_steps: 2006             # 0.19 epochs
   warmup_start_lr: 0.0001
 steps: 232254                    # 22 epochs
-global_batch: 16
-batch_norm_batch: 8              # BN.NORM_TYPE sync_batchnorm over NUM_SYNC_DEVICES 4, of 2 clips each
-synchronize_batch_norm: true     # so that 8 processes share its 8 clips
-reestimate_batch_norm: 200       # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
+global_batch_size: 16
+micro_batch_size: 8              # BN.NORM_TYPE sync_batchnorm over NUM_SYNC_DEVICES 4, of 2 clips each
+sync_bn: true     # so that 8 processes share its 8 clips
+precise_bn_batches: 200       # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
 # slowfast/datasets/ssv2.py: one frame of each of 16 equal segments of the whole video. DATA.RANDOM_FLIP: False.
 sampling: {num_frames: 16, spacing: segments, flip: false, crop: 224, short_side: [256, 320]}
 dropout: 0.5

@@ -4,5 +4,5 @@ source: "Nothing is trained."
 optimizer: {name: sgd}
 schedule: {name: cosine, lr: 1.0}
 steps: 0
-global_batch: 1
+global_batch_size: 1
 sampling: {num_frames: 16}

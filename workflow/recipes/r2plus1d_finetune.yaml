@@ -5,12 +5,12 @@ optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # 
 schedule:
   name: step
   lr: 0.001       # ten times less than 0.01, which is of a GPU's 32 clips
-  per_clips: 32
+  base_batch_size: 32
   milestones: [1952, 3904, 5856]   # epochs 4, 8, 12
-  factor: 0.1
+  gamma: 0.1
 steps: 7320              # 15 epochs
-global_batch: 2048       # as r2plus1d
-batch_norm_batch: 32
+global_batch_size: 2048       # as r2plus1d
+micro_batch_size: 32
 batch_norm_momentum: 0.1
 sampling: {num_frames: 32, stride: 1, resize: [128, 171], crop: 112}
 dropout: 0.0

@@ -6,12 +6,12 @@ optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.005}   # N
 schedule:
   name: step
   lr: 0.0002      # of a GPU's 4 clips: train_net.py multiplies it by the 8 GPUs
-  per_clips: 4
+  base_batch_size: 4
   milestones: [2500, 5000, 7500]   # epochs 2, 4, 6 (step_epoch 2)
-  factor: 0.1
+  gamma: 0.1
 steps: 10000             # 8 epochs
-global_batch: 32         # 8 GPUs × 4 clips
-batch_norm_batch: 4
+global_batch_size: 32         # 8 GPUs × 4 clips
+micro_batch_size: 4
 batch_norm_momentum: 0.1 # VMZ: 0.9 in Caffe2's convention
 sampling: {num_frames: 32, stride: 1, resize: [128, 171], crop: 112}
 dropout: 0.0

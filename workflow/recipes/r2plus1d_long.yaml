@@ -7,12 +7,12 @@ optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}   # 
 schedule:
   name: step
   lr: 0.001       # section 4.4's for fine-tuning, of a GPU's 32 clips
-  per_clips: 32
+  base_batch_size: 32
   milestones: [846, 1692, 2538]    # section 4.4: epochs 4, 8, 12 of 15, in proportion
-  factor: 0.1
+  gamma: 0.1
 steps: 3172              # 6.5 epochs
-global_batch: 2048       # as r2plus1d
-batch_norm_batch: 32
+global_batch_size: 2048       # as r2plus1d
+micro_batch_size: 32
 batch_norm_momentum: 0.1
 sampling: {num_frames: 32, stride: 1, resize: [128, 171], crop: 112}
 dropout: 0.0

@@ -10,10 +10,10 @@ schedule:
   name: step
   lr: 0.1         # section 3.2
   milestones: [97000, 108000]   # taken from I3D
-  factor: 0.1
+  gamma: 0.1
 steps: 115000            # taken from I3D
-global_batch: 336        # 56 GPUs × 6 clips (section 3.2)
-batch_norm_batch: 6      # each GPU normalizes its own 6 clips
+global_batch_size: 336        # 56 GPUs × 6 clips (section 3.2)
+micro_batch_size: 6      # each GPU normalizes its own 6 clips
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # section 3.2
 dropout: 0.2             # keep probability 0.8 (s3dg.py)
 precision: bfloat16

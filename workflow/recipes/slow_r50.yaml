@@ -8,10 +8,10 @@ schedule:
   warmup_steps: 127500   # 34 epochs
   warmup_start_lr: 0.01
 steps: 735000            # 196 epochs
-global_batch: 64
-batch_norm_batch: 8      # 8 GPUs × 8 clips
-reestimate_batch_norm: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
+global_batch_size: 64
+micro_batch_size: 8      # 8 GPUs × 8 clips
+precise_bn_batches: 200   # BN.USE_PRECISE_STATS, NUM_BATCHES_PRECISE
 # TARGET_FPS: slowfast/config/defaults.py; the last frame again past the end: slowfast/datasets/decoder.py.
-sampling: {num_frames: 8, stride: 8, fps: 30, past_end: clamp, crop: 224, short_side: [256, 320]}
+sampling: {num_frames: 8, stride: 8, fps: 30, pad_mode: clamp, crop: 224, short_side: [256, 320]}
 dropout: 0.5
 precision: bfloat16

@@ -6,8 +6,8 @@ schedule:
   name: step
   lr: 0.1
 steps: 10000
-global_batch: 96         # 16 GPUs × 6 clips
-batch_norm_batch: 6
+global_batch_size: 96         # 16 GPUs × 6 clips
+micro_batch_size: 6
 sampling: {num_frames: 64, stride: 1, resize: [256, 256], crop: 224}   # S3D-G section 3.2
 dropout: 0.2
 precision: bfloat16

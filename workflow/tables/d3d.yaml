@@ -8,13 +8,13 @@ d3d_table1:
   number: Table 1
   description: Optical flow that three decoders predict from the features of layer 3A
   columns:
-    epe: {label: EPE, figure: end_point_error, protocol: one_clip}
+    epe: {label: EPE, metric: end_point_error, protocol: one_clip}
   rows:
-    - {label: All zeros, figure: end_point_error_zeros, printed: {epe: 2.92}, experiment: baseline_flow_probe_pwc_k400}
-    - {label: PWC on flow, printed: {epe: 0.63}, experiment: teacher_flow_probe_pwc_k400}
-    - {label: Simple on RGB, printed: {epe: 2.93}, experiment: baseline_flow_probe_simple_k400}
-    - {label: Spatial on RGB, printed: {epe: 2.34}, experiment: baseline_flow_probe_spatial_k400}
-    - {label: PWC on RGB, printed: {epe: 2.08}, experiment: baseline_flow_probe_pwc_k400}
+    - {label: All zeros, metric: end_point_error_zeros, reported: {epe: 2.92}, experiment: baseline_flow_probe_pwc_k400}
+    - {label: PWC on flow, reported: {epe: 0.63}, experiment: teacher_flow_probe_pwc_k400}
+    - {label: Simple on RGB, reported: {epe: 2.93}, experiment: baseline_flow_probe_simple_k400}
+    - {label: Spatial on RGB, reported: {epe: 2.34}, experiment: baseline_flow_probe_spatial_k400}
+    - {label: PWC on RGB, reported: {epe: 2.08}, experiment: baseline_flow_probe_pwc_k400}
   compare:
     - [baseline_flow_probe_pwc_k400, baseline_flow_probe_spatial_k400]
     - [baseline_flow_probe_spatial_k400, baseline_flow_probe_simple_k400]
@@ -32,22 +32,22 @@ d3d_figure4:
   number: Figure 4
   description: Optical flow that the PWC decoder predicts from each layer of S3D-G and of D3D
   columns:
-    1a: {label: 1A, figure: end_point_error}
-    2a: {label: 2A, figure: end_point_error}
-    2b: {label: 2B, figure: end_point_error}
-    2c: {label: 2C, figure: end_point_error}
-    3a: {label: 3A, figure: end_point_error}
-    3b: {label: 3B, figure: end_point_error}
-    3c: {label: 3C, figure: end_point_error}
-    4a: {label: 4A, figure: end_point_error}
-    4b: {label: 4B, figure: end_point_error}
-    4c: {label: 4C, figure: end_point_error}
-    4d: {label: 4D, figure: end_point_error}
-    4e: {label: 4E, figure: end_point_error}
-    4f: {label: 4F, figure: end_point_error}
-    5a: {label: 5A, figure: end_point_error}
-    5b: {label: 5B, figure: end_point_error}
-    5c: {label: 5C, figure: end_point_error}
+    1a: {label: 1A, metric: end_point_error}
+    2a: {label: 2A, metric: end_point_error}
+    2b: {label: 2B, metric: end_point_error}
+    2c: {label: 2C, metric: end_point_error}
+    3a: {label: 3A, metric: end_point_error}
+    3b: {label: 3B, metric: end_point_error}
+    3c: {label: 3C, metric: end_point_error}
+    4a: {label: 4A, metric: end_point_error}
+    4b: {label: 4B, metric: end_point_error}
+    4c: {label: 4C, metric: end_point_error}
+    4d: {label: 4D, metric: end_point_error}
+    4e: {label: 4E, metric: end_point_error}
+    4f: {label: 4F, metric: end_point_error}
+    5a: {label: 5A, metric: end_point_error}
+    5b: {label: 5B, metric: end_point_error}
+    5c: {label: 5C, metric: end_point_error}
   rows:
     - label: S3D-G
       experiments: {
@@ -138,21 +138,21 @@ d3d_table2:
     october_2018: {label: "Kinetics-400, October 2018"}
     full: {label: "Kinetics-400, full (*)"}
   rows:
-    - {label: ARTNet (RGB+Flow), printed: {full: 72.4}, quoted: ARTNet (Wang et al. 2018)}
-    - {label: TSN (RGB+Flow), printed: {full: 73.9}, quoted: TSN (Wang et al. 2016)}
-    - {label: R(2+1)D (RGB+Flow), printed: {full: 75.4}, quoted: R(2+1)D (Tran et al. 2018)}
-    - {label: NL I3D (RGB), printed: {full: 77.7}, quoted: Non-local networks (Wang et al. 2018)}
-    - {label: SAN (RGB+Flow+Audio), printed: {full: 77.7}, quoted: SAN (Bian et al. 2017)}
-    - {label: I3D (RGB), printed: {october_2018: 70.6, full: 71.1}, experiments: {october_2018: i3d_rgb_k400}}
-    - {label: I3D (Flow), printed: {october_2018: 62.1, full: 63.9}, experiments: {october_2018: i3d_flow_k400}}
+    - {label: ARTNet (RGB+Flow), reported: {full: 72.4}, quoted: ARTNet (Wang et al. 2018)}
+    - {label: TSN (RGB+Flow), reported: {full: 73.9}, quoted: TSN (Wang et al. 2016)}
+    - {label: R(2+1)D (RGB+Flow), reported: {full: 75.4}, quoted: R(2+1)D (Tran et al. 2018)}
+    - {label: NL I3D (RGB), reported: {full: 77.7}, quoted: Non-local networks (Wang et al. 2018)}
+    - {label: SAN (RGB+Flow+Audio), reported: {full: 77.7}, quoted: SAN (Bian et al. 2017)}
+    - {label: I3D (RGB), reported: {october_2018: 70.6, full: 71.1}, experiments: {october_2018: i3d_rgb_k400}}
+    - {label: I3D (Flow), reported: {october_2018: 62.1, full: 63.9}, experiments: {october_2018: i3d_flow_k400}}
     - label: I3D (RGB+Flow)
-      printed: {october_2018: 72.6, full: 74.1}
+      reported: {october_2018: 72.6, full: 74.1}
       experiments: {october_2018: i3d_two_stream_k400}
-    - {label: S3D-G (RGB), printed: {october_2018: 74.0, full: 74.7}, experiments: {october_2018: baseline_k400}}
-    - {label: S3D-G (Flow), printed: {october_2018: 67.3, full: 68.0}, experiments: {october_2018: teacher_k400}}
-    - {label: S3D-G (RGB+Flow), printed: {october_2018: 76.2, full: 77.2}, experiments: {october_2018: two_stream_k400}}
-    - {label: D3D (RGB), printed: {october_2018: 75.9}, experiments: {october_2018: d3d_k400}}
-    - {label: D3D+S3D-G (RGB+RGB), printed: {october_2018: 76.5}, experiments: {october_2018: d3d_s3dg_k400}}
+    - {label: S3D-G (RGB), reported: {october_2018: 74.0, full: 74.7}, experiments: {october_2018: baseline_k400}}
+    - {label: S3D-G (Flow), reported: {october_2018: 67.3, full: 68.0}, experiments: {october_2018: teacher_k400}}
+    - {label: S3D-G (RGB+Flow), reported: {october_2018: 76.2, full: 77.2}, experiments: {october_2018: two_stream_k400}}
+    - {label: D3D (RGB), reported: {october_2018: 75.9}, experiments: {october_2018: d3d_k400}}
+    - {label: D3D+S3D-G (RGB+RGB), reported: {october_2018: 76.5}, experiments: {october_2018: d3d_s3dg_k400}}
   compare:
     - [d3d_k400, baseline_k400]
     - [d3d_k400, two_stream_k400]
@@ -174,14 +174,14 @@ d3d_table3:
     full: {label: "Kinetics-600, full (*)"}
   rows:
     - label: I3D (RGB)
-      printed: {october_2018: 73.6, full: 71.9}
+      reported: {october_2018: 73.6, full: 71.9}
       experiments: {october_2018: i3d_rgb_k600}
       differs: "the paper's I3D has other settings here than in Table 2, those of Carreira et al. 2018"
-    - {label: S3D-G (RGB), printed: {october_2018: 76.6}, experiments: {october_2018: baseline_k600}}
-    - {label: S3D-G (Flow), printed: {october_2018: 69.7}, experiments: {october_2018: teacher_k600}}
-    - {label: S3D-G (RGB+Flow), printed: {october_2018: 78.6}, experiments: {october_2018: two_stream_k600}}
-    - {label: D3D (RGB), printed: {october_2018: 77.9}, experiments: {october_2018: d3d_k600}}
-    - {label: D3D+S3D-G (RGB+RGB), printed: {october_2018: 79.1}, experiments: {october_2018: d3d_s3dg_k600}}
+    - {label: S3D-G (RGB), reported: {october_2018: 76.6}, experiments: {october_2018: baseline_k600}}
+    - {label: S3D-G (Flow), reported: {october_2018: 69.7}, experiments: {october_2018: teacher_k600}}
+    - {label: S3D-G (RGB+Flow), reported: {october_2018: 78.6}, experiments: {october_2018: two_stream_k600}}
+    - {label: D3D (RGB), reported: {october_2018: 77.9}, experiments: {october_2018: d3d_k600}}
+    - {label: D3D+S3D-G (RGB+RGB), reported: {october_2018: 79.1}, experiments: {october_2018: d3d_s3dg_k600}}
   compare:
     - [d3d_k600, baseline_k600]
     - [d3d_k600, two_stream_k600]
@@ -201,28 +201,28 @@ d3d_table4:
     ucf101: {label: UCF-101}
     hmdb51: {label: HMDB-51}
   rows:
-    - {label: P3D, printed: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
-    - {label: C3D, printed: {ucf101: 82.3, hmdb51: 51.6}, quoted: C3D (Tran et al. 2015)}
-    - {label: Res3D, printed: {ucf101: 85.8, hmdb51: 54.9}, quoted: Res3D (Tran et al. 2017)}
-    - {label: ARTNet, printed: {ucf101: 94.3, hmdb51: 70.9}, quoted: ARTNet (Wang et al. 2018)}
-    - {label: I3D, printed: {ucf101: 95.6, hmdb51: 74.8}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: R(2+1)D, printed: {ucf101: 96.8, hmdb51: 74.5}, quoted: R(2+1)D (Tran et al. 2018)}
-    - {label: S3D-G, printed: {ucf101: 96.8, hmdb51: 75.9}, quoted: S3D-G (Xie et al. 2018)}
-    - {label: I3D Two-Stream, printed: {ucf101: 98.0, hmdb51: 80.7}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: ActionFlowNet, printed: {ucf101: 83.9, hmdb51: 56.4}, quoted: ActionFlowNet (Ng et al. 2018)}
-    - {label: MFNet, printed: {hmdb51: 56.8}, quoted: "MFNet (Lee et al. 2018), as in Piergiovanni and Ryoo 2018"}
-    - {label: Rep. Flow, printed: {hmdb51: 65.4}, quoted: Representation Flow (Piergiovanni and Ryoo 2018)}
-    - {label: MV-CNN, printed: {ucf101: 86.4}, quoted: MV-CNN (Zhang et al. 2016)}
-    - {label: TVNet+IDT, printed: {ucf101: 95.4, hmdb51: 72.6}, quoted: TVNet (Fan et al. 2018)}
-    - {label: Hidden Two-Stream, printed: {ucf101: 97.1, hmdb51: 78.7}, quoted: Hidden Two-Stream (Zhu et al. 2017)}
+    - {label: P3D, reported: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
+    - {label: C3D, reported: {ucf101: 82.3, hmdb51: 51.6}, quoted: C3D (Tran et al. 2015)}
+    - {label: Res3D, reported: {ucf101: 85.8, hmdb51: 54.9}, quoted: Res3D (Tran et al. 2017)}
+    - {label: ARTNet, reported: {ucf101: 94.3, hmdb51: 70.9}, quoted: ARTNet (Wang et al. 2018)}
+    - {label: I3D, reported: {ucf101: 95.6, hmdb51: 74.8}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: R(2+1)D, reported: {ucf101: 96.8, hmdb51: 74.5}, quoted: R(2+1)D (Tran et al. 2018)}
+    - {label: S3D-G, reported: {ucf101: 96.8, hmdb51: 75.9}, quoted: S3D-G (Xie et al. 2018)}
+    - {label: I3D Two-Stream, reported: {ucf101: 98.0, hmdb51: 80.7}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: ActionFlowNet, reported: {ucf101: 83.9, hmdb51: 56.4}, quoted: ActionFlowNet (Ng et al. 2018)}
+    - {label: MFNet, reported: {hmdb51: 56.8}, quoted: "MFNet (Lee et al. 2018), as in Piergiovanni and Ryoo 2018"}
+    - {label: Rep. Flow, reported: {hmdb51: 65.4}, quoted: Representation Flow (Piergiovanni and Ryoo 2018)}
+    - {label: MV-CNN, reported: {ucf101: 86.4}, quoted: MV-CNN (Zhang et al. 2016)}
+    - {label: TVNet+IDT, reported: {ucf101: 95.4, hmdb51: 72.6}, quoted: TVNet (Fan et al. 2018)}
+    - {label: Hidden Two-Stream, reported: {ucf101: 97.1, hmdb51: 78.7}, quoted: Hidden Two-Stream (Zhu et al. 2017)}
     - label: D3D (Kinetics-400 pretrain)
-      printed: {ucf101: 97.0, hmdb51: 78.7}
+      reported: {ucf101: 97.0, hmdb51: 78.7}
       experiments: {ucf101: d3d_ucf101, hmdb51: d3d_hmdb51}
     - label: D3D (Kinetics-600 pretrain)
-      printed: {ucf101: 97.1, hmdb51: 79.3}
+      reported: {ucf101: 97.1, hmdb51: 79.3}
       experiments: {ucf101: d3d_k600_ucf101, hmdb51: d3d_k600_hmdb51}
     - label: D3D + D3D
-      printed: {ucf101: 97.6, hmdb51: 80.5}
+      reported: {ucf101: 97.6, hmdb51: 80.5}
       experiments: {ucf101: d3d_d3d_ucf101, hmdb51: d3d_d3d_hmdb51}
   compare:
     - [d3d_k600_ucf101, d3d_ucf101]
@@ -242,14 +242,14 @@ d3d_table5:
   number: Table 5
   description: "Action detection on AVA (v2.1, validation list) with different trunks"
   columns:
-    ava: {label: AVA, figure: frame_map}
+    ava: {label: AVA, metric: frame_map}
   rows:
-    - {label: "I3D w/ RPN, Kinetics-600", printed: {ava: 21.9}, quoted: Girdhar et al. 2018}
-    - {label: "I3D w/ RPN + JFT, Kinetics-400", printed: {ava: 22.8}, quoted: Girdhar et al. 2018}
+    - {label: "I3D w/ RPN, Kinetics-600", reported: {ava: 21.9}, quoted: Girdhar et al. 2018}
+    - {label: "I3D w/ RPN + JFT, Kinetics-400", reported: {ava: 22.8}, quoted: Girdhar et al. 2018}
     - label: "S3D-G w/ ResNet RPN, Kinetics-400"
-      printed: {ava: 22.0}
+      reported: {ava: 22.0}
       experiment: s3dg_ava
-    - {label: "D3D w/ ResNet RPN, Kinetics-400", printed: {ava: 23.0}, experiment: d3d_ava}
+    - {label: "D3D w/ ResNet RPN, Kinetics-400", reported: {ava: 23.0}, experiment: d3d_ava}
   compare:
     - [d3d_ava, s3dg_ava]
   notes:
@@ -265,16 +265,16 @@ d3d_table6:
   columns:
     kinetics400: {label: Kinetics-400}
   rows:
-    - {label: S3D-G, printed: {kinetics400: 74.0}, experiment: baseline_k400}
-    - {label: S3D-G temporal stream, printed: {kinetics400: 67.3}, experiment: teacher_k400}
-    - {label: S3D-G with 3D CNN flow, printed: {kinetics400: 69.7}, experiment: s3dg_predicted_flow_k400}
-    - {label: S3D-G with flow loss, printed: {kinetics400: 74.3}, experiment: s3dg_flow_loss_k400}
-    - {label: D3D distilled at layer 2C, printed: {kinetics400: 74.4}, experiment: d3d_conv2c_k400}
-    - {label: D3D distilled at layer 4C, printed: {kinetics400: 74.5}, experiment: d3d_mixed4c_k400}
-    - {label: D3D distilled at layer 4F, printed: {kinetics400: 74.8}, experiment: d3d_mixed4f_k400}
-    - {label: D3D without action loss, printed: {kinetics400: 58.8}, experiment: d3d_without_action_k400}
-    - {label: D3D distilled from spatial stream, printed: {kinetics400: 74.3}, experiment: d3d_from_spatial_k400}
-    - {label: D3D, printed: {kinetics400: 75.9}, experiment: d3d_k400}
+    - {label: S3D-G, reported: {kinetics400: 74.0}, experiment: baseline_k400}
+    - {label: S3D-G temporal stream, reported: {kinetics400: 67.3}, experiment: teacher_k400}
+    - {label: S3D-G with 3D CNN flow, reported: {kinetics400: 69.7}, experiment: s3dg_predicted_flow_k400}
+    - {label: S3D-G with flow loss, reported: {kinetics400: 74.3}, experiment: s3dg_flow_loss_k400}
+    - {label: D3D distilled at layer 2C, reported: {kinetics400: 74.4}, experiment: d3d_conv2c_k400}
+    - {label: D3D distilled at layer 4C, reported: {kinetics400: 74.5}, experiment: d3d_mixed4c_k400}
+    - {label: D3D distilled at layer 4F, reported: {kinetics400: 74.8}, experiment: d3d_mixed4f_k400}
+    - {label: D3D without action loss, reported: {kinetics400: 58.8}, experiment: d3d_without_action_k400}
+    - {label: D3D distilled from spatial stream, reported: {kinetics400: 74.3}, experiment: d3d_from_spatial_k400}
+    - {label: D3D, reported: {kinetics400: 75.9}, experiment: d3d_k400}
   compare:
     - [d3d_k400, baseline_k400]
     - [s3dg_predicted_flow_k400, teacher_k400]
@@ -317,13 +317,13 @@ d3d_figure8:
   description: What distillation changes on single classes of Kinetics-400
   columns:
     kinetics400: {label: Kinetics-400}
-    gained: {label: Classes that gain, figure: classes_gained}
-    lost: {label: Classes that lose, figure: classes_lost}
+    gained: {label: Classes that gain, metric: classes_gained}
+    lost: {label: Classes that lose, metric: classes_lost}
   rows:
     - {label: D3D, experiments: {kinetics400: d3d_k400}}
     - {label: S3D-G, experiments: {kinetics400: baseline_k400}}
     - label: D3D − S3D-G
-      printed: {gained: 203, lost: 103}
+      reported: {gained: 203, lost: 103}
       command: figure class-differences d3d_figure8
   compare:
     - [d3d_k400, baseline_k400]

@@ -19,100 +19,100 @@ modist_table2:
     ucf101: {label: UCF}
     hmdb51: {label: HMDB}
   rows:
-    - {label: "linear: CBT, K600+, S3D, 112², V", printed: {ucf101: 54.0, hmdb51: 29.5}, quoted: CBT (Sun et al. 2019)}
+    - {label: "linear: CBT, K600+, S3D, 112², V", reported: {ucf101: 54.0, hmdb51: 29.5}, quoted: CBT (Sun et al. 2019)}
     - label: "linear: MemDPC, K400, R-2D3D-34, 224², V"
-      printed: {ucf101: 54.1, hmdb51: 30.5}
+      reported: {ucf101: 54.1, hmdb51: 30.5}
       quoted: MemDPC (Han et al. 2020)
     - label: "linear: MIL-NCE, HTM, S3D, 224², V+T"
-      printed: {ucf101: 82.7, hmdb51: 53.1}
+      reported: {ucf101: 82.7, hmdb51: 53.1}
       quoted: MIL-NCE (Miech et al. 2020)
     - label: "linear: MIL-NCE, HTM, I3D, 224², V+T"
-      printed: {ucf101: 83.4, hmdb51: 54.8}
+      reported: {ucf101: 83.4, hmdb51: 54.8}
       quoted: MIL-NCE (Miech et al. 2020)
     - label: "linear: XDC, IG65M, R(2+1)D, 224², V+A"
-      printed: {ucf101: 85.3, hmdb51: 56.0}
+      reported: {ucf101: 85.3, hmdb51: 56.0}
       quoted: XDC (Alwassel et al. 2020)
     - label: "linear: ELO, Youtube8M, R(2+1)D, 224², V+A"
-      printed: {hmdb51: 64.5}
+      reported: {hmdb51: 64.5}
       quoted: ELO (Piergiovanni et al. 2020)
     - label: "linear: AVSlowFast, K400, AVSlowFast-50, 224², V+A"
-      printed: {ucf101: 77.4, hmdb51: 42.2}
+      reported: {ucf101: 77.4, hmdb51: 42.2}
       quoted: AVSlowFast (Xiao et al. 2020)
     - label: "linear: CoCLR, K400, S3D, 128², V"
-      printed: {ucf101: 74.5, hmdb51: 46.1}
+      reported: {ucf101: 74.5, hmdb51: 46.1}
       quoted: CoCLR (Han et al. 2020)
     - label: "linear: CVRL, K400, R3D-50, 224², V"
-      printed: {ucf101: 89.8, hmdb51: 58.3}
+      reported: {ucf101: 89.8, hmdb51: 58.3}
       quoted: CVRL (Qian et al. 2021)
     - label: "linear: MoDist, K400, R3D-18, 128², V"
-      printed: {ucf101: 90.4, hmdb51: 57.5}
+      reported: {ucf101: 90.4, hmdb51: 57.5}
       experiments: {ucf101: modist_r18_ucf101_linear, hmdb51: modist_r18_hmdb51_linear}
     - label: "linear: MoDist, K400, R3D-50, 224², V"
-      printed: {ucf101: 91.5, hmdb51: 63.0}
+      reported: {ucf101: 91.5, hmdb51: 63.0}
       experiments: {ucf101: modist_ucf101_linear, hmdb51: modist_hmdb51_linear}
     - label: "full: w/o Pretrain, R3D-50, 224², V"
-      printed: {ucf101: 69.0, hmdb51: 22.7}
+      reported: {ucf101: 69.0, hmdb51: 22.7}
       experiments: {ucf101: scratch_ucf101_full, hmdb51: scratch_hmdb51_full}
-    - {label: "full: OPN, UCF, VGG, 227², V", printed: {ucf101: 59.6, hmdb51: 23.8}, quoted: OPN (Lee et al. 2017)}
+    - {label: "full: OPN, UCF, VGG, 227², V", reported: {ucf101: 59.6, hmdb51: 23.8}, quoted: OPN (Lee et al. 2017)}
     - label: "full: 3D-RotNet, K400, R3D-18, 112², V"
-      printed: {ucf101: 62.9, hmdb51: 33.7}
+      reported: {ucf101: 62.9, hmdb51: 33.7}
       quoted: 3D-RotNet (Jing et al. 2018)
     - label: "full: ST-Puzzle, K400, R3D-18, 224², V"
-      printed: {ucf101: 63.9, hmdb51: 33.7}
+      reported: {ucf101: 63.9, hmdb51: 33.7}
       quoted: ST-Puzzle (Kim et al. 2019)
-    - {label: "full: VCOP, UCF, R(2+1)D, 112², V", printed: {ucf101: 72.4, hmdb51: 30.9}, quoted: VCOP (Xu et al. 2019)}
+    - {label: "full: VCOP, UCF, R(2+1)D, 112², V", reported: {ucf101: 72.4, hmdb51: 30.9}, quoted: VCOP (Xu et al. 2019)}
     - label: "full: DPC, K400, R-2D3D-34, 128², V"
-      printed: {ucf101: 75.7, hmdb51: 35.7}
+      reported: {ucf101: 75.7, hmdb51: 35.7}
       quoted: DPC (Han et al. 2019)
-    - {label: "full: CBT, K600+, S3D, 112², V", printed: {ucf101: 79.5, hmdb51: 44.6}, quoted: CBT (Sun et al. 2019)}
+    - {label: "full: CBT, K600+, S3D, 112², V", reported: {ucf101: 79.5, hmdb51: 44.6}, quoted: CBT (Sun et al. 2019)}
     - label: "full: DynamoNet, Youtube8M-1, STCNet, 112², V"
-      printed: {ucf101: 88.1, hmdb51: 59.9}
+      reported: {ucf101: 88.1, hmdb51: 59.9}
       quoted: DynamoNet (Diba et al. 2019)
     - label: "full: AVTS, K400, I3D, 224², V+A"
-      printed: {ucf101: 83.7, hmdb51: 53.0}
+      reported: {ucf101: 83.7, hmdb51: 53.0}
       quoted: AVTS (Korbar et al. 2018)
     - label: "full: AVTS, AudioSet, MC3, 224², V+A"
-      printed: {ucf101: 89.0, hmdb51: 61.6}
+      reported: {ucf101: 89.0, hmdb51: 61.6}
       quoted: AVTS (Korbar et al. 2018)
     - label: "full: XDC, K400, R(2+1)D, 224², V+A"
-      printed: {ucf101: 84.2, hmdb51: 47.1}
+      reported: {ucf101: 84.2, hmdb51: 47.1}
       quoted: XDC (Alwassel et al. 2020)
     - label: "full: XDC, IG65M, R(2+1)D, 224², V+A"
-      printed: {ucf101: 94.2, hmdb51: 67.4}
+      reported: {ucf101: 94.2, hmdb51: 67.4}
       quoted: XDC (Alwassel et al. 2020)
     - label: "full: AVSlowFast, K400, AVSlowFast-50, 224², V+A"
-      printed: {ucf101: 87.0, hmdb51: 54.6}
+      reported: {ucf101: 87.0, hmdb51: 54.6}
       quoted: AVSlowFast (Xiao et al. 2020)
     - label: "full: CVRL, K400, R3D-50, 224², V"
-      printed: {ucf101: 92.9, hmdb51: 67.9}
+      reported: {ucf101: 92.9, hmdb51: 67.9}
       quoted: CVRL (Qian et al. 2021)
     - label: "full: SpeedNet, K400, S3D-G, 224², V"
-      printed: {ucf101: 81.1, hmdb51: 48.8}
+      reported: {ucf101: 81.1, hmdb51: 48.8}
       quoted: SpeedNet (Benaim et al. 2020)
     - label: "full: MemDPC, K400, R-2D3D-34, 224², V"
-      printed: {ucf101: 86.1, hmdb51: 54.5}
+      reported: {ucf101: 86.1, hmdb51: 54.5}
       quoted: MemDPC (Han et al. 2020)
-    - {label: "full: CoCLR, K400, S3D, 128², V", printed: {ucf101: 87.9, hmdb51: 54.6}, quoted: CoCLR (Han et al. 2020)}
+    - {label: "full: CoCLR, K400, S3D, 128², V", reported: {ucf101: 87.9, hmdb51: 54.6}, quoted: CoCLR (Han et al. 2020)}
     - label: "full: GDT, K400, R(2+1)D, 112², V+A"
-      printed: {ucf101: 89.3, hmdb51: 60.0}
+      reported: {ucf101: 89.3, hmdb51: 60.0}
       quoted: GDT (Patrick et al. 2020)
     - label: "full: GDT, IG65M, R(2+1)D, 112², V+A"
-      printed: {ucf101: 95.2, hmdb51: 72.8}
+      reported: {ucf101: 95.2, hmdb51: 72.8}
       quoted: GDT (Patrick et al. 2020)
     - label: "full: MIL-NCE, HTM, S3D, 224², V+T"
-      printed: {ucf101: 91.3, hmdb51: 61.0}
+      reported: {ucf101: 91.3, hmdb51: 61.0}
       quoted: MIL-NCE (Miech et al. 2020)
     - label: "full: ELO, Youtube8M-2, R(2+1)D, 224², V+A"
-      printed: {ucf101: 93.8, hmdb51: 67.4}
+      reported: {ucf101: 93.8, hmdb51: 67.4}
       quoted: ELO (Piergiovanni et al. 2020)
     - label: "full: MoDist, K400, R3D-18, 128², V"
-      printed: {ucf101: 91.3, hmdb51: 62.1}
+      reported: {ucf101: 91.3, hmdb51: 62.1}
       experiments: {ucf101: modist_r18_ucf101_full, hmdb51: modist_r18_hmdb51_full}
     - label: "full: MoDist, K400, R3D-50, 224², V"
-      printed: {ucf101: 94.0, hmdb51: 67.4}
+      reported: {ucf101: 94.0, hmdb51: 67.4}
       experiments: {ucf101: modist_ucf101_full, hmdb51: modist_hmdb51_full}
     - label: "full: Supervised, K400, S3D, 224², V"
-      printed: {ucf101: 96.8, hmdb51: 75.9}
+      reported: {ucf101: 96.8, hmdb51: 75.9}
       quoted: S3D-G (Xie et al. 2018)
   compare:
     - [modist_ucf101_full, modist_ucf101_linear]
@@ -139,16 +139,16 @@ modist_table3a:
     hmdb51: {label: HMDB}
   rows:
     - label: "RGB-only, K400-mini"
-      printed: {ucf101: 63.6, hmdb51: 33.7}
+      reported: {ucf101: 63.6, hmdb51: 33.7}
       experiments: {ucf101: rgb_only_mini_ucf101_linear_8, hmdb51: rgb_only_mini_hmdb51_linear_8}
     - label: "MoDist, K400-mini"
-      printed: {ucf101: 78.1, hmdb51: 47.2}
+      reported: {ucf101: 78.1, hmdb51: 47.2}
       experiments: {ucf101: modist_mini_ucf101_linear_8, hmdb51: modist_mini_hmdb51_linear_8}
     - label: "RGB-only, K400"
-      printed: {ucf101: 74.6, hmdb51: 46.3}
+      reported: {ucf101: 74.6, hmdb51: 46.3}
       experiments: {ucf101: rgb_only_100_epochs_k400_ucf101_linear_8, hmdb51: rgb_only_100_epochs_k400_hmdb51_linear_8}
     - label: "MoDist, K400"
-      printed: {ucf101: 85.5, hmdb51: 57.7}
+      reported: {ucf101: 85.5, hmdb51: 57.7}
       experiments: {ucf101: modist_100_epochs_k400_ucf101_linear_8, hmdb51: modist_100_epochs_k400_hmdb51_linear_8}
   compare:
     - [modist_mini_ucf101_linear_8, rgb_only_mini_ucf101_linear_8]
@@ -172,18 +172,18 @@ modist_table3b:
     hmdb51: {label: HMDB}
   rows:
     - label: RGB-only
-      printed: {ucf101: 63.6, hmdb51: 33.7}
+      reported: {ucf101: 63.6, hmdb51: 33.7}
       experiments: {ucf101: rgb_only_mini_ucf101_linear_8, hmdb51: rgb_only_mini_hmdb51_linear_8}
     - label: Frame Diff
-      printed: {ucf101: 71.6, hmdb51: 40.1}
+      reported: {ucf101: 71.6, hmdb51: 40.1}
       experiments:
         ucf101: modist_frame_difference_mini_ucf101_linear_8
         hmdb51: modist_frame_difference_mini_hmdb51_linear_8
     - label: Optical Flow
-      printed: {ucf101: 74.1, hmdb51: 44.2}
+      reported: {ucf101: 74.1, hmdb51: 44.2}
       experiments: {ucf101: modist_flow_mini_ucf101_linear_8, hmdb51: modist_flow_mini_hmdb51_linear_8}
     - label: Flow Edges
-      printed: {ucf101: 78.1, hmdb51: 47.2}
+      reported: {ucf101: 78.1, hmdb51: 47.2}
       experiments: {ucf101: modist_mini_ucf101_linear_8, hmdb51: modist_mini_hmdb51_linear_8}
   compare:
     - [modist_frame_difference_mini_ucf101_linear_8, rgb_only_mini_ucf101_linear_8]
@@ -204,16 +204,16 @@ modist_table3c:
     hmdb51: {label: HMDB}
   rows:
     - label: MoDist
-      printed: {ucf101: 78.1, hmdb51: 47.2}
+      reported: {ucf101: 78.1, hmdb51: 47.2}
       experiments: {ucf101: modist_mini_ucf101_linear_8, hmdb51: modist_mini_hmdb51_linear_8}
     - label: − temp. jitter
-      printed: {ucf101: 77.4, hmdb51: 47.1}
+      reported: {ucf101: 77.4, hmdb51: 47.1}
       experiments: {ucf101: modist_no_jitter_mini_ucf101_linear_8, hmdb51: modist_no_jitter_mini_hmdb51_linear_8}
     - label: − motion thresh
-      printed: {ucf101: 77.3, hmdb51: 46.4}
+      reported: {ucf101: 77.3, hmdb51: 46.4}
       experiments: {ucf101: modist_no_threshold_mini_ucf101_linear_8, hmdb51: modist_no_threshold_mini_hmdb51_linear_8}
     - label: − Lm
-      printed: {ucf101: 77.8, hmdb51: 46.6}
+      reported: {ucf101: 77.8, hmdb51: 46.6}
       experiments:
         ucf101: modist_no_motion_loss_mini_ucf101_linear_8
         hmdb51: modist_no_motion_loss_mini_hmdb51_linear_8
@@ -238,16 +238,16 @@ modist_table3d:
     hmdb51: {label: HMDB}
   rows:
     - label: 100 epochs
-      printed: {ucf101: 85.5, hmdb51: 57.7}
+      reported: {ucf101: 85.5, hmdb51: 57.7}
       experiments: {ucf101: modist_100_epochs_k400_ucf101_linear_8, hmdb51: modist_100_epochs_k400_hmdb51_linear_8}
     - label: 200 epochs
-      printed: {ucf101: 87.3, hmdb51: 59.0}
+      reported: {ucf101: 87.3, hmdb51: 59.0}
       experiments: {ucf101: modist_200_epochs_k400_ucf101_linear_8, hmdb51: modist_200_epochs_k400_hmdb51_linear_8}
     - label: 400 epochs
-      printed: {ucf101: 88.6, hmdb51: 61.8}
+      reported: {ucf101: 88.6, hmdb51: 61.8}
       experiments: {ucf101: modist_400_epochs_k400_ucf101_linear_8, hmdb51: modist_400_epochs_k400_hmdb51_linear_8}
     - label: 600 epochs
-      printed: {ucf101: 89.9, hmdb51: 62.1}
+      reported: {ucf101: 89.9, hmdb51: 62.1}
       experiments: {ucf101: modist_k400_ucf101_linear_8, hmdb51: modist_k400_hmdb51_linear_8}
   compare:
     - [modist_200_epochs_k400_ucf101_linear_8, modist_100_epochs_k400_ucf101_linear_8]
@@ -266,14 +266,14 @@ modist_table4:
     linear: {label: Linear}
   rows:
     - label: "R3D-50, K400, supervised"
-      printed: {full: 55.5, linear: 16.3}
+      reported: {full: 55.5, linear: 16.3}
       experiments: {full: supervised_ssv2_full, linear: supervised_ssv2_linear}
-    - {label: Rand Init, printed: {full: 45.4}, experiments: {full: scratch_ssv2_full}}
+    - {label: Rand Init, reported: {full: 45.4}, experiments: {full: scratch_ssv2_full}}
     - label: "RGB-only, K400"
-      printed: {full: 54.9, linear: 16.6}
+      reported: {full: 54.9, linear: 16.6}
       experiments: {full: rgb_only_ssv2_full, linear: rgb_only_ssv2_linear}
     - label: "MoDist, K400"
-      printed: {full: 57.4, linear: 27.1}
+      reported: {full: 57.4, linear: 27.1}
       experiments: {full: modist_ssv2_full, linear: modist_ssv2_linear}
   compare:
     - [modist_ssv2_full, rgb_only_ssv2_full]
@@ -291,14 +291,14 @@ modist_table5:
   number: Table 5
   description: "Action detection on AVA (validation list, 60 classes)"
   columns:
-    ava: {label: mAP, figure: frame_map}
+    ava: {label: mAP, metric: frame_map}
   rows:
-    - {label: "Faster-RCNN, ImageNet, supervised", printed: {ava: 15.3}, experiment: imagenet_ava}
-    - {label: "Faster-RCNN, K400, supervised", printed: {ava: 21.9}, experiment: supervised_ava}
-    - {label: Rand Init, printed: {ava: 6.6}, experiment: scratch_ava}
-    - {label: "CVRL, K400", printed: {ava: 16.3}, quoted: CVRL (Qian et al. 2021)}
-    - {label: "RGB-only, K400", printed: {ava: 18.6}, experiment: rgb_only_ava}
-    - {label: "MoDist, K400", printed: {ava: 22.1}, experiment: modist_ava}
+    - {label: "Faster-RCNN, ImageNet, supervised", reported: {ava: 15.3}, experiment: imagenet_ava}
+    - {label: "Faster-RCNN, K400, supervised", reported: {ava: 21.9}, experiment: supervised_ava}
+    - {label: Rand Init, reported: {ava: 6.6}, experiment: scratch_ava}
+    - {label: "CVRL, K400", reported: {ava: 16.3}, quoted: CVRL (Qian et al. 2021)}
+    - {label: "RGB-only, K400", reported: {ava: 18.6}, experiment: rgb_only_ava}
+    - {label: "MoDist, K400", reported: {ava: 22.1}, experiment: modist_ava}
   compare:
     - [modist_ava, rgb_only_ava]
     - [modist_ava, supervised_ava]
@@ -321,7 +321,7 @@ modist_table6:
     percent_100: {label: 100%}
   rows:
     - label: Supervised
-      printed:
+      reported:
         percent_1: 69.3
         percent_5: 85.1
         percent_20: 93.0
@@ -338,7 +338,7 @@ modist_table6:
         percent_80: supervised_ucf101_80_percent
         percent_100: supervised_ucf101_100_percent
     - label: RGB-only
-      printed:
+      reported:
         percent_1: 32.9
         percent_5: 62.8
         percent_20: 82.2
@@ -355,7 +355,7 @@ modist_table6:
         percent_80: rgb_only_ucf101_80_percent
         percent_100: rgb_only_ucf101_100_percent
     - label: MoDist
-      printed:
+      reported:
         percent_1: 42.8
         percent_5: 71.9
         percent_20: 89.1

@@ -8,58 +8,58 @@ r2plus1d_table2:
   number: Table 2
   description: "Twelve networks of 18 layers on Kinetics-400, on clips of 8 and of 16 frames"
   columns:
-    parameters: {label: "# params", figure: parameters_m}
-    clip_8: {label: "Clip@1, 8 frames", figure: clip_top1}
+    parameters: {label: "# params", metric: parameters_m}
+    clip_8: {label: "Clip@1, 8 frames", metric: clip_top1}
     video_8: {label: "Video@1, 8 frames"}
-    clip_16: {label: "Clip@1, 16 frames", figure: clip_top1}
+    clip_16: {label: "Clip@1, 16 frames", metric: clip_top1}
     video_16: {label: "Video@1, 16 frames"}
   rows:
     - label: R2D
-      printed: {parameters: 11.4, clip_8: 46.7, video_8: 59.5, clip_16: 47.0, video_16: 58.9}
+      reported: {parameters: 11.4, clip_8: 46.7, video_8: 59.5, clip_16: 47.0, video_16: 58.9}
       experiment: r2d_18_8f_k400
       experiments: {clip_16: r2d_18_16f_k400, video_16: r2d_18_16f_k400}
     - label: f-R2D
-      printed: {parameters: 11.4, clip_8: 48.1, video_8: 59.4, clip_16: 50.3, video_16: 60.5}
+      reported: {parameters: 11.4, clip_8: 48.1, video_8: 59.4, clip_16: 50.3, video_16: 60.5}
       experiment: f_r2d_18_8f_k400
       experiments: {clip_16: f_r2d_18_16f_k400, video_16: f_r2d_18_16f_k400}
     - label: R3D
-      printed: {parameters: 33.4, clip_8: 49.4, video_8: 61.8, clip_16: 52.5, video_16: 64.2}
+      reported: {parameters: 33.4, clip_8: 49.4, video_8: 61.8, clip_16: 52.5, video_16: 64.2}
       experiment: r3d_18_8f_k400
       experiments: {clip_16: r3d_18_16f_k400, video_16: r3d_18_16f_k400}
     - label: MC2
-      printed: {parameters: 11.4, clip_8: 50.2, video_8: 62.5, clip_16: 53.1, video_16: 64.2}
+      reported: {parameters: 11.4, clip_8: 50.2, video_8: 62.5, clip_16: 53.1, video_16: 64.2}
       experiment: mc2_18_8f_k400
       experiments: {clip_16: mc2_18_16f_k400, video_16: mc2_18_16f_k400}
     - label: MC3
-      printed: {parameters: 11.7, clip_8: 50.7, video_8: 62.9, clip_16: 53.7, video_16: 64.7}
+      reported: {parameters: 11.7, clip_8: 50.7, video_8: 62.9, clip_16: 53.7, video_16: 64.7}
       experiment: mc3_18_8f_k400
       experiments: {clip_16: mc3_18_16f_k400, video_16: mc3_18_16f_k400}
     - label: MC4
-      printed: {parameters: 12.7, clip_8: 50.5, video_8: 62.5, clip_16: 53.7, video_16: 65.1}
+      reported: {parameters: 12.7, clip_8: 50.5, video_8: 62.5, clip_16: 53.7, video_16: 65.1}
       experiment: mc4_18_8f_k400
       experiments: {clip_16: mc4_18_16f_k400, video_16: mc4_18_16f_k400}
     - label: MC5
-      printed: {parameters: 16.9, clip_8: 50.3, video_8: 62.5, clip_16: 53.7, video_16: 65.1}
+      reported: {parameters: 16.9, clip_8: 50.3, video_8: 62.5, clip_16: 53.7, video_16: 65.1}
       experiment: mc5_18_8f_k400
       experiments: {clip_16: mc5_18_16f_k400, video_16: mc5_18_16f_k400}
     - label: rMC2
-      printed: {parameters: 33.3, clip_8: 49.8, video_8: 62.1, clip_16: 53.1, video_16: 64.9}
+      reported: {parameters: 33.3, clip_8: 49.8, video_8: 62.1, clip_16: 53.1, video_16: 64.9}
       experiment: rmc2_18_8f_k400
       experiments: {clip_16: rmc2_18_16f_k400, video_16: rmc2_18_16f_k400}
     - label: rMC3
-      printed: {parameters: 33.0, clip_8: 49.8, video_8: 62.3, clip_16: 53.2, video_16: 65.0}
+      reported: {parameters: 33.0, clip_8: 49.8, video_8: 62.3, clip_16: 53.2, video_16: 65.0}
       experiment: rmc3_18_8f_k400
       experiments: {clip_16: rmc3_18_16f_k400, video_16: rmc3_18_16f_k400}
     - label: rMC4
-      printed: {parameters: 32.0, clip_8: 49.9, video_8: 62.3, clip_16: 53.4, video_16: 65.1}
+      reported: {parameters: 32.0, clip_8: 49.9, video_8: 62.3, clip_16: 53.4, video_16: 65.1}
       experiment: rmc4_18_8f_k400
       experiments: {clip_16: rmc4_18_16f_k400, video_16: rmc4_18_16f_k400}
     - label: rMC5
-      printed: {parameters: 27.9, clip_8: 49.4, video_8: 61.2, clip_16: 52.1, video_16: 63.1}
+      reported: {parameters: 27.9, clip_8: 49.4, video_8: 61.2, clip_16: 52.1, video_16: 63.1}
       experiment: rmc5_18_8f_k400
       experiments: {clip_16: rmc5_18_16f_k400, video_16: rmc5_18_16f_k400}
     - label: R(2+1)D
-      printed: {parameters: 33.3, clip_8: 52.8, video_8: 64.8, clip_16: 56.8, video_16: 68.0}
+      reported: {parameters: 33.3, clip_8: 52.8, video_8: 64.8, clip_16: 56.8, video_16: 68.0}
       experiment: r2plus1d_18_8f_k400
       experiments: {clip_16: r2plus1d_18_16f_k400, video_16: r2plus1d_18_16f_k400}
   compare:
@@ -82,7 +82,7 @@ r2plus1d_figure3:
   number: Figure 3
   description: "Training and testing errors of R3D and R(2+1)D, 18 and 34 layers, on Kinetics-400"
   columns:
-    clip: {label: Clip@1, figure: clip_top1}
+    clip: {label: Clip@1, metric: clip_top1}
   rows:
     - {label: "R3D, 18 layers", experiment: r3d_18_16f_k400}
     - {label: "R(2+1)D, 18 layers", experiment: r2plus1d_18_16f_k400}
@@ -102,57 +102,57 @@ r2plus1d_figure4:
   number: Figure 4
   description: "Accuracy against multiply-adds: twelve networks of 18 layers on Kinetics-400"
   columns:
-    flops_8: {label: "FLOPs, 8 frames", figure: gmacs}
+    flops_8: {label: "FLOPs, 8 frames", metric: gmacs}
     video_8: {label: "Video@1, 8 frames"}
-    flops_16: {label: "FLOPs, 16 frames", figure: gmacs}
+    flops_16: {label: "FLOPs, 16 frames", metric: gmacs}
     video_16: {label: "Video@1, 16 frames"}
   rows:
     - label: R2D
-      printed: {video_8: 59.5, video_16: 58.9}
+      reported: {video_8: 59.5, video_16: 58.9}
       experiment: r2d_18_8f_k400
       experiments: {flops_16: r2d_18_16f_k400, video_16: r2d_18_16f_k400}
     - label: f-R2D
-      printed: {video_8: 59.4, video_16: 60.5}
+      reported: {video_8: 59.4, video_16: 60.5}
       experiment: f_r2d_18_8f_k400
       experiments: {flops_16: f_r2d_18_16f_k400, video_16: f_r2d_18_16f_k400}
     - label: R3D
-      printed: {video_8: 61.8, video_16: 64.2}
+      reported: {video_8: 61.8, video_16: 64.2}
       experiment: r3d_18_8f_k400
       experiments: {flops_16: r3d_18_16f_k400, video_16: r3d_18_16f_k400}
     - label: MC2
-      printed: {video_8: 62.5, video_16: 64.2}
+      reported: {video_8: 62.5, video_16: 64.2}
       experiment: mc2_18_8f_k400
       experiments: {flops_16: mc2_18_16f_k400, video_16: mc2_18_16f_k400}
     - label: MC3
-      printed: {video_8: 62.9, video_16: 64.7}
+      reported: {video_8: 62.9, video_16: 64.7}
       experiment: mc3_18_8f_k400
       experiments: {flops_16: mc3_18_16f_k400, video_16: mc3_18_16f_k400}
     - label: MC4
-      printed: {video_8: 62.5, video_16: 65.1}
+      reported: {video_8: 62.5, video_16: 65.1}
       experiment: mc4_18_8f_k400
       experiments: {flops_16: mc4_18_16f_k400, video_16: mc4_18_16f_k400}
     - label: MC5
-      printed: {video_8: 62.5, video_16: 65.1}
+      reported: {video_8: 62.5, video_16: 65.1}
       experiment: mc5_18_8f_k400
       experiments: {flops_16: mc5_18_16f_k400, video_16: mc5_18_16f_k400}
     - label: rMC2
-      printed: {video_8: 62.1, video_16: 64.9}
+      reported: {video_8: 62.1, video_16: 64.9}
       experiment: rmc2_18_8f_k400
       experiments: {flops_16: rmc2_18_16f_k400, video_16: rmc2_18_16f_k400}
     - label: rMC3
-      printed: {video_8: 62.3, video_16: 65.0}
+      reported: {video_8: 62.3, video_16: 65.0}
       experiment: rmc3_18_8f_k400
       experiments: {flops_16: rmc3_18_16f_k400, video_16: rmc3_18_16f_k400}
     - label: rMC4
-      printed: {video_8: 62.3, video_16: 65.1}
+      reported: {video_8: 62.3, video_16: 65.1}
       experiment: rmc4_18_8f_k400
       experiments: {flops_16: rmc4_18_16f_k400, video_16: rmc4_18_16f_k400}
     - label: rMC5
-      printed: {video_8: 61.2, video_16: 63.1}
+      reported: {video_8: 61.2, video_16: 63.1}
       experiment: rmc5_18_8f_k400
       experiments: {flops_16: rmc5_18_16f_k400, video_16: rmc5_18_16f_k400}
     - label: R(2+1)D
-      printed: {video_8: 64.8, video_16: 68.0}
+      reported: {video_8: 64.8, video_16: 68.0}
       experiment: r2plus1d_18_8f_k400
       experiments: {flops_16: r2plus1d_18_16f_k400, video_16: r2plus1d_18_16f_k400}
   compare:
@@ -168,13 +168,13 @@ r2plus1d_figure5a:
   number: Figure 5a
   description: "Clips of different lengths, R(2+1)D of 18 layers on Kinetics-400"
   columns:
-    clip: {label: Clip accuracy, figure: clip_top1}
+    clip: {label: Clip accuracy, metric: clip_top1}
     video: {label: Video accuracy}
   rows:
-    - {label: 8 frames, printed: {clip: 52.8, video: 64.8}, experiment: r2plus1d_18_8f_k400}
-    - {label: 16 frames, printed: {clip: 56.8, video: 68.0}, experiment: r2plus1d_18_16f_k400}
+    - {label: 8 frames, reported: {clip: 52.8, video: 64.8}, experiment: r2plus1d_18_8f_k400}
+    - {label: 16 frames, reported: {clip: 56.8, video: 68.0}, experiment: r2plus1d_18_16f_k400}
     - {label: 24 frames, experiment: r2plus1d_18_24f_k400}
-    - {label: 32 frames, printed: {clip: 60.1, video: 69.4}, experiment: r2plus1d_18_32f_k400}
+    - {label: 32 frames, reported: {clip: 60.1, video: 69.4}, experiment: r2plus1d_18_32f_k400}
     - {label: 40 frames, experiment: r2plus1d_18_40f_k400}
     - {label: 48 frames, experiment: r2plus1d_18_48f_k400}
   compare:
@@ -198,7 +198,7 @@ r2plus1d_figure5b:
     fifty: {label: 50 clips, protocol: fifty_clips}
     hundred: {label: 100 clips, protocol: hundred_clips}
   rows:
-    - {label: "R(2+1)D, 18 layers, 32 frames", printed: {ten: 69.4}, experiment: r2plus1d_18_32f_k400}
+    - {label: "R(2+1)D, 18 layers, 32 frames", reported: {ten: 69.4}, experiment: r2plus1d_18_32f_k400}
   notes:
     - >-
       The figure prints no numbers; that of ten clips is Table 3's. The text says that 20 clips are about 0.5 points
@@ -209,22 +209,22 @@ r2plus1d_table3:
   number: Table 3
   description: "Training time and accuracy on short and long clips, R(2+1)D of 18 layers on Kinetics-400"
   columns:
-    hours: {label: training time (hours), figure: training_hours}
-    clip: {label: Clip@1 (%), figure: clip_top1}
+    hours: {label: training time (hours), metric: training_hours}
+    clip: {label: Clip@1 (%), metric: clip_top1}
     video: {label: Video@1 (%)}
   rows:
     - label: "train 8, finetune none, test 8"
-      printed: {hours: 11.8, clip: 52.8, video: 64.8}
+      reported: {hours: 11.8, clip: 52.8, video: 64.8}
       experiment: r2plus1d_18_8f_k400
     - label: "train 8, finetune none, test 32"
-      printed: {hours: 11.8, clip: 51.6, video: 59.0}
+      reported: {hours: 11.8, clip: 51.6, video: 59.0}
       experiment: r2plus1d_18_8f_k400
       protocol: ten_clips_32f
     - label: "train 32, finetune none, test 32"
-      printed: {hours: 59.8, clip: 60.1, video: 69.4}
+      reported: {hours: 59.8, clip: 60.1, video: 69.4}
       experiment: r2plus1d_18_32f_k400
     - label: "train 8, finetune 32, test 32"
-      printed: {hours: 20.5, clip: 59.8, video: 68.0}
+      reported: {hours: 20.5, clip: 59.8, video: 68.0}
       experiment: r2plus1d_18_8f_to_32f_k400
   compare:
     - [r2plus1d_18_8f_to_32f_k400, r2plus1d_18_8f_k400]
@@ -239,35 +239,35 @@ r2plus1d_table4:
   number: Table 4
   description: Sports-1M
   columns:
-    clip: {label: Clip@1, figure: clip_top1}
+    clip: {label: Clip@1, metric: clip_top1}
     video: {label: Video@1}
-    video_top5: {label: Video@5, figure: video_top5}
+    video_top5: {label: Video@5, metric: video_top5}
   rows:
-    - {label: DeepVideo, printed: {clip: 41.9, video: 60.9, video_top5: 80.2}, quoted: DeepVideo (Karpathy et al. 2014)}
-    - {label: C3D, printed: {clip: 46.1, video: 61.1, video_top5: 85.2}, quoted: C3D (Tran et al. 2015)}
+    - {label: DeepVideo, reported: {clip: 41.9, video: 60.9, video_top5: 80.2}, quoted: DeepVideo (Karpathy et al. 2014)}
+    - {label: C3D, reported: {clip: 46.1, video: 61.1, video_top5: 85.2}, quoted: C3D (Tran et al. 2015)}
     - label: 2D Resnet-152
-      printed: {clip: 46.5, video: 64.6, video_top5: 86.4}
+      reported: {clip: 46.5, video: 64.6, video_top5: 86.4}
       quoted: "ResNet-152 (He et al. 2016), as in Qiu et al. 2017"
-    - {label: Conv pooling, printed: {video: 71.7, video_top5: 90.4}, quoted: Conv pooling (Ng et al. 2015)}
-    - {label: P3D, printed: {clip: 47.9, video: 66.4, video_top5: 87.4}, quoted: P3D (Qiu et al. 2017)}
-    - {label: R3D-RGB-8frame, printed: {clip: 53.8}, experiments: {clip: r3d_34_8f_sports1m}}
+    - {label: Conv pooling, reported: {video: 71.7, video_top5: 90.4}, quoted: Conv pooling (Ng et al. 2015)}
+    - {label: P3D, reported: {clip: 47.9, video: 66.4, video_top5: 87.4}, quoted: P3D (Qiu et al. 2017)}
+    - {label: R3D-RGB-8frame, reported: {clip: 53.8}, experiments: {clip: r3d_34_8f_sports1m}}
     - label: R(2+1)D-RGB-8frame
-      printed: {clip: 56.1, video: 72.0, video_top5: 91.2}
+      reported: {clip: 56.1, video: 72.0, video_top5: 91.2}
       experiment: r2plus1d_34_8f_rgb_sports1m
     - label: R(2+1)D-Flow-8frame
-      printed: {clip: 44.5, video: 65.5, video_top5: 87.2}
+      reported: {clip: 44.5, video: 65.5, video_top5: 87.2}
       experiment: r2plus1d_34_8f_flow_sports1m
     - label: R(2+1)D-Two-Stream-8frame
-      printed: {video: 72.2, video_top5: 91.4}
+      reported: {video: 72.2, video_top5: 91.4}
       experiments: {video: r2plus1d_34_8f_two_stream_sports1m, video_top5: r2plus1d_34_8f_two_stream_sports1m}
     - label: R(2+1)D-RGB-32frame
-      printed: {clip: 57.0, video: 73.0, video_top5: 91.5}
+      reported: {clip: 57.0, video: 73.0, video_top5: 91.5}
       experiment: r2plus1d_34_32f_rgb_sports1m
     - label: R(2+1)D-Flow-32frame
-      printed: {clip: 46.4, video: 68.4, video_top5: 88.7}
+      reported: {clip: 46.4, video: 68.4, video_top5: 88.7}
       experiment: r2plus1d_34_32f_flow_sports1m
     - label: R(2+1)D-Two-Stream-32frame
-      printed: {video: 73.3, video_top5: 91.9}
+      reported: {video: 73.3, video_top5: 91.9}
       experiments: {video: r2plus1d_34_32f_two_stream_sports1m, video_top5: r2plus1d_34_32f_two_stream_sports1m}
   compare:
     - [r2plus1d_34_8f_rgb_sports1m, r3d_34_8f_sports1m]
@@ -282,19 +282,19 @@ r2plus1d_table5:
   description: "Networks of 34 layers on Kinetics-400, from scratch and from Sports-1M"
   columns:
     top1: {label: top1}
-    top5: {label: top5, figure: video_top5}
+    top5: {label: top5, metric: video_top5}
   rows:
-    - {label: "I3D-RGB, none", printed: {top1: 67.5, top5: 87.2}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: "I3D-RGB, ImageNet", printed: {top1: 72.1, top5: 90.3}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: "I3D-Flow, ImageNet", printed: {top1: 65.3, top5: 86.2}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: "I3D-Two-Stream, ImageNet", printed: {top1: 75.7, top5: 92.0}, quoted: I3D (Carreira and Zisserman 2017)}
-    - {label: "R(2+1)D-RGB, none", printed: {top1: 72.0, top5: 90.0}, experiment: r2plus1d_34_rgb_k400}
-    - {label: "R(2+1)D-Flow, none", printed: {top1: 67.5, top5: 87.2}, experiment: r2plus1d_34_flow_k400}
-    - {label: "R(2+1)D-Two-Stream, none", printed: {top1: 73.9, top5: 90.9}, experiment: r2plus1d_34_two_stream_k400}
-    - {label: "R(2+1)D-RGB, Sports-1M", printed: {top1: 74.3, top5: 91.4}, experiment: r2plus1d_34_rgb_sports1m_k400}
-    - {label: "R(2+1)D-Flow, Sports-1M", printed: {top1: 68.5, top5: 88.1}, experiment: r2plus1d_34_flow_sports1m_k400}
+    - {label: "I3D-RGB, none", reported: {top1: 67.5, top5: 87.2}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: "I3D-RGB, ImageNet", reported: {top1: 72.1, top5: 90.3}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: "I3D-Flow, ImageNet", reported: {top1: 65.3, top5: 86.2}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: "I3D-Two-Stream, ImageNet", reported: {top1: 75.7, top5: 92.0}, quoted: I3D (Carreira and Zisserman 2017)}
+    - {label: "R(2+1)D-RGB, none", reported: {top1: 72.0, top5: 90.0}, experiment: r2plus1d_34_rgb_k400}
+    - {label: "R(2+1)D-Flow, none", reported: {top1: 67.5, top5: 87.2}, experiment: r2plus1d_34_flow_k400}
+    - {label: "R(2+1)D-Two-Stream, none", reported: {top1: 73.9, top5: 90.9}, experiment: r2plus1d_34_two_stream_k400}
+    - {label: "R(2+1)D-RGB, Sports-1M", reported: {top1: 74.3, top5: 91.4}, experiment: r2plus1d_34_rgb_sports1m_k400}
+    - {label: "R(2+1)D-Flow, Sports-1M", reported: {top1: 68.5, top5: 88.1}, experiment: r2plus1d_34_flow_sports1m_k400}
     - label: "R(2+1)D-Two-Stream, Sports-1M"
-      printed: {top1: 75.4, top5: 91.9}
+      reported: {top1: 75.4, top5: 91.9}
       experiment: r2plus1d_34_two_stream_sports1m_k400
   compare:
     - [r2plus1d_34_rgb_sports1m_k400, r2plus1d_34_rgb_k400]
@@ -314,44 +314,44 @@ r2plus1d_table6:
     ucf101: {label: UCF101}
     hmdb51: {label: HMDB51}
   rows:
-    - {label: "Two-Stream, ImageNet", printed: {ucf101: 88.0, hmdb51: 59.4}, quoted: Simonyan and Zisserman 2014}
-    - {label: "Action Transf., ImageNet", printed: {ucf101: 92.4, hmdb51: 62.0}, quoted: "Wang, Farhadi and Gupta 2016"}
-    - {label: "Conv Pooling, Sports-1M", printed: {ucf101: 88.6}, quoted: Ng et al. 2015}
-    - {label: "FSTCN, ImageNet", printed: {ucf101: 88.1, hmdb51: 59.1}, quoted: FSTCN (Sun et al. 2015)}
+    - {label: "Two-Stream, ImageNet", reported: {ucf101: 88.0, hmdb51: 59.4}, quoted: Simonyan and Zisserman 2014}
+    - {label: "Action Transf., ImageNet", reported: {ucf101: 92.4, hmdb51: 62.0}, quoted: "Wang, Farhadi and Gupta 2016"}
+    - {label: "Conv Pooling, Sports-1M", reported: {ucf101: 88.6}, quoted: Ng et al. 2015}
+    - {label: "FSTCN, ImageNet", reported: {ucf101: 88.1, hmdb51: 59.1}, quoted: FSTCN (Sun et al. 2015)}
     - label: "Two-Stream Fusion, ImageNet"
-      printed: {ucf101: 92.5, hmdb51: 65.4}
+      reported: {ucf101: 92.5, hmdb51: 65.4}
       quoted: "Feichtenhofer, Pinz and Zisserman 2016"
     - label: "Spatiotemp. ResNet, ImageNet"
-      printed: {ucf101: 93.4, hmdb51: 66.4}
+      reported: {ucf101: 93.4, hmdb51: 66.4}
       quoted: "Feichtenhofer, Pinz and Wildes 2016"
-    - {label: "Temp. Segm. Net, ImageNet", printed: {ucf101: 94.2, hmdb51: 69.4}, quoted: TSN (Wang et al. 2016)}
-    - {label: "P3D, ImageNet+Sports1M", printed: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
+    - {label: "Temp. Segm. Net, ImageNet", reported: {ucf101: 94.2, hmdb51: 69.4}, quoted: TSN (Wang et al. 2016)}
+    - {label: "P3D, ImageNet+Sports1M", reported: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
     - label: "I3D-RGB, ImageNet+Kinetics"
-      printed: {ucf101: 95.6, hmdb51: 74.8}
+      reported: {ucf101: 95.6, hmdb51: 74.8}
       quoted: I3D (Carreira and Zisserman 2017)
     - label: "I3D-Flow, ImageNet+Kinetics"
-      printed: {ucf101: 96.7, hmdb51: 77.1}
+      reported: {ucf101: 96.7, hmdb51: 77.1}
       quoted: I3D (Carreira and Zisserman 2017)
     - label: "I3D-Two-Stream, ImageNet+Kinetics"
-      printed: {ucf101: 98.0, hmdb51: 80.7}
+      reported: {ucf101: 98.0, hmdb51: 80.7}
       quoted: I3D (Carreira and Zisserman 2017)
     - label: "R(2+1)D-RGB, Sports1M"
-      printed: {ucf101: 93.6, hmdb51: 66.6}
+      reported: {ucf101: 93.6, hmdb51: 66.6}
       experiments: {ucf101: r2plus1d_34_rgb_sports1m_ucf101, hmdb51: r2plus1d_34_rgb_sports1m_hmdb51}
     - label: "R(2+1)D-Flow, Sports1M"
-      printed: {ucf101: 93.3, hmdb51: 70.1}
+      reported: {ucf101: 93.3, hmdb51: 70.1}
       experiments: {ucf101: r2plus1d_34_flow_sports1m_ucf101, hmdb51: r2plus1d_34_flow_sports1m_hmdb51}
     - label: "R(2+1)D-TwoStream, Sports1M"
-      printed: {ucf101: 95.0, hmdb51: 72.7}
+      reported: {ucf101: 95.0, hmdb51: 72.7}
       experiments: {ucf101: r2plus1d_34_two_stream_sports1m_ucf101, hmdb51: r2plus1d_34_two_stream_sports1m_hmdb51}
     - label: "R(2+1)D-RGB, Kinetics"
-      printed: {ucf101: 96.8, hmdb51: 74.5}
+      reported: {ucf101: 96.8, hmdb51: 74.5}
       experiments: {ucf101: r2plus1d_34_rgb_k400_ucf101, hmdb51: r2plus1d_34_rgb_k400_hmdb51}
     - label: "R(2+1)D-Flow, Kinetics"
-      printed: {ucf101: 95.5, hmdb51: 76.4}
+      reported: {ucf101: 95.5, hmdb51: 76.4}
       experiments: {ucf101: r2plus1d_34_flow_k400_ucf101, hmdb51: r2plus1d_34_flow_k400_hmdb51}
     - label: "R(2+1)D-TwoStream, Kinetics"
-      printed: {ucf101: 97.3, hmdb51: 78.7}
+      reported: {ucf101: 97.3, hmdb51: 78.7}
       experiments: {ucf101: r2plus1d_34_two_stream_k400_ucf101, hmdb51: r2plus1d_34_two_stream_k400_hmdb51}
   compare:
     - [r2plus1d_34_rgb_k400_ucf101, r2plus1d_34_rgb_sports1m_ucf101]

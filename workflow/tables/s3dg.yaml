@@ -14,11 +14,11 @@ s3dg_table1:
     something_reversed: {label: "Something-something, reversed", protocol: all_frames_64_reversed}
   rows:
     - label: I3D
-      printed: {kinetics_forward: 71.1, kinetics_reversed: 71.1, something_forward: 45.8, something_reversed: 15.2}
+      reported: {kinetics_forward: 71.1, kinetics_reversed: 71.1, something_forward: 45.8, something_reversed: 15.2}
       experiment: i3d_rgb_k400
       experiments: {something_forward: i3d_something, something_reversed: i3d_something}
     - label: I2D
-      printed: {kinetics_forward: 67.0, kinetics_reversed: 67.2, something_forward: 34.4, something_reversed: 35.2}
+      reported: {kinetics_forward: 67.0, kinetics_reversed: 67.2, something_forward: 34.4, something_reversed: 35.2}
       experiment: i2d_k400
       experiments: {something_forward: i2d_something, something_reversed: i2d_something}
   compare:
@@ -35,13 +35,13 @@ s3dg_table2:
   description: Separable convolutions and gating on Kinetics-400
   columns:
     top1: {label: Top-1 (%)}
-    top5: {label: Top-5 (%), figure: video_top5}
-    parameters: {label: Params (M), figure: parameters_m}
-    flops: {label: FLOPS (G), figure: gmacs}
+    top5: {label: Top-5 (%), metric: video_top5}
+    parameters: {label: Params (M), metric: parameters_m}
+    flops: {label: FLOPS (G), metric: gmacs}
   rows:
-    - {label: I3D, printed: {top1: 71.1, top5: 89.3, parameters: 12.06, flops: 107.89}, experiment: i3d_rgb_k400}
-    - {label: S3D, printed: {top1: 72.2, top5: 90.6, parameters: 8.77, flops: 66.38}, experiment: s3d_k400}
-    - {label: S3D-G, printed: {top1: 74.7, top5: 93.4, parameters: 11.56, flops: 71.38}, experiment: s3dg_k400}
+    - {label: I3D, reported: {top1: 71.1, top5: 89.3, parameters: 12.06, flops: 107.89}, experiment: i3d_rgb_k400}
+    - {label: S3D, reported: {top1: 72.2, top5: 90.6, parameters: 8.77, flops: 66.38}, experiment: s3d_k400}
+    - {label: S3D-G, reported: {top1: 74.7, top5: 93.4, parameters: 11.56, flops: 71.38}, experiment: s3dg_k400}
   compare:
     - [s3d_k400, i3d_rgb_k400]
     - [s3dg_k400, s3d_k400]
@@ -56,24 +56,24 @@ s3dg_table3:
   description: Separable convolutions and gating on Something-something (version 1)
   columns:
     val_top1: {label: Val Top-1 (%)}
-    val_top5: {label: Val Top-5 (%), figure: video_top5}
-    test_top1: {label: Test Top-1 (%), figure: test_top1}
+    val_top5: {label: Val Top-5 (%), metric: video_top5}
+    test_top1: {label: Test Top-1 (%), metric: test_top1}
   rows:
-    - {label: "Pre-3D CNN + Avg, VGG-16", printed: {test_top1: 11.5}, quoted: Goyal et al. 2017}
+    - {label: "Pre-3D CNN + Avg, VGG-16", reported: {test_top1: 11.5}, quoted: Goyal et al. 2017}
     - label: "Multi-scale TRN, Inception"
-      printed: {val_top1: 34.4, val_top5: 63.2, test_top1: 33.6}
+      reported: {val_top1: 34.4, val_top5: 63.2, test_top1: 33.6}
       quoted: TRN (Zhou et al. 2017)
     - label: "I2D, Inception"
-      printed: {val_top1: 34.4, val_top5: 69.0}
+      reported: {val_top1: 34.4, val_top5: 69.0}
       experiments: {val_top1: i2d_something, val_top5: i2d_something}
     - label: "I3D, Inception"
-      printed: {val_top1: 45.8, val_top5: 76.5}
+      reported: {val_top1: 45.8, val_top5: 76.5}
       experiments: {val_top1: i3d_something, val_top5: i3d_something}
     - label: "S3D, Inception"
-      printed: {val_top1: 47.3, val_top5: 78.1}
+      reported: {val_top1: 47.3, val_top5: 78.1}
       experiments: {val_top1: s3d_something, val_top5: s3d_something}
     - label: "S3D-G, Inception"
-      printed: {val_top1: 48.2, val_top5: 78.7, test_top1: 42.0}
+      reported: {val_top1: 48.2, val_top5: 78.7, test_top1: 42.0}
       experiment: s3dg_something
   compare:
     - [i3d_something, i2d_something]
@@ -90,25 +90,25 @@ s3dg_table4:
   description: "Optical flow, and both streams, on Kinetics-400"
   columns:
     top1: {label: Top-1 (%)}
-    top5: {label: Top-5 (%), figure: video_top5}
+    top5: {label: Top-5 (%), metric: video_top5}
   rows:
     - label: "NL I3D, RGB, ResNet-101"
-      printed: {top1: 77.7, top5: 93.3}
+      reported: {top1: 77.7, top5: 93.3}
       quoted: Non-local networks (Wang et al. 2018)
     - label: "SAN, RGB+Flow+Audio, Inception-ResNet-v2"
-      printed: {top1: 77.7, top5: 93.2}
+      reported: {top1: 77.7, top5: 93.2}
       quoted: SAN (Bian et al. 2017)
-    - {label: "TSN, RGB+Flow, Inception", printed: {top1: 73.9, top5: 91.1}, quoted: TSN (Wang et al. 2016)}
-    - {label: "ARTNet, RGB+Flow, ResNet-18", printed: {top1: 72.4, top5: 90.4}, quoted: ARTNet (Wang et al. 2018)}
+    - {label: "TSN, RGB+Flow, Inception", reported: {top1: 73.9, top5: 91.1}, quoted: TSN (Wang et al. 2016)}
+    - {label: "ARTNet, RGB+Flow, ResNet-18", reported: {top1: 72.4, top5: 90.4}, quoted: ARTNet (Wang et al. 2018)}
     - label: "R(2+1)D, RGB+Flow, ResNet-34, Sports-1M"
-      printed: {top1: 75.4, top5: 91.9}
+      reported: {top1: 75.4, top5: 91.9}
       quoted: R(2+1)D (Tran et al. 2018)
-    - {label: "I3D, Flow", printed: {top1: 63.9, top5: 85.0}, experiment: i3d_flow_k400}
-    - {label: "I3D, RGB", printed: {top1: 71.1, top5: 89.3}, experiment: i3d_rgb_k400}
-    - {label: "I3D, RGB+Flow", printed: {top1: 74.1, top5: 91.6}, experiment: i3d_two_stream_k400}
-    - {label: "S3D-G, Flow", printed: {top1: 68.0, top5: 87.6}, experiment: s3dg_flow_k400}
-    - {label: "S3D-G, RGB", printed: {top1: 74.7, top5: 93.4}, experiment: s3dg_k400}
-    - {label: "S3D-G, RGB+Flow", printed: {top1: 77.2, top5: 93.0}, experiment: s3dg_two_stream_k400}
+    - {label: "I3D, Flow", reported: {top1: 63.9, top5: 85.0}, experiment: i3d_flow_k400}
+    - {label: "I3D, RGB", reported: {top1: 71.1, top5: 89.3}, experiment: i3d_rgb_k400}
+    - {label: "I3D, RGB+Flow", reported: {top1: 74.1, top5: 91.6}, experiment: i3d_two_stream_k400}
+    - {label: "S3D-G, Flow", reported: {top1: 68.0, top5: 87.6}, experiment: s3dg_flow_k400}
+    - {label: "S3D-G, RGB", reported: {top1: 74.7, top5: 93.4}, experiment: s3dg_k400}
+    - {label: "S3D-G, RGB+Flow", reported: {top1: 77.2, top5: 93.0}, experiment: s3dg_two_stream_k400}
   compare:
     - [s3dg_flow_k400, i3d_flow_k400]
     - [s3dg_k400, i3d_rgb_k400]
@@ -129,17 +129,17 @@ s3dg_table5:
     ucf101: {label: UCF-101}
     hmdb51: {label: HMDB-51}
   rows:
-    - {label: "P3D, Sports-1M", printed: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
-    - {label: "C3D, Sports-1M", printed: {ucf101: 82.3, hmdb51: 51.6}, quoted: C3D (Tran et al. 2015)}
-    - {label: "Res3D, Sports-1M", printed: {ucf101: 85.8, hmdb51: 54.9}, quoted: Res3D (Tran et al. 2017)}
-    - {label: "ARTNet w/ TSN, Kinetics", printed: {ucf101: 94.3, hmdb51: 70.9}, quoted: ARTNet (Wang et al. 2018)}
+    - {label: "P3D, Sports-1M", reported: {ucf101: 88.6}, quoted: P3D (Qiu et al. 2017)}
+    - {label: "C3D, Sports-1M", reported: {ucf101: 82.3, hmdb51: 51.6}, quoted: C3D (Tran et al. 2015)}
+    - {label: "Res3D, Sports-1M", reported: {ucf101: 85.8, hmdb51: 54.9}, quoted: Res3D (Tran et al. 2017)}
+    - {label: "ARTNet w/ TSN, Kinetics", reported: {ucf101: 94.3, hmdb51: 70.9}, quoted: ARTNet (Wang et al. 2018)}
     - label: "I3D, ImNet+Kinetics"
-      printed: {ucf101: 95.6, hmdb51: 74.8}
+      reported: {ucf101: 95.6, hmdb51: 74.8}
       experiments: {ucf101: i3d_ucf101, hmdb51: i3d_hmdb51}
       differs: the paper quotes another paper's I3D (Carreira and Zisserman 2017)
-    - {label: "R(2+1)D, Kinetics", printed: {ucf101: 96.8, hmdb51: 74.5}, quoted: R(2+1)D (Tran et al. 2018)}
+    - {label: "R(2+1)D, Kinetics", reported: {ucf101: 96.8, hmdb51: 74.5}, quoted: R(2+1)D (Tran et al. 2018)}
     - label: "S3D-G, ImNet+Kinetics"
-      printed: {ucf101: 96.8, hmdb51: 75.9}
+      reported: {ucf101: 96.8, hmdb51: 75.9}
       experiments: {ucf101: s3dg_ucf101, hmdb51: s3dg_hmdb51}
   compare:
     - [s3dg_ucf101, i3d_ucf101]
@@ -150,18 +150,18 @@ s3dg_table6:
   number: Table 6
   description: "Action detection on JHMDB (three splits) and UCF101-24 (split 1), RGB and flow"
   columns:
-    jhmdb: {label: JHMDB, figure: frame_map}
-    ucf101_24: {label: UCF-101, figure: frame_map}
+    jhmdb: {label: JHMDB, metric: frame_map}
+    ucf101_24: {label: UCF-101, metric: frame_map}
   rows:
-    - {label: Gkioxari and Malik, printed: {jhmdb: 36.2}, quoted: Gkioxari and Malik 2015}
-    - {label: Weinzaepfel et al., printed: {jhmdb: 45.8, ucf101_24: 35.8}, quoted: Weinzaepfel et al. 2015}
-    - {label: Peng and Schmid, printed: {jhmdb: 58.5, ucf101_24: 65.7}, quoted: Peng and Schmid 2016}
-    - {label: Kalogeiton et al., printed: {jhmdb: 65.7, ucf101_24: 69.5}, quoted: Kalogeiton et al. 2017}
+    - {label: Gkioxari and Malik, reported: {jhmdb: 36.2}, quoted: Gkioxari and Malik 2015}
+    - {label: Weinzaepfel et al., reported: {jhmdb: 45.8, ucf101_24: 35.8}, quoted: Weinzaepfel et al. 2015}
+    - {label: Peng and Schmid, reported: {jhmdb: 58.5, ucf101_24: 65.7}, quoted: Peng and Schmid 2016}
+    - {label: Kalogeiton et al., reported: {jhmdb: 65.7, ucf101_24: 69.5}, quoted: Kalogeiton et al. 2017}
     - label: Faster RCNN + I3D
-      printed: {jhmdb: 73.2, ucf101_24: 76.3}
+      reported: {jhmdb: 73.2, ucf101_24: 76.3}
       experiments: {jhmdb: i3d_own_boxes_jhmdb, ucf101_24: i3d_own_boxes_ucf101_24}
     - label: Faster RCNN + S3D-G
-      printed: {jhmdb: 75.2, ucf101_24: 78.8}
+      reported: {jhmdb: 75.2, ucf101_24: 78.8}
       experiments: {jhmdb: s3dg_own_boxes_jhmdb, ucf101_24: s3dg_own_boxes_ucf101_24}
   compare:
     - [s3dg_own_boxes_jhmdb, i3d_own_boxes_jhmdb]
@@ -177,24 +177,24 @@ s3dg_figure4:
   number: Figure 4
   description: "Which layers need to be 3D: accuracy against multiply-adds"
   columns:
-    gmacs: {label: FLOPS (G), figure: gmacs}
+    gmacs: {label: FLOPS (G), metric: gmacs}
     mini: {label: Mini-Kinetics-200}
     something: {label: Something-something}
   rows:
     - label: I3D
-      printed: {gmacs: 107.9, mini: 78.4, something: 45.8}
+      reported: {gmacs: 107.9, mini: 78.4, something: 45.8}
       experiment: i3d_mini
       experiments: {something: i3d_something}
-    - {label: I2D, printed: {something: 34.4}, experiments: {gmacs: i2d_mini, mini: i2d_mini, something: i2d_something}}
+    - {label: I2D, reported: {something: 34.4}, experiments: {gmacs: i2d_mini, mini: i2d_mini, something: i2d_something}}
     - label: S3D
-      printed: {gmacs: 66.38, mini: 78.9, something: 47.3}
+      reported: {gmacs: 66.38, mini: 78.9, something: 47.3}
       experiment: s3d_mini
       experiments: {something: s3d_something}
     - label: "S3D, temporal convolutions in two branches"
-      printed: {mini: 78.4}
+      reported: {mini: 78.4}
       experiments: {gmacs: s3d_two_branches_mini, mini: s3d_two_branches_mini}
     - label: "Fast-S3D (top-heavy S3D, K = 9)"
-      printed: {gmacs: 43.47, mini: 78.0}
+      reported: {gmacs: 43.47, mini: 78.0}
       experiment: fast_s3d_mini
       experiments: {something: fast_s3d_something}
     - {label: "Top-heavy I3D, K = 1", experiment: top_heavy_i3d_k1_mini, experiments: {something: top_heavy_i3d_k1_something}}

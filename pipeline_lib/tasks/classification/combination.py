@@ -11,21 +11,21 @@ from pathlib import Path
 import numpy as np
 
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.configuration.experiments import Averaged
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.classification.metrics import log_softmax, mean_probabilities
 from pipeline_lib.tasks.classification.scores import (
     Clips,
     ScoreFile,
     Scores,
-    of_common_videos,
+    on_common_videos,
     pieces,
     same_clips,
     write_scores,
 )
+from pipeline_lib.utils.errors import UserError
 
 
-def _mean_of_logs(logs: Sequence[np.ndarray], average: Averaged) -> np.ndarray:
+def _average_logs(logs: Sequence[np.ndarray], average: Averaged) -> np.ndarray:
     """Average log-probabilities as logits (equal up to a constant) or with a stable log-mean-exp."""
     stacked = np.stack(logs)
     if average == "logits":
@@ -60,7 +60,7 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     """
     members: dict[str, Scores] = {name: ScoreFile(path) for name, path in files.items()}
     _check_members(members)
-    members = dict(zip(members, of_common_videos(list(members.values()), list(members)), strict=True))
+    members = dict(zip(members, on_common_videos(list(members.values()), list(members)), strict=True))
     first, *others = members.values()
     # Reorder each member's columns to match the first member's classes.
     orders = [[scores.classes.index(label) for label in first.classes] for scores in members.values()]
@@ -68,7 +68,7 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     def of_clips() -> Iterator[Clips]:
         for chunks in zip(*(pieces(scores) for scores in members.values()), strict=True):
             log_probs = [log_softmax(chunk.logits)[:, order] for chunk, order in zip(chunks, orders, strict=True)]
-            yield chunks[0]._replace(logits=_mean_of_logs(log_probs, average))
+            yield chunks[0]._replace(logits=_average_logs(log_probs, average))
 
     def of_videos() -> Iterator[Clips]:
         tiny = np.finfo(np.float64).tiny
@@ -77,7 +77,7 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
             log_probs = [
                 log_softmax(np.log(np.maximum(row, tiny)))[None, order] for row, order in zip(rows, orders, strict=True)
             ]
-            yield Clips(np.zeros(1, np.int32), np.full(1, -1), np.zeros(1, np.int8), _mean_of_logs(log_probs, average))
+            yield Clips(np.zeros(1, np.int32), np.full(1, -1), np.zeros(1, np.int8), _average_logs(log_probs, average))
 
     if all(same_clips(first, other) for other in others):
         write_scores(output, first.videos, first.classes, first.counts, of_clips(), record)

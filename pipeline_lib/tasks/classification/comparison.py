@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax
-from pipeline_lib.tasks.classification.scores import Scores, of_common_videos, pieces, same_clips
+from pipeline_lib.tasks.classification.scores import Scores, on_common_videos, pieces, same_clips
 from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.utils.errors import UserError
 
 
 def paired_difference(
@@ -35,7 +35,7 @@ def paired_difference(
     """
     if not first or not second or (paired and len(first) != len(second)):
         raise ValueError(f"{len(first)} runs beside {len(second)}")
-    runs = of_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
+    runs = on_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
     correct = np.stack([Evaluation(run).correct.astype(float) for run in runs])
     resampled = ResampledGroups.of([video.id for video in runs[0].videos], groups)
     return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
@@ -65,7 +65,7 @@ def per_class_differences(
 
     Arguments and errors are as in ``paired_difference``.
     """
-    runs = of_common_videos([*first, *second], ["the first"] * len(first) + ["the second"] * len(second))
+    runs = on_common_videos([*first, *second], ["the first"] * len(first) + ["the second"] * len(second))
     # Compare class names, because the two models may index classes differently.
     predicted = np.stack([np.array(run.classes, dtype=object)[Evaluation(run).predictions] for run in runs])
     labels = [set(video.labels) for video in runs[0].videos]
@@ -112,7 +112,7 @@ def student_teacher_distance(student: Scores, teacher: Scores) -> Distance:
     Raises:
         UserError: the manifests, clips or classes differ, or there is no video in common.
     """
-    student, teacher = of_common_videos([student, teacher], ("the student", "the teacher"))
+    student, teacher = on_common_videos([student, teacher], ("the student", "the teacher"))
     if student.classes != teacher.classes:
         raise UserError("the student and the teacher have different classes.")
     if not same_clips(student, teacher):

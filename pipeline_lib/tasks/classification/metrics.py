@@ -13,16 +13,16 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.scores import (
-    CLIPS_AT_A_TIME,
+    CLIPS_PER_CHUNK,
     ScoreFile,
     Scores,
     label_indices,
     pieces,
-    video_pieces,
+    video_chunks,
 )
-from pipeline_lib.tasks.files import judged_manifest
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.utils.errors import UserError
 
 # 15 equal-width bins, as in Guo et al., On Calibration of Modern Neural Networks, ICML 2017, section 5.
 NUM_CALIBRATION_BINS = 15
@@ -55,8 +55,8 @@ def hits(probabilities: np.ndarray, labels: Sequence[Sequence[int]], k: int) -> 
     indices = np.array([label for row in labels for label in row], dtype=np.int64)
     columns = np.arange(probabilities.shape[1])
     is_hit = np.zeros(len(labels), dtype=bool)
-    for first in range(0, len(rows), CLIPS_AT_A_TIME):
-        row, label = rows[first : first + CLIPS_AT_A_TIME], indices[first : first + CLIPS_AT_A_TIME]
+    for first in range(0, len(rows), CLIPS_PER_CHUNK):
+        row, label = rows[first : first + CLIPS_PER_CHUNK], indices[first : first + CLIPS_PER_CHUNK]
         scores = probabilities[row]
         label_score = scores[np.arange(len(row)), label][:, None]
         ahead = (scores > label_score) | ((scores == label_score) & (columns < label[:, None]))
@@ -113,7 +113,7 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
     Raises:
         UserError: a logit is not finite.
     """
-    for rows, clips in video_pieces(scores):
+    for rows, clips in video_chunks(scores):
         nonfinite = clips.video[~np.isfinite(clips.logits).all(axis=1)]
         if len(nonfinite):
             raise UserError(
@@ -137,7 +137,7 @@ def figures(predictions: Path) -> dict[str, Any]:
     is_labeled = any(video.labels for video in scores.videos) or not scores.videos
     evaluation = Evaluation(scores) if is_labeled else None
     return {
-        "manifest": judged_manifest(scores.record),
+        "manifest": manifest_hash(scores.record),
         "num_videos": len(scores.videos),
         "num_clips": int(scores.counts.sum()),
         "num_classes": len(scores.classes),
@@ -153,7 +153,7 @@ class Evaluation:
     Attributes:
         predictions: int64 (num_videos,), top-1 class. Ties go to the lowest index.
         correct: bool (num_videos,), whether the top-1 class is one of the video's labels.
-        among_five: bool (num_videos,), whether a label is in the top 5.
+        top5_hits: bool (num_videos,), whether a label is in the top 5.
         confidence: float64 (num_videos,), probability of the top-1 class.
         losses: float64 (num_videos,), negative log-likelihood of the most probable label, in nats.
 
@@ -170,13 +170,13 @@ class Evaluation:
             raise UserError(f"{len(unlabeled)} evaluated videos have no label, the first of them {unlabeled[0]}.")
         num_videos = len(scores.videos)
         self.predictions = np.zeros(num_videos, dtype=np.int64)
-        self.correct, self.among_five = np.zeros((2, num_videos), dtype=bool)
+        self.correct, self.top5_hits = np.zeros((2, num_videos), dtype=bool)
         self.confidence, self.losses = np.zeros((2, num_videos))
         tiny = np.finfo(np.float64).tiny
         for rows, probabilities in mean_probabilities(scores):
             targets = self.labels[rows]
             self.predictions[rows] = probabilities.argmax(axis=1)
-            self.correct[rows], self.among_five[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
+            self.correct[rows], self.top5_hits[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
             self.confidence[rows] = np.minimum(probabilities.max(axis=1), 1.0)
             best = [max(row[labels].max(), tiny) for row, labels in zip(probabilities, targets, strict=True)]
             self.losses[rows] = -np.log(best)
@@ -199,7 +199,7 @@ class Evaluation:
     @property
     def video_top5(self) -> float:
         """Video@5: top-5 accuracy after averaging over clips."""
-        return float(self.among_five.mean())
+        return float(self.top5_hits.mean())
 
     @cached_property
     def per_class(self) -> list[ClassAccuracy]:

@@ -4,7 +4,7 @@ from collections.abc import Iterable
 from heapq import nsmallest
 
 from pipeline_lib.tasks.classification.metrics import mean_probabilities
-from pipeline_lib.tasks.classification.scores import Scores, SomeVideos, label_indices
+from pipeline_lib.tasks.classification.scores import Scores, ScoreSubset, label_indices
 from pipeline_lib.tasks.results import Mistake, Mistakes
 
 
@@ -26,7 +26,7 @@ def confident_mistakes(scores: Scores, count: int) -> Mistakes:
                 truth=", ".join(scores.videos[rows.start + row].labels),
                 prediction=scores.classes[predictions[row]],
                 confidence=float(probabilities[row].max()),
-                of_truth=float(probabilities[row, labels[rows.start + row]].max()),
+                label_prob=float(probabilities[row, labels[rows.start + row]].max()),
             )
             for row in wrong
         ]
@@ -41,7 +41,7 @@ def recognized(scores: Scores, ids: Iterable[str]) -> set[str]:
     for id in ids:
         if id in evaluated:
             # Read one video at a time: a joint read would load every video in between.
-            video_scores = SomeVideos(scores, [id])
+            video_scores = ScoreSubset(scores, [id])
             ((_, probabilities),) = mean_probabilities(video_scores)
             if int(probabilities[0].argmax()) in label_indices(video_scores)[0]:
                 correct.add(id)

@@ -8,7 +8,7 @@ import numpy as np
 
 from pipeline_lib.tasks.classification.metrics import mean_probabilities
 from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, Scores
-from pipeline_lib.tasks.files import Wanted
+from pipeline_lib.tasks.files import ExportOptions
 
 
 def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tuple[str, float]]]]:
@@ -19,7 +19,7 @@ def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tup
             yield video, [(scores.classes[label], float(row[label])) for label in order]
 
 
-def write_csv(predictions: Path, path: Path, wanted: Wanted) -> int:
+def write_csv(predictions: Path, path: Path, wanted: ExportOptions) -> int:
     """Write ``id,rank,class,probability`` with ``top`` rows per video. Ranks start at 1."""
     scores = ScoreFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as file:
@@ -30,7 +30,7 @@ def write_csv(predictions: Path, path: Path, wanted: Wanted) -> int:
     return len(scores.videos)
 
 
-def write_something(predictions: Path, path: Path, _: Wanted) -> int:
+def write_ssv1(predictions: Path, path: Path, _: ExportOptions) -> int:
     """Write ``id;class`` per video, the annotation and submission format of Something-Something v1.
 
     The test server is offline, so the format follows ``…-v1-validation.csv``.
@@ -43,5 +43,5 @@ def write_something(predictions: Path, path: Path, _: Wanted) -> int:
     return len(scores.videos)
 
 
-FORMS = {"csv": write_csv, "something": write_something}
+EXPORT_FORMATS = {"csv": write_csv, "something": write_ssv1}
 """Exporters by format name. Each returns the number of videos written."""

@@ -8,21 +8,21 @@ from typing import Any
 import numpy as np
 from markupsafe import Markup
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.tasks.classification.comparison import (
     ClassDifference,
     paired_difference,
     per_class_differences,
     student_teacher_distance,
 )
-from pipeline_lib.tasks.classification.drawings import DRAWINGS, accuracies
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recognized
+from pipeline_lib.tasks.classification.plots import PLOTS, accuracies
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.results import Column, Mistakes, PredictionComparison, Result, Section, signed
-from pipeline_lib.templates import templates
-from pipeline_lib.text_table import text_table
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.templates import templates
+from pipeline_lib.utils.text import text_table
 
 DATA_FILES = ("classes.html.j2", "confusion.html.j2")
 """Report templates next to this module, included in the code fingerprint."""
@@ -37,12 +37,12 @@ class ClassificationPresentation:
 
     columns = (
         Column("video_top1", "Video@1", ("video_top1_interval_low", "video_top1_interval_high")),
-        Column("video_top5", "Video@5", best_of=5),
+        Column("video_top5", "Video@5", top_k=5),
         Column("clip_top1", "Clip@1"),
         Column("mean_class_accuracy", "Mean class"),
-        Column("calibration_error", "Calib. error", printed=False),
+        Column("calibration_error", "Calib. error", reported=False),
     )
-    drawings = DRAWINGS
+    plots = PLOTS
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
@@ -57,8 +57,8 @@ class ClassificationPresentation:
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
         """Format the metrics of one evaluation as a log line."""
-        printed = [column for column in self.columns if column.printed and column.says_something(metrics)]
-        available = [column for column in printed if column.name in metrics["metrics"]]
+        reported = [column for column in self.columns if column.reported and column.is_informative(metrics)]
+        available = [column for column in reported if column.name in metrics["metrics"]]
         if not available:
             return f"{metrics['num_videos']} videos, {metrics['num_clips']} clips, without labels to judge them by"
         summary = ", ".join(f"{column.label} {100 * metrics['metrics'][column.name]:.2f} %" for column in available)

@@ -23,11 +23,11 @@ from pipeline_lib.artifacts.digest import canonical_json, digest
 from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
 from pipeline_lib.artifacts.journal import Part
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
-from pipeline_lib.errors import UserError
-from pipeline_lib.tasks.files import judged_manifest
+from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.utils.errors import UserError
 
-CLIPS_AT_A_TIME = 1 << 14
+CLIPS_PER_CHUNK = 1 << 14
 CLIPS_PER_CHECKSUM = 1 << 8
 _MAKER = "the rules evaluate_run and ensemble make it"
 _COLUMNS = (("start", "<i8"), ("crop", "i1"), ("logits", "<f4"))
@@ -79,18 +79,18 @@ class Scores(Protocol):
 
 
 def pieces(scores: Scores) -> Iterator[Clips]:
-    """Yield all clips in chunks of ``CLIPS_AT_A_TIME``."""
+    """Yield all clips in chunks of ``CLIPS_PER_CHUNK``."""
     num_clips = int(scores.counts.sum())
-    for first in range(0, num_clips, CLIPS_AT_A_TIME):
-        yield scores.read(first, min(first + CLIPS_AT_A_TIME, num_clips))
+    for first in range(0, num_clips, CLIPS_PER_CHUNK):
+        yield scores.read(first, min(first + CLIPS_PER_CHUNK, num_clips))
 
 
-def video_pieces(scores: Scores) -> Iterator[tuple[slice, Clips]]:
+def video_chunks(scores: Scores) -> Iterator[tuple[slice, Clips]]:
     """Yield (video rows, clips) in chunks that never split a video."""
     ends = np.cumsum(scores.counts)
     first = clip = 0
     while first < len(ends):
-        last = max(first + 1, int(np.searchsorted(ends, clip + CLIPS_AT_A_TIME, side="right")))
+        last = max(first + 1, int(np.searchsorted(ends, clip + CLIPS_PER_CHUNK, side="right")))
         yield slice(first, last), scores.read(clip, int(ends[last - 1]))
         first, clip = last, int(ends[last - 1])
 
@@ -151,12 +151,12 @@ class ScoreFile:
 
     Raises:
         UserError: the file is missing.
-        DamageError: the file is corrupt or not a score file.
+        CorruptFileError: the file is corrupt or not a score file.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        with damage_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
+        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
             table = file["videos"]
             self.classes = tuple(read_json_set(file, "classes"))
             self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
@@ -173,26 +173,26 @@ class ScoreFile:
         if np.any(np.diff(rows) < 0) or self.record.get("tables") != _tables_digest(
             self.videos, self.classes, self.counts.tolist(), self._checksums
         ):
-            raise DamageError(path, "its tables do not agree with their digest")
+            raise CorruptFileError(path, "its tables do not agree with their digest")
 
     def read(self, first: int, last: int) -> Clips:
-        """Read clips ``[first, last)``. Raise ``DamageError`` on a checksum mismatch."""
+        """Read clips ``[first, last)``. Raise ``CorruptFileError`` on a checksum mismatch."""
         begin = first - first % CLIPS_PER_CHECKSUM
         end = min(-(-last // CLIPS_PER_CHECKSUM) * CLIPS_PER_CHECKSUM, int(self.counts.sum()))
-        with damage_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
             clips = file["clips"]
             video, starts, crops, logits = (clips[name][begin:end] for name in ("video", "start", "crop", "logits"))
         for position in range(begin, end, CLIPS_PER_CHECKSUM):
             rows = slice(position - begin, position - begin + CLIPS_PER_CHECKSUM)
             actual = _clips_checksum(starts[rows], crops[rows], logits[rows])
             if actual != self._checksums[position // CLIPS_PER_CHECKSUM]:
-                raise DamageError(self.path, f"the clips from {position} on do not agree with their checksum")
+                raise CorruptFileError(self.path, f"the clips from {position} on do not agree with their checksum")
         span = slice(first - begin, last - begin)
         return Clips(video[span], starts[span], crops[span], logits[span])
 
 
 def check(path: Path) -> None:
-    """Verify all checksums of a score file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
+    """Verify all checksums of a score file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
     for _ in pieces(ScoreFile(path)):
         pass
 
@@ -210,7 +210,7 @@ def _tables_digest(
     return digest([rows, list(classes), counts, checksums])
 
 
-class SomeVideos:
+class ScoreSubset:
     """A lazy view of ``scores`` restricted to the videos in ``ids``."""
 
     def __init__(self, scores: Scores, ids: Collection[str]) -> None:
@@ -240,7 +240,7 @@ class SomeVideos:
         return clips._replace(video=video_rows[span])
 
 
-def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Scores]:
+def on_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Scores]:
     """Restrict all scores to their common videos, since a stage may reject a video for only some runs.
 
     ``names`` label the scores in error messages.
@@ -248,7 +248,7 @@ def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Sco
     Raises:
         UserError: the scores have different manifests or no video in common.
     """
-    first, *others = (judged_manifest(run.record) for run in scores)
+    first, *others = (manifest_hash(run.record) for run in scores)
     for name, manifest in zip(names[1:], others, strict=True):
         if manifest != first:
             raise UserError(
@@ -259,7 +259,7 @@ def of_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Sco
     common = set.intersection(*({video.id for video in run.videos} for run in scores))
     if not common:
         raise UserError(f"{' and '.join(dict.fromkeys(names))} have no video in common.")
-    return [run if len(run.videos) == len(common) else SomeVideos(run, common) for run in scores]
+    return [run if len(run.videos) == len(common) else ScoreSubset(run, common) for run in scores]
 
 
 def _noted(clips: Iterable[Clips], content: ContentDigest) -> Iterator[Clips]:
@@ -270,7 +270,7 @@ def _noted(clips: Iterable[Clips], content: ContentDigest) -> Iterator[Clips]:
         yield chunk
 
 
-def _regular(clips: Iterable[Clips]) -> Iterator[Clips]:
+def _rechunk(clips: Iterable[Clips]) -> Iterator[Clips]:
     """Rechunk the clips to ``CLIPS_PER_CHECKSUM``. The last chunk may be shorter."""
     pending: list[Clips] = []
     count = 0
@@ -338,7 +338,7 @@ def write_scores(
             crops = group.create_dataset("crop", (num_clips,), np.int8)
             logits = group.create_dataset("logits", (num_clips, len(classes)), np.float32)
             position, checksums = 0, []
-            for chunk in _regular(_noted(clips, content)):
+            for chunk in _rechunk(_noted(clips, content)):
                 rows = slice(position, position + len(chunk.starts))
                 starts[rows], crops[rows], logits[rows] = chunk.starts, chunk.crops, chunk.logits
                 checksums.append(_clips_checksum(chunk.starts, chunk.crops, chunk.logits))
@@ -358,7 +358,7 @@ def write_scores(
             write_json_sets(file, {"classes": list(classes), "provenance": provenance})
 
 
-class ScoresPart(Part):
+class PartialScores(Part):
     """A partially written score file. See ``Part``; ``classes`` are in logit order."""
 
     def __init__(self, final: Path, origin: str, classes: Sequence[str]) -> None:

@@ -10,18 +10,18 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.clips.batches import seen_clip
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.protocol_clips import ProtocolClips
-from pipeline_lib.errors import UserError
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import (
     Clips,
     LabeledVideo,
     MemoryScores,
-    ScoresPart,
+    PartialScores,
 )
 from pipeline_lib.tasks.outputs import Forward, VideoOutputs
+from pipeline_lib.utils.errors import UserError
 
 
 def _columns(found: VideoOutputs) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
@@ -36,8 +36,8 @@ def _labeled(index: ClipIndex, row: int, subset: str) -> LabeledVideo:
     return LabeledVideo(index.ids[row], subset, tuple(index.classes[label] for label in index.labels[row]))
 
 
-class ClassificationPart(ScoresPart):
-    """``PredictionPart`` for score files."""
+class PartialClassification(PartialScores):
+    """``PartialPredictions`` for score files."""
 
     def append(self, id: str, found: VideoOutputs) -> None:
         """Store the logits of one video's clips."""
@@ -61,7 +61,7 @@ class Classification:
         """Return a function that computes float32 logits (B, num_classes) on the CPU."""
 
         def logits(batch: dict[str, torch.Tensor]) -> torch.Tensor:
-            output: torch.Tensor = network(seen_clip(batch, seen))
+            output: torch.Tensor = network(input_clip(batch, seen))
             return output.float().cpu()
 
         return logits
@@ -75,9 +75,9 @@ class Classification:
                 "such), which it does not know. The manifest has changed since then: train it again."
             )
 
-    def open_part(self, final: Path, origin: str, classes: Sequence[str]) -> ClassificationPart:
+    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialClassification:
         """Open or resume a partial score file."""
-        return ClassificationPart(final, origin, classes)
+        return PartialClassification(final, origin, classes)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (cross-entropy of the most probable label, in nats) and ``top1`` over videos.

@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.configuration.experiments import Averaged
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.detection.scores import DetectionFile, Scored, write_detections
+from pipeline_lib.utils.errors import UserError
 
 
 def common_videos(files: Mapping[str, DetectionFile]) -> list[str]:

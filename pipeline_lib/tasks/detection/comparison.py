@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pipeline_lib.detection.average_precision import mean_average_precision
-from pipeline_lib.errors import UserError
+from pipeline_lib.tasks.detection.average_precision import mean_average_precision
 from pipeline_lib.tasks.detection.metrics import Evaluation
 from pipeline_lib.tasks.differences import Difference, ResampledGroups
-from pipeline_lib.tasks.files import judged_manifest
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.utils.errors import UserError
 
-NUM_DRAWS = 200
+NUM_BOOTSTRAP = 200
 """Fewer bootstrap resamples than for accuracy, because each one recomputes AP over all detections."""
 
 
@@ -34,7 +34,7 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
     evaluations = [Evaluation.of(path) for path in paths]
     pair, first = f"{names[0]} and {names[1]}", evaluations[0]
     for other in evaluations[1:]:
-        if judged_manifest(other.file.record) != judged_manifest(first.file.record):
+        if manifest_hash(other.file.record) != manifest_hash(first.file.record):
             raise UserError(f"{pair} were evaluated on different manifests: evaluate them again.")
         if other.names != first.names:
             raise UserError(f"{pair} judge different classes.")
@@ -56,7 +56,7 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
     return compared, common
 
 
-def _drawn(random: np.random.Generator, count: int) -> np.ndarray:
+def _resample(random: np.random.Generator, count: int) -> np.ndarray:
     """Return the multiplicity of each item in one bootstrap resample."""
     return np.bincount(random.integers(count, size=count), minlength=count)
 
@@ -67,7 +67,7 @@ def difference(
     names: tuple[str, str],
     paired: bool,
     groups: Mapping[str, str] | None = None,
-    num_draws: int = NUM_DRAWS,
+    num_draws: int = NUM_BOOTSTRAP,
 ) -> Difference:
     """Compute the frame-mAP difference (first − second) on the common videos, averaged over runs, with a 95% CI.
 
@@ -93,7 +93,7 @@ def difference(
         pairs = zip(matches, compared, strict=True)
         return np.array([mean_average_precision(match.average_precisions(run.weights(counts))) for match, run in pairs])
 
-    maps = np.stack([means(_drawn(rng, len(resampled.names))[resampled.of_videos]) for _ in range(num_draws)])
+    maps = np.stack([means(_resample(rng, len(resampled.names))[resampled.of_videos]) for _ in range(num_draws)])
     draws = maps[:, : len(first)].mean(axis=1) - maps[:, len(first) :].mean(axis=1)
     runs = means(np.ones(len(ids), np.int64))
     return Difference.of_runs(runs[: len(first)], runs[len(first) :], draws, len(ids), paired, resampled)

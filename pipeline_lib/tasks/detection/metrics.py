@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.detection.average_precision import (
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.tasks.detection.average_precision import (
     VARIANTS,
     MatchedDetections,
     covered_fraction,
@@ -20,12 +20,12 @@ from pipeline_lib.detection.average_precision import (
     judge,
     mean_average_precision,
 )
-from pipeline_lib.detection.boxes import Boxes
-from pipeline_lib.detection.tubes import link, true_tubes
-from pipeline_lib.detection.video_average_precision import video_average_precisions
-from pipeline_lib.errors import UserError
+from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.scores import DetectionFile, status_names
-from pipeline_lib.tasks.files import judged_manifest
+from pipeline_lib.tasks.detection.tubes import link, true_tubes
+from pipeline_lib.tasks.detection.video_average_precision import video_average_precisions
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.utils.errors import UserError
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,7 @@ class Evaluation:
     """
 
     file: DetectionFile
-    protocol: Protocol
+    protocol: EvalConfig
 
     @classmethod
     def of(cls, path: Path) -> "Evaluation":
@@ -46,22 +46,22 @@ class Evaluation:
         file = DetectionFile(path)
         if not file.videos:
             raise UserError(f"{path}: no video of the list was usable, so that there are no figures.")
-        return cls(file, Protocol.model_validate(file.record["parameters"]["protocol"], strict=False))
+        return cls(file, EvalConfig.model_validate(file.record["parameters"]["protocol"], strict=False))
 
     @cached_property
-    def judged_classes(self) -> np.ndarray:
+    def eval_classes(self) -> np.ndarray:
         """Indices of the evaluated classes, int64 (E,). Raises ``UserError`` for an unknown class name."""
         classes = self.file.classes
-        eval_classes = classes if self.protocol.judged_classes is None else self.protocol.judged_classes
+        eval_classes = classes if self.protocol.eval_classes is None else self.protocol.eval_classes
         unknown = sorted(set(eval_classes) - set(classes))
         if unknown:
-            raise UserError(f"protocol: judged_classes: {unknown[0]!r} is none of the {len(classes)} classes")
+            raise UserError(f"protocol: eval_classes: {unknown[0]!r} is none of the {len(classes)} classes")
         return np.array([classes.index(name) for name in eval_classes], dtype=np.int64)
 
     @property
     def names(self) -> list[str]:
         """Names of the evaluated classes."""
-        return [self.file.classes[label] for label in self.judged_classes]
+        return [self.file.classes[label] for label in self.eval_classes]
 
     @cached_property
     def statuses(self) -> np.ndarray:
@@ -75,14 +75,14 @@ class Evaluation:
 
     @cached_property
     def _place(self) -> np.ndarray:
-        """Class index → index in ``judged_classes``, or −1. The extra last entry maps label −1 (no action)."""
+        """Class index → index in ``eval_classes``, or −1. The extra last entry maps label −1 (no action)."""
         lookup = np.full(len(self.file.classes) + 1, -1, np.int32)
-        lookup[self.judged_classes] = np.arange(len(self.judged_classes))
+        lookup[self.eval_classes] = np.arange(len(self.eval_classes))
         return lookup
 
     @cached_property
     def truth(self) -> Boxes:
-        """Ground-truth boxes of all keyframes. Labels index ``judged_classes``."""
+        """Ground-truth boxes of all keyframes. Labels index ``eval_classes``."""
         offsets = self.file.first_keyframes
         truth = Boxes.concatenate(
             [
@@ -130,7 +130,7 @@ class Evaluation:
             UserError: a score is not finite.
         """
         parts = []
-        num_classes = len(self.judged_classes)
+        num_classes = len(self.eval_classes)
         for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
             boxes = self.file.read(row)
             if not np.isfinite(boxes.scores).all():
@@ -142,7 +142,7 @@ class Evaluation:
                 np.repeat(boxes.keyframe + np.int32(offset), num_classes),
                 np.repeat(boxes.corners, num_classes, axis=0),
                 np.tile(np.arange(num_classes, dtype=np.int32), len(boxes.keyframe)),
-                boxes.scores[:, self.judged_classes].astype(np.float64).reshape(-1),
+                boxes.scores[:, self.eval_classes].astype(np.float64).reshape(-1),
             )
             parts.append(candidates.take(candidates.score > 0.0))
         return Boxes.concatenate(parts)
@@ -150,7 +150,7 @@ class Evaluation:
     def judged(self, variant: str | None = None) -> MatchedDetections:
         """Match detections to ground truth with the given evaluator (default: the protocol's)."""
         evaluator = variant or self.protocol.evaluator
-        return judge(self.truth, self.detections, len(self.judged_classes), self.statuses, evaluator)
+        return judge(self.truth, self.detections, len(self.eval_classes), self.statuses, evaluator)
 
     def tubes(self) -> dict[str, np.ndarray]:
         """Compute per-class video AP for each IoU threshold.
@@ -167,8 +167,8 @@ class Evaluation:
         is_evaluated = self._place[np.concatenate([video.truth.label for video in videos])] >= 0
         location = (self.video_of_keyframe, frames)
         truth = true_tubes(self.truth, person_ids[is_evaluated], *location)
-        tubes = link(self.detections, len(self.judged_classes), *location)
-        return video_average_precisions(truth, tubes, len(self.judged_classes))
+        tubes = link(self.detections, len(self.eval_classes), *location)
+        return video_average_precisions(truth, tubes, len(self.eval_classes))
 
     @property
     def recall(self) -> float:
@@ -176,9 +176,9 @@ class Evaluation:
         return covered_fraction(self.people, self.proposals, self.statuses)
 
     @property
-    def class_shares(self) -> np.ndarray:
+    def class_priors(self) -> np.ndarray:
         """Fraction of people performing each action, which is the chance-level AP on ground-truth boxes."""
-        return np.bincount(self.truth.label, minlength=len(self.judged_classes)) / max(1, len(self.people))
+        return np.bincount(self.truth.label, minlength=len(self.eval_classes)) / max(1, len(self.people))
 
 
 def _interval(evaluation: Evaluation, judged: MatchedDetections) -> dict[str, float]:
@@ -197,7 +197,7 @@ def figures(predictions: Path) -> dict[str, Any]:
     """
     evaluation = Evaluation.of(predictions)
     file, matches = evaluation.file, evaluation.judged()
-    precisions, priors = matches.average_precisions(), evaluation.class_shares
+    precisions, priors = matches.average_precisions(), evaluation.class_priors
     false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
     tubes = evaluation.tubes()
@@ -209,7 +209,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         "class_fraction": float(priors[priors > 0].mean()) if (priors > 0).any() else 0.0,
     }
     return {
-        "manifest": judged_manifest(file.record),
+        "manifest": manifest_hash(file.record),
         "num_videos": len(file.videos),
         "num_clips": len(evaluation.statuses),
         "num_boxes": int(file.counts.sum()),

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.manifests.ava import read_action_list
+from pipeline_lib.tasks.detection.datasets.ava import read_action_list
 from pipeline_lib.tasks.detection.scores import DetectionFile
-from pipeline_lib.tasks.files import Wanted
+from pipeline_lib.tasks.files import ExportOptions
+from pipeline_lib.utils.errors import UserError
 
 
 def detected(file: DetectionFile, top: int) -> Iterator[tuple[str, float, list[float], int, float]]:
@@ -25,7 +25,7 @@ def detected(file: DetectionFile, top: int) -> Iterator[tuple[str, float, list[f
                 yield video.id, time, corners, label, float(boxes.scores[box, label])
 
 
-def write_csv(predictions: Path, path: Path, wanted: Wanted) -> int:
+def write_csv(predictions: Path, path: Path, wanted: ExportOptions) -> int:
     """Write ``id,time,x1,y1,x2,y2,class,score``, with corners normalized to [0, 1]."""
     file = DetectionFile(predictions)
     with open(path, "w", encoding="utf-8", newline="") as out:
@@ -38,7 +38,7 @@ def write_csv(predictions: Path, path: Path, wanted: Wanted) -> int:
     return len(file.videos)
 
 
-def write_ava(predictions: Path, path: Path, wanted: Wanted) -> int:
+def write_ava(predictions: Path, path: Path, wanted: ExportOptions) -> int:
     """Write the CSV read by ``get_ava_performance.py`` (activitynet/ActivityNet, Evaluation/ava).
 
     The columns are video, second, x1, y1, x2, y2, action id and score, without a header. Classes missing from the label
@@ -62,5 +62,5 @@ def write_ava(predictions: Path, path: Path, wanted: Wanted) -> int:
     return len(file.videos)
 
 
-FORMS = {"csv": write_csv, "ava": write_ava}
+EXPORT_FORMATS = {"csv": write_csv, "ava": write_ava}
 """Exporters by format name. Each returns the number of videos written."""

@@ -10,13 +10,13 @@ from markupsafe import Markup
 
 from pipeline_lib.tasks.detection.combination import paired_boxes
 from pipeline_lib.tasks.detection.comparison import class_differences, difference
-from pipeline_lib.tasks.detection.drawings import DRAWINGS
-from pipeline_lib.tasks.detection.pictures import chosen_keyframes, shown_keyframes
+from pipeline_lib.tasks.detection.gallery import chosen_keyframes, shown_keyframes
+from pipeline_lib.tasks.detection.plots import PLOTS
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.results import Column, Mistakes, PredictionComparison, Result, Section, signed
-from pipeline_lib.templates import templates
-from pipeline_lib.text_table import text_table
+from pipeline_lib.utils.templates import templates
+from pipeline_lib.utils.text import text_table
 
 DATA_FILES = ("classes.html.j2", "keyframes.html.j2")
 """Report templates next to this module, included in the code fingerprint."""
@@ -30,10 +30,10 @@ class DetectionPresentation:
     columns = (
         Column("frame_map", "Frame-mAP", ("frame_map_interval_low", "frame_map_interval_high")),
         Column("video_map", "Video-mAP"),
-        Column("proposal_recall", "Recall of boxes", printed=False),
-        Column("class_fraction", "Guess", printed=False),
+        Column("proposal_recall", "Recall of boxes", reported=False),
+        Column("class_fraction", "Guess", reported=False),
     )
-    drawings = DRAWINGS
+    plots = PLOTS
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
@@ -123,7 +123,7 @@ class DetectionPresentation:
         empties = [
             {"name": result.name, **result.runs[0].metrics["empty_keyframes"]}
             for result in results
-            if result.runs[0].metrics["empty_keyframes"]["keyframes"] and _looks_everywhere(result)
+            if result.runs[0].metrics["empty_keyframes"]["keyframes"] and _predicts_boxes(result)
         ]
         classes = environment.get_template("classes.html.j2").render(tables=_class_tables(results), empties=empties)
         keyframes = environment.get_template("keyframes.html.j2").render(galleries=_galleries(results))
@@ -133,10 +133,10 @@ class DetectionPresentation:
         ]
 
 
-def _looks_everywhere(result: Result) -> bool:
+def _predicts_boxes(result: Result) -> bool:
     """Return whether boxes are predicted rather than annotated, so that they can occur on empty keyframes."""
     protocol, objective = result.runs[0].metrics["provenance"]["parameters"]["protocol"], result.experiment.objective
-    return protocol["proposals"] is not None or (objective is not None and objective.finds_boxes)
+    return protocol["proposals"] is not None or (objective is not None and objective.proposes_boxes)
 
 
 def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:

@@ -22,9 +22,9 @@ from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.digest import canonical_json, digest
 from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import DamageError, checksum, damage_named, sealed, unsealed
-from pipeline_lib.configuration.keyframes import KEYFRAME_STATUSES
-from pipeline_lib.detection.boxes import Boxes
+from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
+from pipeline_lib.tasks.detection.boxes import Boxes
+from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES
 
 _MAKER = "the rules evaluate_run and ensemble make it"
 _COLUMNS = (("keyframe", "<i4", ()), ("corners", "<f8", (4,)), ("proposal", "<f8", ()))
@@ -52,7 +52,7 @@ class Scored(NamedTuple):
 
 
 @dataclass(frozen=True)
-class JudgedVideo:
+class EvalVideo:
     """A video's evaluated keyframes and their ground truth.
 
     Attributes:
@@ -89,12 +89,12 @@ class DetectionFile:
 
     Raises:
         UserError: the file is missing.
-        DamageError: the file is corrupt or not a detection file.
+        CorruptFileError: the file is corrupt or not a detection file.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        with damage_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
+        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
             self.classes: tuple[str, ...] = tuple(read_json_set(file, "classes"))
             self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
             videos, keyframes, truth = file["videos"], file["keyframes"], file["truth"]
@@ -108,7 +108,7 @@ class DetectionFile:
             )
             bounds = np.searchsorted(box_keyframe, ends)
             self.videos = tuple(
-                JudgedVideo(
+                EvalVideo(
                     str(id),
                     str(subset),
                     times[ends[row] : ends[row + 1]],
@@ -124,7 +124,7 @@ class DetectionFile:
                 for row, (id, subset) in enumerate(zip(ids, subsets, strict=True))
             )
         if self.record.get("tables") != _tables_digest(self.videos, self.classes, self.counts, self._checksums):
-            raise DamageError(path, "its tables do not agree with their digest")
+            raise CorruptFileError(path, "its tables do not agree with their digest")
 
     @property
     def first_keyframes(self) -> np.ndarray:
@@ -132,13 +132,13 @@ class DetectionFile:
         return np.concatenate([[0], np.cumsum([len(video.times) for video in self.videos])]).astype(np.int64)
 
     def read(self, row: int) -> Scored:
-        """Read one video's boxes. Raise ``DamageError`` on a checksum mismatch."""
+        """Read one video's boxes. Raise ``CorruptFileError`` on a checksum mismatch."""
         first = int(self.counts[:row].sum())
         span = slice(first, first + int(self.counts[row]))
-        with damage_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
             boxes = Scored(*(file["boxes"][name][span] for name in (*(name for name, _, _ in _COLUMNS), "scores")))
         if checksum(boxes.to_bytes()) != self._checksums[row]:
-            raise DamageError(self.path, f"the boxes of {self.videos[row].id} do not agree with their checksum")
+            raise CorruptFileError(self.path, f"the boxes of {self.videos[row].id} do not agree with their checksum")
         return boxes
 
 
@@ -147,14 +147,14 @@ def _true_boxes(keyframe: np.ndarray, corners: np.ndarray, label: np.ndarray) ->
 
 
 def _tables_digest(
-    videos: Sequence[JudgedVideo], classes: Sequence[str], counts: np.ndarray, checksums: Sequence[int]
+    videos: Sequence[EvalVideo], classes: Sequence[str], counts: np.ndarray, checksums: Sequence[int]
 ) -> str:
     """Hash the file's metadata and box checksums."""
     return digest([[video.described() for video in videos], list(classes), counts.tolist(), checksums])
 
 
 def check(path: Path) -> None:
-    """Verify all checksums of a detection file. Raise ``UserError`` if missing, ``DamageError`` if corrupt."""
+    """Verify all checksums of a detection file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
     file = DetectionFile(path)
     for row in range(len(file.videos)):
         file.read(row)
@@ -162,7 +162,7 @@ def check(path: Path) -> None:
 
 def write_detections(
     path: Path,
-    videos: Sequence[JudgedVideo],
+    videos: Sequence[EvalVideo],
     classes: Sequence[str],
     counts: Sequence[int],
     boxes: Iterable[Scored],
@@ -230,7 +230,7 @@ def write_detections(
         write_json_sets(file, {"classes": list(classes), "provenance": provenance})
 
 
-def status_names(videos: Sequence[JudgedVideo]) -> np.ndarray:
+def status_names(videos: Sequence[EvalVideo]) -> np.ndarray:
     """Return the status name of every keyframe, in video order, str (K,)."""
     names = np.array(KEYFRAME_STATUSES)
     return names[np.concatenate([np.zeros(0, np.int8), *(video.statuses for video in videos)]).astype(np.int64)]

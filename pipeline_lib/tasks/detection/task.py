@@ -10,20 +10,20 @@ from torch import nn
 
 from pipeline_lib.artifacts.journal import Part
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.clips.batches import seen_clip
-from pipeline_lib.clips.index import ClipIndex
-from pipeline_lib.clips.keyframe_clips import KeyframeClips, judged_keyframes, keyframes_of
-from pipeline_lib.clips.protocol_clips import ProtocolClips
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.detection.boxes import Boxes, overlap
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.network import VideoNetwork
-from pipeline_lib.models.region_proposals import detect
-from pipeline_lib.models.roi_head import recognized
-from pipeline_lib.tasks.detection.scores import JudgedVideo, Scored, write_detections
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.tasks.detection.boxes import Boxes, overlap
+from pipeline_lib.tasks.detection.clips import KeyframeClips, eval_keyframes, keyframes_of
+from pipeline_lib.tasks.detection.rcnn_head import detect
+from pipeline_lib.tasks.detection.roi_head import recognized
+from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
 from pipeline_lib.tasks.outputs import Forward, VideoOutputs
+from pipeline_lib.utils.errors import UserError
 
-ENOUGH = 0.5
+MIN_IOU = 0.5
 """IoU threshold for matching a box to a person."""
 
 
@@ -39,15 +39,15 @@ class Found(NamedTuple):
     counts: np.ndarray
 
 
-def judged_video(index: ClipIndex, row: int, subset: str, protocol: Protocol) -> JudgedVideo:
+def eval_video(index: ClipIndex, row: int, subset: str, protocol: EvalConfig) -> EvalVideo:
     """Collect a video's evaluated keyframes and their ground truth."""
-    keyframes, indices = keyframes_of(index), judged_keyframes(index, row, protocol)
+    keyframes, indices = keyframes_of(index), eval_keyframes(index, row, protocol)
     spans = [keyframes.boxes(i) for i in indices]
     box_keyframe = np.repeat(np.arange(len(indices), dtype=np.int32), [span.stop - span.start for span in spans])
     rows = np.concatenate([np.zeros(0, np.int64), *(np.arange(span.start, span.stop) for span in spans)]).astype(int)
     truth = Boxes(box_keyframe, keyframes.corners[rows], keyframes.labels[rows], np.ones(len(rows)))
     columns = (keyframes.times[indices], keyframes.frames[indices], keyframes.statuses[indices])
-    return JudgedVideo(index.ids[row], subset, *columns, truth, keyframes.persons[rows])
+    return EvalVideo(index.ids[row], subset, *columns, truth, keyframes.persons[rows])
 
 
 def own_boxes(rows: np.ndarray, num_classes: int) -> tuple[np.ndarray, np.ndarray] | None:
@@ -55,13 +55,13 @@ def own_boxes(rows: np.ndarray, num_classes: int) -> tuple[np.ndarray, np.ndarra
     return None if rows.shape[1] == num_classes else (rows[:, :4], rows[:, 4:])
 
 
-def judged_boxes(index: ClipIndex, row: int, protocol: Protocol, found: Found | None) -> Scored:
+def scored_boxes(index: ClipIndex, row: int, protocol: EvalConfig, found: Found | None) -> Scored:
     """Assemble the scored boxes of a video's evaluated keyframes."""
     num_classes = len(index.classes)
     if found is None:
         empty = np.zeros(0, np.int32)
         return Scored(empty, np.zeros((0, 4)), np.zeros(0), np.zeros((0, num_classes), np.float32))
-    indices = judged_keyframes(index, row, protocol)
+    indices = eval_keyframes(index, row, protocol)
     proposals = [keyframes_of(index).candidates(i, protocol.min_score) for i in indices]
     # Keyframes without proposals have no clip.
     clips = np.array([i for i, boxes in enumerate(proposals) if len(boxes.scores)], np.int32)
@@ -77,7 +77,7 @@ def judged_boxes(index: ClipIndex, row: int, protocol: Protocol, found: Found | 
     return Scored(box_keyframe, corners, scores, found.rows)
 
 
-def scores_of_people(corners: np.ndarray, rows: np.ndarray, num_classes: int) -> np.ndarray:
+def person_scores(corners: np.ndarray, rows: np.ndarray, num_classes: int) -> np.ndarray:
     """Return class scores, float64 (P, classes), for the ground-truth boxes ``corners`` (P, 4) of a keyframe.
 
     If the boxes were given, ``rows`` already are these scores. Otherwise each person gets the highest score among the
@@ -86,13 +86,13 @@ def scores_of_people(corners: np.ndarray, rows: np.ndarray, num_classes: int) ->
     predicted = own_boxes(rows, num_classes)
     if predicted is None:
         return rows.astype(np.float64)
-    matches = overlap(corners[:, None], predicted[0].astype(np.float64)[None]) >= ENOUGH
+    matches = overlap(corners[:, None], predicted[0].astype(np.float64)[None]) >= MIN_IOU
     scores: np.ndarray = (predicted[1][None] * matches[..., None]).max(axis=1, initial=0.0).astype(np.float64)
     return scores
 
 
-class DetectionPart(Part):
-    """``PredictionPart`` for detection files."""
+class PartialDetections(Part):
+    """``PartialPredictions`` for detection files."""
 
     def __init__(self, final: Path, origin: str, classes: Sequence[str]) -> None:
         super().__init__(final, origin)
@@ -119,10 +119,10 @@ class DetectionPart(Part):
 
     def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
         """Write the detection file, including the ground truth."""
-        protocol = Protocol.model_validate(record["parameters"]["protocol"], strict=False)
-        videos = [judged_video(index, row, subset, protocol) for row in range(len(index))]
+        protocol = EvalConfig.model_validate(record["parameters"]["protocol"], strict=False)
+        videos = [eval_video(index, row, subset, protocol) for row in range(len(index))]
         counts = {entry.item["id"]: sum(entry.item["counts"]) for entry in self.journal.entries}
-        boxes = (judged_boxes(index, row, protocol, outputs) for row, outputs in enumerate(self._read(index.ids)))
+        boxes = (scored_boxes(index, row, protocol, outputs) for row, outputs in enumerate(self._read(index.ids)))
         write_detections(self.final, videos, self.classes, [counts.get(id, 0) for id in index.ids], boxes, record)
         self.journal.remove()
 
@@ -142,7 +142,7 @@ class Detection:
         def found(batch: dict[str, torch.Tensor]) -> list[torch.Tensor]:
             return [
                 output.float().cpu()
-                for output in detect(cast(VideoNetwork, network), seen_clip(batch, seen), batch["boxes"])
+                for output in detect(cast(VideoNetwork, network), input_clip(batch, seen), batch["boxes"])
             ]
 
         return found
@@ -155,9 +155,9 @@ class Detection:
                 "ones: the manifest has changed since then. Train it again."
             )
 
-    def open_part(self, final: Path, origin: str, classes: Sequence[str]) -> DetectionPart:
+    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialDetections:
         """Open or resume a partial detection file."""
-        return DetectionPart(final, origin, classes)
+        return PartialDetections(final, origin, classes)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (mean binary cross-entropy of the boxes, in nats) and ``top1`` over videos with people."""
@@ -171,7 +171,7 @@ class Detection:
             num_videos += 1
             rows = zip(people, video.outputs, strict=True)
             scores = np.concatenate(
-                [scores_of_people(boxes.corners, output.numpy(), len(index.classes)) for boxes, output in rows]
+                [person_scores(boxes.corners, output.numpy(), len(index.classes)) for boxes, output in rows]
             )
             # float32 probabilities can saturate at exactly 0 or 1.
             clipped = np.clip(scores, 1e-7, 1 - 1e-7)

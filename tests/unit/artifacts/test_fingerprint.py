@@ -13,10 +13,10 @@ SOURCES = {
     "__init__": "",
     "stage": '"""Stage."""\nfrom pipeline_lib.helper import f\n\ndef run():\n    """Run."""\n    return f()\n',
     "helper": "import pipeline_lib.deep\n\ndef f():\n    return pipeline_lib.deep.value  # a comment\n",
-    "deep": "import pipeline_lib.errors\nvalue = 1\n",
+    "deep": "import pipeline_lib.utils.errors\nvalue = 1\n",
     "other": "value = 2\n",
     "errors": "SHAPES_NO_ARTIFACT = True\nclass UserError(Exception): ...\n",
-    "reader": "from pipeline_lib.configuration.sections import Frames\n",
+    "reader": "from pipeline_lib.config.sections import Frames\n",
     "configuration/__init__": "",
     "configuration/sections": '''
 from pipeline_lib.deep import value

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pipeline_lib.artifacts.locking import artifact_lock
-from pipeline_lib.errors import UserError
+from pipeline_lib.utils.errors import UserError
 
 HOLDER = (
     "import sys, time; from pathlib import Path; from pipeline_lib.artifacts.locking import artifact_lock\n"

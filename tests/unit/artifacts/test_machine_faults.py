@@ -22,15 +22,15 @@ import pytest
 import torch
 
 from pipeline_lib import __main__ as command_line
-from pipeline_lib import caches
 from pipeline_lib.artifacts.atomic import atomic_path, named_faults, write_bytes
 from pipeline_lib.artifacts.hdf5 import new_hdf5
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.stage import Stage, read_sidecar
-from pipeline_lib.errors import UserError, file_of, is_full, machine_fault
-from pipeline_lib.manifests.cache import ProbeCache
-from pipeline_lib.manifests.probing import Probe
+from pipeline_lib.data.manifest.cache import ProbeCache
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.utils import caches
+from pipeline_lib.utils.errors import UserError, file_of, is_full, machine_fault
 
 
 @contextmanager
@@ -254,7 +254,7 @@ def test_a_user_without_a_name_finishes_stages(tmp_path: Path, monkeypatch: pyte
         raise OSError("No username set in the environment")
 
     monkeypatch.setattr(getpass, "getuser", unknown)
-    with Stage("x", ["pipeline_lib.errors"], tmp_path / "a.json") as stage:
+    with Stage("x", ["pipeline_lib.utils.errors"], tmp_path / "a.json") as stage:
         stage.describe({}, {}, {})
         (tmp_path / "a.json").write_text("{}")
         stage.finish()

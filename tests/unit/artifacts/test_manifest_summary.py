@@ -4,7 +4,7 @@ import pytest
 
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
 from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.errors import UserError
+from pipeline_lib.utils.errors import UserError
 
 
 def test_a_summary_is_read_by_its_known_keys(tmp_path: Path) -> None:

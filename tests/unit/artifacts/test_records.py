@@ -21,10 +21,10 @@ from pipeline_lib.artifacts.records import (
     read_record,
     torch_versions,
 )
-from pipeline_lib.artifacts.sealing import DamageError, sealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, sealed
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, check_table, read_table, write_table
-from pipeline_lib.errors import UserError
-from pipeline_lib.training.weights import save_weights
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.utils.errors import UserError
 
 MODULES = ["pipeline_lib.artifacts.digest"]
 
@@ -100,7 +100,7 @@ def test_every_kind_of_artifact_gives_its_record_back(tmp_path: Path, name: str)
     assert found | {"content": "c"} == record
     (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:20])
     assert read_record(tmp_path / name) is None
-    with pytest.raises(DamageError, match=f"{name} is damaged: it cannot be read"):
+    with pytest.raises(CorruptFileError, match=f"{name} is damaged: it cannot be read"):
         content_digest(tmp_path / name)
     (tmp_path / name).unlink()
     assert read_record(tmp_path / name) is None
@@ -114,7 +114,7 @@ def test_an_artifact_that_the_disk_does_not_give_is_not_taken_for_damaged(tmp_pa
     (tmp_path / name).symlink_to("/proc/self/mem")
     with pytest.raises(UserError, match=f"the disk of .*{name} does not answer .*run the same command") as caught:
         read_record(tmp_path / name)
-    assert not isinstance(caught.value, DamageError)
+    assert not isinstance(caught.value, CorruptFileError)
 
 
 def test_a_record_in_a_data_set_of_an_hdf5_file_is_read(tmp_path: Path) -> None:
@@ -132,7 +132,7 @@ def test_the_content_of_weights_is_their_tensors_and_what_a_follower_reads(tmp_p
     config = {"model": {"name": "s"}, "classes": ["x"]}
     first = content("a.safetensors", torch.zeros(2), config=config, specification={"seed": 1})
     # Another way to the same weights leaves what was made from them alone.
-    spec = {"seed": 2, "hardware": {"compile": True}, "recipe": {"log_steps": 5}}
+    spec = {"seed": 2, "hardware": {"compile": True}, "recipe": {"log_every": 5}}
     assert first == content("b.safetensors", torch.zeros(2), config=config, specification=spec)
     assert file_digest(tmp_path / "a.safetensors") != file_digest(tmp_path / "b.safetensors")
     for name, tensor, metadata in (
@@ -183,5 +183,5 @@ def test_a_table_that_is_written_in_pieces_is_the_same_table_and_shows_a_changed
     with pq.ParquetWriter(parts, table.schema) as writer:
         writer.write_table(changed)
         writer.add_key_value_metadata(pq.read_metadata(whole).metadata)
-    with pytest.raises(DamageError, match="the column x does not agree"):
+    with pytest.raises(CorruptFileError, match="the column x does not agree"):
         check_table(parts)

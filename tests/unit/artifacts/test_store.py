@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from pipeline_lib.artifacts import store
-from pipeline_lib.training.weights import save_weights
+from pipeline_lib.models.io import save_weights
 
 FIRST, SECOND = "a" * 64, "b" * 64
 

@@ -16,21 +16,21 @@ from torch.utils.data import DataLoader
 
 import pipeline_lib
 from pipeline_lib import ClipDataset, compute_flow, create_model, load_model
-from pipeline_lib.clips.index import build_index
-from pipeline_lib.clips.protocol_clips import ProtocolClips
-from pipeline_lib.configuration.data import FrameFormat, Motion
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import FramesSpecification, MotionSpecification
-from pipeline_lib.errors import UserError
-from pipeline_lib.flow.methods import create_method
-from pipeline_lib.flow.motion_stage import extract_motion
+from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.video.extract_frames import extract_frames
+from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames
-from pipeline_lib.manifests.shard_lists import write_shard_list
-from pipeline_lib.media.frames_stage import extract_frames
-from pipeline_lib.media.shards import Shard
+from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.outputs import video_outputs
+from pipeline_lib.utils.errors import UserError
 
 FRAMES = frames_of(3, 20, HEIGHT, WIDTH)
 CLIP = {"num_frames": 8, "short_side": HEIGHT, "crop": 32}
@@ -69,7 +69,7 @@ def test_importing_the_package_does_not_import_torch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "frame_format", "gap"),
+    ("size", "frame_format", "frame_offset"),
     [
         ((41, 53), FrameFormat(short_side=64), 1),
         ((90, 70), FrameFormat(short_side=40, fps=10.0), -2),
@@ -77,15 +77,19 @@ def test_importing_the_package_does_not_import_torch() -> None:
     ],
 )
 def test_frames_and_flow_in_memory_equal_the_shards(
-    size: tuple[int, int], frame_format: FrameFormat, gap: int, tmp_path: Path
+    size: tuple[int, int], frame_format: FrameFormat, frame_offset: int, tmp_path: Path
 ) -> None:
-    frames, path, motion = frames_of(1, 15, *size), tmp_path / "x.mkv", Motion(method="farneback", gap=gap)
+    frames, path, motion = (
+        frames_of(1, 15, *size),
+        tmp_path / "x.mkv",
+        Motion(method="farneback", frame_offset=frame_offset),
+    )
     write_video(frames, 25.0, path)
     write_shard_list(tmp_path / "list.json", "d", "000", [{"id": "x", "path": str(path)}])
     names = {"dataset": "d", "frame_format": "f"}
-    frames_spec = FramesSpecification(**names, frames=frame_format, on_decode_error="reject")
+    frames_spec = FramesSpec(**names, frames=frame_format, on_decode_error="reject")
     extract_frames(frames_spec, tmp_path / "list.json", tmp_path / "rgb.h5", 1)
-    motion_spec = MotionSpecification(**names, motion="m", motion_kind=motion, device="cpu")
+    motion_spec = MotionSpec(**names, motion="m", motion_kind=motion, device="cpu")
     extract_motion(motion_spec, tmp_path / "rgb.h5", tmp_path / "flow.h5", 1)
     rgb, flow = Shard(tmp_path / "rgb.h5"), Shard(tmp_path / "flow.h5")
     for video in (decode_file(path, frame_format, 1), encode_frames(frames, 25.0, frame_format)):
@@ -102,13 +106,11 @@ def test_predict_equals_evaluation_for_paths_arrays_and_tensors(tmp_path: Path) 
     predictor, path = load_model("b", tmp_path, device="cpu"), tmp_path / "x.mkv"
     write_video(FRAMES, 25.0, path)
     write_shard_list(tmp_path / "list.json", "tiny", "000", [{"id": "v04", "path": str(path)}])
-    spec = FramesSpecification(
-        dataset="tiny", frame_format="f", frames=predictor.frame_format, on_decode_error="reject"
-    )
+    spec = FramesSpec(dataset="tiny", frame_format="f", frames=predictor.frame_format, on_decode_error="reject")
     for shard in ("000", "001"):
         extract_frames(spec, tmp_path / "list.json", layout.frames("tiny", "f", shard), 1)
     index = build_index(layout, "tiny", "f", None, 2, 1, "validation")
-    clips = ProtocolClips(index, Protocol(num_clips=2, num_crops=3), predictor.trained.sampling, ["rgb"])
+    clips = ProtocolClips(index, EvalConfig(num_clips=2, num_crops=3), predictor.trained.sampling, ["rgb"])
     forward = predictor.trained.computed(TASK.forward(predictor.model, "rgb"))
     (result,) = video_outputs(clips, forward, torch.device("cpu"))
     expected = softmax(torch.stack(result.outputs).numpy()).mean(axis=0)
@@ -128,11 +130,17 @@ def test_predicting_an_array_needs_no_file_and_no_process(root: Path, monkeypatc
 def test_compute_flow_measures_a_shift_in_pixels() -> None:
     image = frames_of(0, 1, 64, 96)[0]
     frames = np.stack([image[:, 2 * t : 2 * t + 80] for t in range(3)])
-    for gap in (1, -2):
-        flow = compute_flow(frames, "farneback", gap=gap)
-        assert flow.shape == (3 - abs(gap), 2, 64, 80) and flow.dtype == torch.float32
-        assert flow.transpose(0, 1).flatten(1).median(1).values.tolist() == pytest.approx([-2 * gap, 0], abs=0.5)
-    for options, key in (({"method": "sift"}, "method"), ({"gap": 0}, "gap"), ({"wings": 1}, "wings")):
+    for frame_offset in (1, -2):
+        flow = compute_flow(frames, "farneback", frame_offset=frame_offset)
+        assert flow.shape == (3 - abs(frame_offset), 2, 64, 80) and flow.dtype == torch.float32
+        assert flow.transpose(0, 1).flatten(1).median(1).values.tolist() == pytest.approx(
+            [-2 * frame_offset, 0], abs=0.5
+        )
+    for options, key in (
+        ({"method": "sift"}, "method"),
+        ({"frame_offset": 0}, "frame_offset"),
+        ({"wings": 1}, "wings"),
+    ):
         with pytest.raises(UserError, match=key):
             compute_flow(frames, **{"method": "farneback"} | options)
 

@@ -12,20 +12,20 @@ from test_retrieval import video_features
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.artifacts.sealing import DamageError
+from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.cli import explain as explain_command
 from pipeline_lib.cli import features as command
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EvaluationSpecification, FeaturesSpecification
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.evaluation import features as stage
-from pipeline_lib.evaluation.explanation import one_of_each_class
+from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.features import on_map, store_features, tsne
-from pipeline_lib.evaluation.gradcam_maps import read_explained
-from pipeline_lib.evaluation.runner import load_evaluator
+from pipeline_lib.inference.gradcam.maps import read_gradcams
+from pipeline_lib.inference.gradcam.stage import one_of_each_class
+from pipeline_lib.utils.errors import UserError
 
-PROTOCOL = {"protocol_name": "two", "protocol": Protocol(num_clips=2)}
+PROTOCOL = {"protocol_name": "two", "protocol": EvalConfig(num_clips=2)}
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     return make_tree(tmp_path_factory.mktemp("features") / "output", num_videos=24)
 
 
-def options(layout: Layout, specification: EvaluationSpecification) -> object:
+def options(layout: Layout, specification: EvaluationSpec) -> object:
     words = {"specification": specification.model_dump_json(), "root": layout.root, "output": None, "loader_workers": 0}
     return type("Options", (), words)()
 
@@ -44,7 +44,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     training = training_specification("baseline")
     network = make_run(layout, training)
     last = network.endpoints[-2]
-    specification = FeaturesSpecification(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
+    specification = FeaturesSpec(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
     assert command.run(options(layout, specification)) == 0
     path = layout.features("baseline", "1", "0", "two")
     # Any reader of Parquet reads it.
@@ -79,7 +79,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     whole = bytearray(path.read_bytes())
     whole[len(whole) // 3] ^= 1
     again.write_bytes(whole)
-    with pytest.raises(DamageError):
+    with pytest.raises(CorruptFileError):
         check_table(again)
     unknown = specification.model_copy(update={"endpoints": ["Mixed_9z"]})
     with pytest.raises(UserError, match=r"Mixed_9z.*Mixed_5c"):
@@ -111,12 +111,12 @@ def test_a_map_has_all_videos_or_as_many_as_the_papers() -> None:
 def test_a_report_finds_where_a_network_looks_in_one_video_of_each_class(layout: Layout) -> None:
     training = training_specification("explained")
     make_run(layout, training)
-    specification = EvaluationSpecification(training=training, **PROTOCOL)
+    specification = EvaluationSpec(training=training, **PROTOCOL)
     assert explain_command.run(options(layout, specification)) == 0
     run = load_evaluator(specification, layout.root, 0)
     index = run.index("validation")
     assert [index.ids[row] for row in one_of_each_class(index, 4)] == ["v12", "v13", "v14", "v15"]
-    found = read_explained(layout.gradcam("explained", "1", "0", "two"))
+    found = read_gradcams(layout.gradcam("explained", "1", "0", "two"))
     assert [(one.id, one.labels) for one in found] == [(f"v{12 + n}", (CLASSES[n % 3],)) for n in range(4)]
     for one in found:
         assert one.cam.frames.shape == (1, 4, CROP, CROP, 3) and one.cam.maps.shape == (1, 4, CROP, CROP)

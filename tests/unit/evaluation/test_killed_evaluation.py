@@ -11,13 +11,13 @@ from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EvaluationSpecification
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EvaluationSpec
 
 
 def command(layout: Layout, output: Path) -> list[str]:
-    specification = EvaluationSpecification(
-        training=training_specification("baseline"), protocol_name="p", protocol=Protocol(num_clips=8, num_crops=3)
+    specification = EvaluationSpec(
+        training=training_specification("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=8, num_crops=3)
     )
     words = ["evaluate", "--specification", specification.model_dump_json(), "--root", str(layout.root)]
     return [*words, "--output", str(output), "--loader-workers", "0"]

@@ -16,12 +16,12 @@ from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.cli import retrieve as command
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EvaluationSpecification
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EvaluationSpec
+from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.pooled import pooled_features
 from pipeline_lib.evaluation.retrieval import neighbor_figures, retrieve
-from pipeline_lib.media.shards import Shard
+from pipeline_lib.utils.errors import UserError
 
 
 def unit(random: np.random.Generator, rows: int) -> np.ndarray:
@@ -66,7 +66,7 @@ def test_the_stage_asks_the_training_videos(
     layout = make_tree(tmp_path / "output", num_videos=24)
     training = training_specification("baseline")
     network = make_run(layout, training)
-    specification = EvaluationSpecification(training=training, protocol_name="two", protocol=Protocol(num_clips=2))
+    specification = EvaluationSpec(training=training, protocol_name="two", protocol=EvalConfig(num_clips=2))
     words = {"specification": specification.model_dump_json(), "root": layout.root, "output": None, "loader_workers": 0}
     assert command.run(type("Options", (), words)()) == 0
     record = json.loads(layout.retrieval("baseline", "1", "0", "two").read_text())

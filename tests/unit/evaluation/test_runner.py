@@ -15,17 +15,17 @@ from whole_scores import whole
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.cli import evaluate as evaluate_command
-from pipeline_lib.clips import protocol_clips
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EnsembleSpecification, EvaluationSpecification
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation import runner
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
+from pipeline_lib.data.loading import eval_clips as protocol_clips
+from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
-from pipeline_lib.media.shards import Shard
 from pipeline_lib.tasks import outputs
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.tasks.files import judged_manifest
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.utils.errors import UserError
 
 VALIDATION = ["v04", "v05", "v06", "v07"]
 
@@ -36,8 +36,8 @@ def tree(tmp_path: Path) -> Layout:
 
 
 def run_protocol(layout: Layout, modality: str = "rgb", name: str = "baseline", **options: object) -> SimpleNamespace:
-    specification = EvaluationSpecification(
-        training=training_specification(name, modality), protocol_name="p", protocol=Protocol.model_validate(options)
+    specification = EvaluationSpec(
+        training=training_specification(name, modality), protocol_name="p", protocol=EvalConfig.model_validate(options)
     )
     output = layout.evaluation(name, "1", "0", "p")
     runner.evaluate(specification, layout.root, output, 1)
@@ -137,8 +137,8 @@ def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
 
 def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(tree, training_specification("baseline"))
-    specification = EvaluationSpecification(
-        training=training_specification("baseline"), protocol_name="p", protocol=Protocol(num_clips=1)
+    specification = EvaluationSpec(
+        training=training_specification("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=1)
     )
     record = runner.evaluate(specification, tree.root, tree.evaluation("baseline", "1", "0", "p"), 1)
     assert record["counts"] == {
@@ -156,7 +156,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
     path = tree.evaluation("baseline", "1", "0", "p") / "scores.h5"
     whole = path.read_bytes()
     path.unlink()
-    original = outputs.to_network_input
+    original = outputs.to_model_input
     calls = {"limit": 2, "made": 0}
 
     def killed_after_limit(*arguments: object) -> object:
@@ -165,7 +165,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
         calls["made"] += 1
         return original(*arguments)
 
-    monkeypatch.setattr(outputs, "to_network_input", killed_after_limit)
+    monkeypatch.setattr(outputs, "to_model_input", killed_after_limit)
     with pytest.raises(KeyboardInterrupt):
         run_protocol(tree, num_clips=2)
     assert not path.exists()
@@ -181,13 +181,13 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     tree: Layout, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
 ) -> None:
     make_run(tree, training_specification("baseline"))
-    original, seen = outputs.to_network_input, []
+    original, seen = outputs.to_model_input, []
 
     def counted(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
         seen.append(len(batch["rgb"]))
         return original(batch, device)
 
-    monkeypatch.setattr(outputs, "to_network_input", counted)
+    monkeypatch.setattr(outputs, "to_model_input", counted)
     # One clip in a batch: sums over a batch of another size may round differently.
     monkeypatch.setattr(protocol_clips, "PIXELS_PER_PASS", 1)
     scores = run_protocol(tree, **options)
@@ -205,7 +205,7 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     path.unlink()
     seen.clear()
     # As if every clip were one of its own.
-    monkeypatch.setattr(protocol_clips, "first_equals", lambda requests, height, width: list(range(len(requests))))
+    monkeypatch.setattr(protocol_clips, "first_duplicates", lambda requests, height, width: list(range(len(requests))))
     run_protocol(tree, **options)
     assert sum(seen) == clips * len(VALIDATION)
     assert path.read_bytes() == once
@@ -214,13 +214,13 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
 def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> None:
     specification = training_specification("baseline")
     sampling = specification.recipe.sampling.model_copy(
-        update={"short_side": None, "resize": (36, 44), "stride": 2, "fps": 20.0, "past_end": "clamp"}
+        update={"short_side": None, "resize": (36, 44), "stride": 2, "fps": 20.0, "pad_mode": "clamp"}
     )
     recipe = specification.recipe.model_copy(update={"sampling": sampling})
     specification = specification.model_copy(update={"recipe": recipe})
     network = make_run(tree, specification)
     output = tree.evaluation("baseline", "1", "0", "p")
-    judged = EvaluationSpecification(training=specification, protocol_name="p", protocol=Protocol(num_clips=1))
+    judged = EvaluationSpec(training=specification, protocol_name="p", protocol=EvalConfig(num_clips=1))
     runner.evaluate(judged, tree.root, output, 1)
     scores = whole(ScoreFile(output / "scores.h5"))
     for row, id in enumerate(VALIDATION):
@@ -262,13 +262,13 @@ def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
         run_protocol(layout, modality, name, num_clips=2)
     for folder in ("frames", "motion", "experiments", "manifests"):
         shutil.rmtree(layout.root / folder)
-    specification = EnsembleSpecification(
+    specification = EnsembleSpec(
         experiment="rgb_flow",
         split=1,
         seed=0,
         members=["baseline/1-0", "teacher/1-0"],
         protocol_name="p",
-        protocol=Protocol(num_clips=2),
+        protocol=EvalConfig(num_clips=2),
     )
     output = layout.evaluation("rgb_flow", "1", "0", "p")
     record = evaluate_ensemble(specification, layout.root, output)
@@ -277,7 +277,7 @@ def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
     expected = sum(softmax(whole(member).logits) for member in members) / 2
     np.testing.assert_allclose(softmax(whole(combined).logits), expected, atol=1e-6)
     assert record["members"] == ["baseline/1-0", "teacher/1-0"]
-    assert record["manifest"] == judged_manifest(members[0].record)
+    assert record["manifest"] == manifest_hash(members[0].record)
     assert combined.classes == CLASSES
     first = (output / "scores.h5").read_bytes()
     evaluate_ensemble(specification, layout.root, output)

@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.importing.checkpoint_files import read_checkpoint
-from pipeline_lib.models.importing.publishers import check_digest
+from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
+from pipeline_lib.models.pretrained.publishers import check_digest
+from pipeline_lib.utils.errors import UserError
 
 
 class Malicious:

@@ -5,11 +5,11 @@ import json
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.configuration.networks import NetworkKind
-from pipeline_lib.models.catalog import MVIT, NETWORKS
-from pipeline_lib.models.complexity import count, describe, rows
+from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.models.inception3d import MIXED
 from pipeline_lib.models.options import MViTOptions
+from pipeline_lib.models.registry import MVIT, NETWORKS
+from pipeline_lib.report.paper_tables.complexity import count, describe, rows
 
 
 def test_the_paper_counted_i3d_without_its_second_branch() -> None:
@@ -112,5 +112,5 @@ def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_a_new_network_is_counted_on_the_only_clips_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {"depths": [1, 1], "width": 8, "num_frames": 4, "side": 32}
-    monkeypatch.setitem(NETWORKS, "new", NetworkKind(MVIT, MViTOptions, options))
+    monkeypatch.setitem(NETWORKS, "new", ModelEntry(MVIT, MViTOptions, options))
     assert describe(next(row for row in rows() if row.name == "new"))["input"] == "3×4×32×32"

@@ -16,12 +16,12 @@ from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.configuration.data import FrameFormat
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import MotionDistillation
-from pipeline_lib.models.exporting import window_weights
-from pipeline_lib.training.networks import build_network
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.tracing import window_weights
+from pipeline_lib.training.build_model import build_network
 
 
 def trained(root: Path, **sampling: object) -> torch.nn.Module:
@@ -98,7 +98,7 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
 ) -> None:
     layout = Layout(tmp_path)
     specification = training_specification("r2d")
-    model = Model(name="r2d_18", options={"num_frames": 8, "width": 4})
+    model = ModelConfig(name="r2d_18", options={"num_frames": 8, "width": 4})
     specification = specification.model_copy(update={"model": model})
     make_run(layout, specification)
     assert main(["export", "r2d", "--root", str(tmp_path)]) == 0
@@ -125,11 +125,11 @@ def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
 def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     plain = training_specification("pretrained")
-    recipe = plain.recipe.model_copy(update={"synchronize_batch_norm": True})
+    recipe = plain.recipe.model_copy(update={"sync_bn": True})
     changes = {"objective": MotionDistillation(losses=["visual"]), "recipe": recipe}
     specification = plain.model_copy(update=changes)
     network = build_network(specification.model, 3, "rgb")
-    network.end_in_features()
+    network.remove_classifier()
     make_run(layout, specification)
     weights = layout.weights("pretrained", "1", "0")
     save_weights(weights, network.state_dict(), read_metadata(weights))
@@ -201,10 +201,10 @@ def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_pat
 
     plain = card("plain")
     assert "8 frames, 1 apart; where the video has ended: the video again from its start; frames resized to a" in plain
-    resized = card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, past_end="clamp")
+    resized = card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, pad_mode="clamp")
     assert "8 frames, 8 apart in units of 1/30 second; where the video has ended: its last frame again" in resized
     assert "frames resized to 36 × 44 px (height × width, aspect not kept), then cropped." in resized
     assert "the middle ones of as many equal segments of the whole video" in card("s", spacing="segments")
     described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["config"]["sampling"]
-    taken = {"stride": 8, "fps": 30.0, "past_end": "clamp", "spacing": "stride", "resize": [36, 44]}
+    taken = {"stride": 8, "fps": 30.0, "pad_mode": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None

@@ -7,12 +7,12 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.catalog import resolve
-from pipeline_lib.models.decoders import FlowDecoder, flow_to_polar, polar_to_flow
-from pipeline_lib.models.network import VideoNetwork
-from pipeline_lib.training.objectives.flow_regression import PREDICTION, FlowRegressionObjective, ReadForward
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.registry import resolve
+from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder, flow_to_polar, polar_to_flow
+from pipeline_lib.tasks.flow_probe.objective import PREDICTION, FlowModule, FlowRegressionObjective
+from pipeline_lib.utils.errors import UserError
 
 
 def network(name: str = "s3dg_slim") -> VideoNetwork:
@@ -37,7 +37,7 @@ def network(name: str = "s3dg_slim") -> VideoNetwork:
     ],
 )
 def test_decoders_attach_anywhere(kind: str, name: str, endpoint: str) -> None:
-    predictor = ReadForward(network(name), FlowRegression(endpoint=endpoint, decoder=kind), 1.0)  # type: ignore[arg-type]
+    predictor = FlowModule(network(name), FlowRegression(endpoint=endpoint, decoder=kind), 1.0)  # type: ignore[arg-type]
     outputs = predictor(torch.randn(2, 3, 8, 32, 32), ())
     assert outputs[PREDICTION].shape == (2, 3, *outputs[endpoint].shape[2:])
 

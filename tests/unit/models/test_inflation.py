@@ -19,12 +19,12 @@ from torch import Tensor, nn
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.importing.publishers import convert
-from pipeline_lib.models.importing.sources import IMAGENET, SOURCES
-from pipeline_lib.models.network import VideoNetwork
-from pipeline_lib.training.networks import initialize
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.sources import IMAGENET, SOURCES
+from pipeline_lib.training.build_model import initialize
+from pipeline_lib.utils.errors import UserError
 
 
 def randomized(network: nn.Module) -> nn.Module:
@@ -234,7 +234,7 @@ def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: t
 def test_an_image_network_that_does_not_fit_is_refused(
     name: str, options: dict[str, Any], words: str, googlenet: tuple[nn.Module, Path]
 ) -> None:
-    with pytest.raises(UserError, match=f"^start: .*{words}"):
+    with pytest.raises(UserError, match=f"^init_from: .*{words}"):
         started(name, googlenet[1], **options)
 
 

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from markers import slow_except
 from small_networks import built, small
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.models.inception3d import MIXED, SpatioTemporalLayer
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d, SelfGate, same_padding
 from pipeline_lib.training.batch_norm import set_momentum
+from pipeline_lib.utils.errors import UserError
 
 
 def test_temporal_convolutions_start_as_the_identity() -> None:
@@ -26,7 +26,7 @@ def test_temporal_convolutions_start_as_the_identity() -> None:
 
 def test_a_random_temporal_start_mixes_frames_and_keeps_their_size() -> None:
     torch.manual_seed(0)
-    network = small("s3dg_slim", temporal_start="random")
+    network = small("s3dg_slim", temporal_init="random")
     temporal = network.stages["Mixed_3b"].Branch_1.Conv2d_0b_3x3.temporal  # type: ignore[union-attr]
     x = torch.zeros(1, temporal.conv.in_channels, 5, 4, 4)
     x[:, :, 2] = torch.rand_like(x[:, :, 2])
@@ -40,7 +40,7 @@ def test_a_random_temporal_start_mixes_frames_and_keeps_their_size() -> None:
 @pytest.mark.parametrize("name", ["s3dg_slim", "i3d"])
 def test_a_stem_of_differences_sees_what_moves_and_no_still_background(name: str) -> None:
     torch.manual_seed(0)
-    stem = small(name, stem_start="differences").stages["Conv2d_1a_7x7"].spatial.conv  # type: ignore[union-attr]
+    stem = small(name, stem_init="differences").stages["Conv2d_1a_7x7"].spatial.conv  # type: ignore[union-attr]
     background, moving = torch.rand(1, 3, 1, 16, 16), torch.rand(1, 3, 8, 16, 16)
     assert torch.allclose(stem(moving + background), stem(moving), atol=1e-4)
     # 147 weights of σ 1, cut at 2σ (× 0.88), on differences of variance 1/6; the border sees fewer pixels.
@@ -50,7 +50,7 @@ def test_a_stem_of_differences_sees_what_moves_and_no_still_background(name: str
 @pytest.mark.parametrize(("width", "kernel"), [(16, 3), (64, 5)])
 def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, kernel: int) -> None:
     torch.manual_seed(0)
-    stem = small("modist_r18", stem_start="differences", width=width, stem_kernel=kernel).stages["conv1"].conv
+    stem = small("modist_r18", stem_init="differences", width=width, stem_kernel=kernel).stages["conv1"].conv
     assert isinstance(stem, PaddedConv3d)
     background, moving = torch.rand(1, 3, 1, 16, 16), torch.rand(1, 3, 8, 16, 16)
     assert torch.allclose(stem(moving + background), stem(moving), atol=1e-4)
@@ -62,7 +62,7 @@ def test_a_resnets_stem_of_differences_is_as_strong_at_every_width(width: int, k
 )
 def test_a_stem_that_convolves_single_frames_cannot_start_as_differences(name: str, options: dict[str, int]) -> None:
     with pytest.raises(UserError, match="convolution"):
-        small(name, stem_start="differences", **options)
+        small(name, stem_init="differences", **options)
 
 
 def test_gates_scale_each_channel_by_one_number() -> None:

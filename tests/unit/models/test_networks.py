@@ -9,9 +9,9 @@ import torch.nn.functional as F
 from markers import slow_except
 from small_networks import built, noise, small
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.models import mvit
-from pipeline_lib.models.catalog import NETWORKS, resolve
+from pipeline_lib.models.registry import NETWORKS, resolve
+from pipeline_lib.utils.errors import UserError
 
 NAMES = list(NETWORKS)
 FEW = [

@@ -7,32 +7,32 @@ import torch
 from small_networks import small
 from torchvision.ops import box_iou, roi_align
 
-from pipeline_lib.configuration.detectors import JointDetection
-from pipeline_lib.models.region_proposals import (
-    CODE_WEIGHTS,
-    MOST_DETECTIONS,
-    JointHead,
+from pipeline_lib.tasks.detection.config import JointDetection
+from pipeline_lib.tasks.detection.rcnn_head import (
+    BOX_CODER_WEIGHTS,
+    MAX_DETECTIONS,
     Proposals,
-    box_distance,
+    RCNNHead,
     sampled,
+    smooth_l1_box,
     suppressed,
-    with_clip,
+    to_rois,
 )
 
-NARROW = {"image_start": "random", "image_depth": 18, "image_width": 4}
+NARROW = {"image_init": "random", "image_depth": 18, "image_width": 4}
 
 
-def head(**settings: object) -> JointHead:
+def head(**settings: object) -> RCNNHead:
     torch.manual_seed(0)
     given = {"endpoint": "res4", "anchor_sizes": [16, 32], **NARROW, **settings}
-    return JointHead(small("slow_r50", depth=18), JointDetection.model_validate(given), 3, 0.0)
+    return RCNNHead(small("slow_r50", depth=18), JointDetection.model_validate(given), 3, 0.0)
 
 
 def test_a_correction_moves_and_scales_a_proposal() -> None:
     own = head()
     box = torch.tensor([[10.0, 20.0, 30.0, 60.0]])
     # Half a width to the right, a quarter of the height up, twice as wide.
-    code = torch.tensor([[0.5, -0.25, torch.log(torch.tensor(2.0)), 0.0]]) * torch.tensor(CODE_WEIGHTS)
+    code = torch.tensor([[0.5, -0.25, torch.log(torch.tensor(2.0)), 0.0]]) * torch.tensor(BOX_CODER_WEIGHTS)
     assert torch.allclose(own.box_coder.decode(code, [box])[0, 0], torch.tensor([10.0, 10.0, 50.0, 50.0]), atol=1e-4)
 
 
@@ -57,7 +57,7 @@ def test_the_losses_of_anchors_are_means_over_those_drawn_of_each_keyframe() -> 
     # A logit of 0 surprises by ln 2 each; a distance of 2 counts 2 − ½, four times, for one of two drawn anchors.
     assert float(objectness) == pytest.approx(0.693147, abs=1e-5)
     assert float(boxes) == pytest.approx((4 * 1.5 / 2 + 0) / 2)
-    assert box_distance(torch.tensor([[0.5, 0.0, 0.0, 3.0]]), torch.zeros(1, 4)).tolist() == [0.125 + 2.5]
+    assert smooth_l1_box(torch.tensor([[0.5, 0.0, 0.0, 3.0]]), torch.zeros(1, 4)).tolist() == [0.125 + 2.5]
 
 
 def test_which_anchors_are_drawn_follows_from_the_seed_alone() -> None:
@@ -96,7 +96,7 @@ def test_a_class_keeps_the_better_of_two_boxes_that_show_the_same() -> None:
     assert torch.equal(suppressed(apart, scores), torch.tensor([[0.9, 0.2], [0.0, 0.3], [0.1, 0.4]]))
     many = torch.arange(400.0)[:, None] * 20 + torch.tensor([0.0, 0.0, 10.0, 10.0])
     left = suppressed(many[:, None].expand(-1, 4, -1), torch.rand(400, 4))
-    assert int((left > 0).sum()) == MOST_DETECTIONS and int((left > 0).sum(dim=0).max()) <= 100
+    assert int((left > 0).sum()) == MAX_DETECTIONS and int((left > 0).sum(dim=0).max()) <= 100
 
 
 def test_each_action_has_a_box_of_its_own_where_boxes_are_not_class_agnostic() -> None:
@@ -119,4 +119,4 @@ def test_each_action_has_a_box_of_its_own_where_boxes_are_not_class_agnostic() -
 
 
 def test_boxes_name_their_clips() -> None:
-    assert with_clip([torch.ones(1, 4), torch.zeros(0, 4), torch.ones(1, 4)])[:, 0].tolist() == [0.0, 2.0]
+    assert to_rois([torch.ones(1, 4), torch.zeros(0, 4), torch.ones(1, 4)])[:, 0].tolist() == [0.0, 2.0]

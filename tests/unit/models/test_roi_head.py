@@ -5,8 +5,8 @@ import torch
 from small_networks import small
 from torchvision.ops import roi_align
 
-from pipeline_lib.configuration.detectors import Detection
-from pipeline_lib.models.roi_head import RoIHead, box_scores, recognized
+from pipeline_lib.tasks.detection.config import Detection
+from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, recognized
 
 
 def head(activation: str = "sigmoid", **settings: object) -> RoIHead:

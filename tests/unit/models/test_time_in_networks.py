@@ -7,8 +7,8 @@ from markers import slow_except
 from small_networks import built, noise, small
 from torch import nn
 
+from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inception3d import MIXED, SpatioTemporalLayer
-from pipeline_lib.models.network import VideoNetwork
 from pipeline_lib.training.batch_norm import set_momentum
 
 

@@ -8,10 +8,10 @@ import torch
 import torchvision
 from torch import Tensor, nn
 
-from pipeline_lib.models.catalog import resolve
-from pipeline_lib.models.importing.publishers import convert
-from pipeline_lib.models.importing.sources import SOURCES, TORCHVISION_VIDEO
-from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.sources import SOURCES, TORCHVISION_VIDEO
+from pipeline_lib.models.registry import resolve
 
 SIZES = {
     "s3d": [(16, 64, 64), (19, 64, 72)],

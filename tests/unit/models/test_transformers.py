@@ -19,22 +19,22 @@ from torchvision.models.video.swin_transformer import SwinTransformer3d
 from whole_scores import whole
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EvaluationSpecification, TrainingSpecification
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation import runner
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
+from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.models import mvit
-from pipeline_lib.models.catalog import resolve
-from pipeline_lib.models.importing.publishers import convert
-from pipeline_lib.models.importing.sources import IMAGENET, PYSLOWFAST, SOURCES
-from pipeline_lib.models.network import VideoNetwork
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.sources import IMAGENET, PYSLOWFAST, SOURCES
+from pipeline_lib.models.registry import resolve
+from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.training.networks import build_network, initialize, load_network
-from pipeline_lib.training.objectives.base import EndpointForward
-from pipeline_lib.training.run import build_objective, train
+from pipeline_lib.training.build_model import build_network, initialize, load_network
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.train import build_objective, train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.utils.errors import UserError
 
 MVIT, SWIN = "torchvision/mvit_v2_s", "torchvision/swin3d_t"
 SMALL: dict[str, dict[str, Any]] = {
@@ -122,18 +122,16 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.fixture(scope="module")
-def teacher(packed: PackedSet) -> TrainingSpecification:
-    specification = tiny_teacher(packed, recipe={"steps": 2, "checkpoint_steps": 100})
+def teacher(packed: PackedSet) -> TrainingSpec:
+    specification = tiny_teacher(packed, recipe={"steps": 2, "save_every": 100})
     assert train(specification, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
     return specification
 
 
-def student(
-    packed: PackedSet, teacher: TrainingSpecification, model: dict[str, Any], **changes: Any
-) -> TrainingSpecification:
+def student(packed: PackedSet, teacher: TrainingSpec, model: dict[str, Any], **changes: Any) -> TrainingSpec:
     recipe = {
         "steps": 6,
-        "checkpoint_steps": 2,
+        "save_every": 2,
         "optimizer": {"name": "adamw", "weight_decay": 0.05, "weight_decay_norm": 0.0},
         "schedule": {"lr": 0.002, "milestones": [5]},
         "batch_norm_momentum": None,
@@ -161,7 +159,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     name: str,
     changes: dict[str, Any],
     packed: PackedSet,
-    teacher: TrainingSpecification,
+    teacher: TrainingSpec,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -172,7 +170,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
     assert len(losses) == 6
     assert all(np.isfinite(losses))
 
-    step = Trainer._one_step
+    step = Trainer._train_step
 
     def stops_after_three(self: Trainer, *arguments: Any) -> bool:
         if self.step == 3:
@@ -180,7 +178,7 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
         return step(self, *arguments)
 
     with monkeypatch.context() as patched:
-        patched.setattr(Trainer, "_one_step", stops_after_three)
+        patched.setattr(Trainer, "_train_step", stops_after_three)
         assert train(specification, packed.root, stopped, 0) == EXIT_INTERRUPTED
     assert train(specification, packed.root, stopped, 0) == 0
     for artifact in ("weights.safetensors", "metrics.jsonl"):
@@ -193,17 +191,17 @@ def test_a_transformer_learns_from_a_flow_teacher_and_resumes_exactly(
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_a_transformer_is_evaluated_and_exported(
-    name: str, packed: PackedSet, teacher: TrainingSpecification, capsys: pytest.CaptureFixture[str]
+    name: str, packed: PackedSet, teacher: TrainingSpec, capsys: pytest.CaptureFixture[str]
 ) -> None:
     specification = student(packed, teacher, {"name": name, "options": SMALL[name]})
     specification = specification.model_copy(update={"experiment": name.rpartition("/")[2]})
     layout = packed.layout
     folder = layout.experiment(specification.experiment, "1", "0")
     assert train(specification, packed.root, folder, 0) == 0
-    protocol = Protocol(num_clips=2)
+    protocol = EvalConfig(num_clips=2)
     output = layout.evaluation(specification.experiment, "1", "0", "p")
     runner.evaluate(
-        EvaluationSpecification(training=specification, protocol_name="p", protocol=protocol), packed.root, output, 0
+        EvaluationSpec(training=specification, protocol_name="p", protocol=protocol), packed.root, output, 0
     )
     scores = whole(ScoreFile(output / "scores.h5"))
     assert scores.logits.shape == (8, 4)
@@ -233,7 +231,7 @@ def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, plan
     plan = planned(example | {"datasets": {"mine": {"videos": ["/data/mine"], "format": "folder"}}})
     (run,) = plan.runs("d3d_mvit_mine")
     specification = run.training
-    assert specification.start == "imported/torchvision/mvit_v2_s"
+    assert specification.init_from == "imported/torchvision/mvit_v2_s"
     objective = build_objective(specification)
     with torch.device("meta"):
         attached = objective.attach(build_network(specification.model, 4, "rgb"))
@@ -248,7 +246,7 @@ def wider(**options: Any) -> dict[str, Any]:
 
 @pytest.mark.slow
 def test_students_of_another_width_learn_through_an_adapter_too(
-    packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
+    packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
     settings = {"endpoint": "Mixed_4f", "weight": 100.0}
     specification = student(packed, teacher, wider(), **settings)
@@ -262,17 +260,15 @@ def test_students_of_another_width_learn_through_an_adapter_too(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("adapter", ["auto", "none"])
-def test_equal_shapes_have_no_adapter(
-    adapter: str, packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
-) -> None:
+def test_equal_shapes_have_no_adapter(adapter: str, packed: PackedSet, teacher: TrainingSpec, tmp_path: Path) -> None:
     specification = student(packed, teacher, teacher.model.model_dump(), endpoint="Mixed_4f", adapter=adapter)
     attached = build_objective(specification).attach(build_network(specification.model, 4, "rgb"))
-    assert type(attached) is EndpointForward
+    assert type(attached) is TrainModule
 
 
 @pytest.mark.slow
 def test_an_endpoint_that_the_teacher_lacks_is_refused_before_the_training(
-    packed: PackedSet, teacher: TrainingSpecification, tmp_path: Path
+    packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
     specification = student(packed, teacher, {"name": MVIT, "options": SMALL[MVIT]}, endpoint="blocks.1")
     with pytest.raises(UserError, match=r"blocks\.1.*logits, Conv2d_1a_7x7"):

@@ -3,8 +3,8 @@
 import torch
 from small_networks import small
 
-from pipeline_lib.models.network import LOGITS
-from pipeline_lib.models.two_streams import TwoStreams
+from pipeline_lib.models.base import LOGITS
+from pipeline_lib.models.two_stream import TwoStreams
 
 
 def test_an_endpoint_is_the_mean_of_both_networks_and_reads_both_clips() -> None:
@@ -25,7 +25,7 @@ def test_an_endpoint_is_the_mean_of_both_networks_and_reads_both_clips() -> None
 
 def test_without_classifiers_it_ends_in_the_mean_of_both_features() -> None:
     own = TwoStreams(small("slow_r50", depth=18), small("slow_r50", in_channels=2, depth=18)).eval()
-    own.end_in_features()
+    own.remove_classifier()
     clip = torch.randn(1, 5, 4, 48, 48)
     last = own.forward_features(clip, ["res5"])["res5"]
     assert torch.allclose(own(clip), last.mean(dim=(2, 3, 4)), atol=1e-6)

@@ -12,13 +12,13 @@ from small_networks import built
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.configuration.experiments import PUBLISHERS
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.importing.conversion import fit
-from pipeline_lib.models.importing.publishers import classes
-from pipeline_lib.models.importing.sources import SOURCES
-from pipeline_lib.training.networks import initialize
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.config.experiments import PUBLISHERS
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.models.pretrained.convert import fit
+from pipeline_lib.models.pretrained.publishers import classes
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.training.build_model import initialize
+from pipeline_lib.utils.errors import UserError
 
 
 def test_addresses_and_normalizations_are_torchvisions() -> None:

@@ -11,10 +11,10 @@ import torchvision
 from slim_names import to_slim
 from small_networks import built, weights_of
 
-from pipeline_lib.models.importing import names
-from pipeline_lib.models.importing.checkpoint_files import read_checkpoint
-from pipeline_lib.models.importing.publishers import convert
-from pipeline_lib.models.importing.sources import SOURCES
+from pipeline_lib.models.pretrained import key_maps as names
+from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
+from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.sources import SOURCES
 
 
 @pytest.mark.parametrize(("source", "name", "stem"), [("slim/s3dg", "s3dg_slim", 7), ("slim/i3d", "i3d", 7)])

@@ -9,19 +9,19 @@ import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 
-from pipeline_lib.artifacts.sealing import DamageError
-from pipeline_lib.configuration.specification import EvaluationSpecification, TrainingSpecification
-from pipeline_lib.detection.average_precision import judge, mean_average_precision
-from pipeline_lib.detection.boxes import Boxes
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.runner import evaluate
+from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
+from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.tasks.detection import objective as detection
+from pipeline_lib.tasks.detection.average_precision import judge, mean_average_precision
+from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.combination import combine
 from pipeline_lib.tasks.detection.metrics import Evaluation
 from pipeline_lib.tasks.detection.presentation import PRESENTATION
 from pipeline_lib.tasks.detection.scores import DetectionFile, check
-from pipeline_lib.training.inputs import open_training_list, training_clips
-from pipeline_lib.training.objectives import detection
-from pipeline_lib.training.run import first_network, train
+from pipeline_lib.training.inputs import open_train_index, training_clips
+from pipeline_lib.training.train import first_network, train
+from pipeline_lib.utils.errors import UserError
 
 
 @pytest.fixture(scope="module")
@@ -30,18 +30,18 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.fixture(scope="module")
-def specification(packed: PackedSet) -> TrainingSpecification:
+def specification(packed: PackedSet) -> TrainingSpec:
     schedule = {"lr": 0.1, "milestones": [30]}
-    specification = tiny_detector(packed, recipe={"steps": 36, "global_batch": 6, "schedule": schedule})
+    specification = tiny_detector(packed, recipe={"steps": 36, "global_batch_size": 6, "schedule": schedule})
     assert train(specification, packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
     return specification
 
 
-def judged(packed: PackedSet, specification: TrainingSpecification, **protocol: Any) -> dict[str, Any]:
+def judged(packed: PackedSet, specification: TrainingSpec, **protocol: Any) -> dict[str, Any]:
     name = "_".join(protocol) or "all"
     given = {"num_clips": "all_frames", **protocol}
     values = {"task": "detection", "training": specification.model_dump(), "protocol_name": name, "protocol": given}
-    wanted = EvaluationSpecification.model_validate(values, strict=False)
+    wanted = EvaluationSpec.model_validate(values, strict=False)
     return evaluate(wanted, packed.root, packed.layout.evaluation("tiny", "1", "0", name), 0)
 
 
@@ -53,10 +53,10 @@ def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
     assert found["metrics"]["proposal_recall"] == 1.0
     assert (found["num_videos"], found["num_clips"], found["num_boxes"]) == (3, 12, 27)
     assert found["empty_keyframes"]["keyframes"] == 3
-    some = judged(packed, specification, judged_classes=["red"], num_clips=1)
+    some = judged(packed, specification, eval_classes=["red"], num_clips=1)
     assert [row["class"] for row in some["per_class"]] == ["red"] and some["num_clips"] == 3
     with pytest.raises(UserError, match="purple"):
-        judged(packed, specification, judged_classes=["purple"])
+        judged(packed, specification, eval_classes=["purple"])
 
 
 @pytest.mark.slow
@@ -90,9 +90,9 @@ def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(pac
         def say(_: str) -> None:
             pass
 
-    specification = tiny_detector(packed, recipe={"global_batch": 8})
+    specification = tiny_detector(packed, recipe={"global_batch_size": 8})
     objective = detection.build(specification)
-    clips = training_clips(open_training_list(specification, packed.layout, objective), objective, specification)
+    clips = training_clips(open_train_index(specification, packed.layout, objective), objective, specification)
     module = objective.attach(first_network(specification, packed.layout, ("a", "b", "c"), Alone())).eval()
 
     def loss(first: int, last: int) -> float:
@@ -118,13 +118,13 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
     place = data.find(np.ascontiguousarray(file.read(1).scores).tobytes())
     data[place] ^= 1
     (tmp_path / "scores.h5").write_bytes(bytes(data))
-    with pytest.raises(DamageError, match="checksum"):
+    with pytest.raises(CorruptFileError, match="checksum"):
         check(tmp_path / "scores.h5")
 
 
 @pytest.mark.slow
 def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
-    from pipeline_lib.training.networks import load_network
+    from pipeline_lib.training.build_model import load_network
 
     network, config = load_network(packed.layout.weights("tiny", "1", "0"))
     assert config.classes == ("blue", "green", "red")

@@ -10,11 +10,11 @@ import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.clips.keyframe_clips import keyframes_of
+from pipeline_lib.tasks.detection.clips import keyframes_of
 from pipeline_lib.tasks.detection.task import Detection
 from pipeline_lib.tasks.outputs import Forward
-from pipeline_lib.training.distribution import Ranks
-from pipeline_lib.training.inputs import open_validation_list
+from pipeline_lib.training.distributed import DistContext
+from pipeline_lib.training.inputs import open_val_index
 from pipeline_lib.training.validation import Validation
 
 
@@ -31,8 +31,8 @@ def test_films_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path:
     keyframes.loc[is_empty(keyframes), "status"] = "empty"
     write_table(layout.keyframes(packed.name), pa.Table.from_pandas(keyframes, preserve_index=False))
     write_table(layout.boxes(packed.name), pa.Table.from_pandas(boxes[~is_empty(boxes)], preserve_index=False))
-    specification = tiny_detector(packed, recipe={"validation_steps": 1})
-    index = open_validation_list(specification, layout)
+    specification = tiny_detector(packed, recipe={"val_every": 1})
+    index = open_val_index(specification, layout)
     assert index is not None
     people = keyframes_of(index).people
 
@@ -44,6 +44,6 @@ def test_films_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path:
 
     module = torch.nn.Module()
     module.network = torch.nn.Identity()
-    validation = Validation(index, specification.recipe, Perfect(), "rgb", 0, 8, Ranks(), 0)
+    validation = Validation(index, specification.recipe, Perfect(), "rgb", 0, 8, DistContext(), 0)
     found = validation.run(module, 1, torch.device("cpu"))
     assert found == pytest.approx({"validation_loss": -np.log(0.9), "validation_top1": 1.0}, abs=1e-6)

@@ -12,21 +12,21 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.artifacts.sealing import DamageError
-from pipeline_lib.clips.sampling import ClipRequest
-from pipeline_lib.configuration.data import Generated
-from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.configuration.specification import ReportedExperiment
-from pipeline_lib.errors import UserError
-from pipeline_lib.generation.videos import draw_scene, true_flow
-from pipeline_lib.models.decoders import flow_to_polar
-from pipeline_lib.tasks.flow.drawings import draw, lines_of
-from pipeline_lib.tasks.flow.metrics import error_difference, figures
-from pipeline_lib.tasks.flow.picture import Picture
-from pipeline_lib.tasks.flow.scores import FlowPart, FlowScores, Sums, check
-from pipeline_lib.tasks.flow.sums import MOVING, error_sums
-from pipeline_lib.tasks.flow.truth import stored_flow
+from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.config.data import Generated
+from pipeline_lib.config.job_specs import ReportedExperiment
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.data.loading.sampling import ClipRequest
+from pipeline_lib.data.synthetic.videos import sample_scene, true_flow
+from pipeline_lib.tasks.flow_probe.decoders import flow_to_polar
+from pipeline_lib.tasks.flow_probe.metrics import error_difference, figures
+from pipeline_lib.tasks.flow_probe.plots import draw, layer_curves
+from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.tasks.flow_probe.scores import FlowScores, PartialFlowScores, Sums, check
+from pipeline_lib.tasks.flow_probe.sums import MOVING, error_sums
+from pipeline_lib.tasks.flow_probe.truth import stored_flow
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
+from pipeline_lib.utils.errors import UserError
 
 GENERATED = Generated(family="motions", num_train=8, num_validation=8, num_frames=5, short_side=64, seed=3)
 
@@ -66,7 +66,7 @@ def test_a_resize_before_the_network_changes_no_error_in_stored_pixels(x: float,
 
 def test_the_true_flow_of_stored_frames_is_the_drawn_one_in_their_pixels() -> None:
     for number in range(8):
-        scene = draw_scene(GENERATED, "validation", number)
+        scene = sample_scene(GENERATED, "validation", number)
         drawn, _ = true_flow(scene)
         height, width = scene.height // 2, scene.width // 2
         found = stored_flow(GENERATED, f"validation/validation_{number:06d}", 5, height, width)
@@ -85,7 +85,7 @@ def sums_of(positions: int, **values: float) -> np.ndarray:
 
 
 def write(path: Path, errors: dict[str, float], manifest: str = "m") -> Path:
-    with FlowPart(path, "origin") as part:
+    with PartialFlowScores(path, "origin") as part:
         for id, error in errors.items():
             part.add(id, 2, sums_of(10, raw=10 * error, zeros=20.0))
         part.write(errors, {"inputs": {"manifests/set/summary.json": manifest}})
@@ -97,7 +97,7 @@ def test_pictures_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) 
     fields = (random.random((3, 2, 4, 5)).astype(np.float32) for _ in range(2))
     picture = Picture(random.integers(0, 255, (3, 8, 10, 3)).astype(np.uint8), np.array([2.0, 6.0, 10.0]), *fields)
     path = tmp_path / "scores.h5"
-    with FlowPart(path, "origin") as part:
+    with PartialFlowScores(path, "origin") as part:
         part.add("b", 1, sums_of(10, raw=1.0))
         part.add("a", 1, sums_of(10, raw=2.0), picture)
         part.write(["a", "b"], {}, {"a": 4.0})
@@ -107,16 +107,16 @@ def test_pictures_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) 
     with h5py.File(path, "r+") as file:
         file["pictures/000/frames"][0, 0, 0, 0] ^= 1
     FlowScores(path)
-    with pytest.raises(DamageError, match="pictures"):
+    with pytest.raises(CorruptFileError, match="pictures"):
         check(path)
 
 
 def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: Path) -> None:
     whole = write(tmp_path / "whole.h5", {"a": 1.0, "b": 2.0, "c": 3.0})
     killed = tmp_path / "killed.h5"
-    with FlowPart(killed, "origin") as part:
+    with PartialFlowScores(killed, "origin") as part:
         part.add("c", 2, sums_of(10, raw=30.0, zeros=20.0))
-    with FlowPart(killed, "origin") as part:
+    with PartialFlowScores(killed, "origin") as part:
         assert part.done == {"c"} and part.resumed == 1
         part.add("b", 2, sums_of(10, raw=20.0, zeros=20.0))
         part.add("a", 2, sums_of(10, raw=10.0, zeros=20.0))
@@ -125,7 +125,7 @@ def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: P
     check(whole)
     with h5py.File(whole, "r+") as file:
         file["videos/sums"][1, 2] += 1.0
-    with pytest.raises(DamageError, match="digest"):
+    with pytest.raises(CorruptFileError, match="digest"):
         FlowScores(whole)
 
 
@@ -143,14 +143,14 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
-    assert error_difference([four], [four], paired=True, groups={"a": "film", "b": "film"}).degrees_of_groups == 2
+    assert error_difference([four], [four], paired=True, groups={"a": "film", "b": "film"}).group_dof == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
         error_difference([first], [other], paired=True)
 
 
 def test_a_clip_of_a_generated_video_is_cut_like_its_frames() -> None:
-    from pipeline_lib.clips.decoding import cut
+    from pipeline_lib.data.loading.decoding import cut
 
     flow = stored_flow(GENERATED, "train_000002", 5, 64, 80)
     assert flow is not None
@@ -159,9 +159,9 @@ def test_a_clip_of_a_generated_video_is_cut_like_its_frames() -> None:
     np.testing.assert_array_equal(cut(flow[1], request), expected)
 
 
-def probe(folder: Path, start: str, endpoint: str, errors: list[dict[str, float]]) -> Result:
+def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, float]]) -> Result:
     """The results of a flow probe, a run per seed."""
-    name = f"{start}_{endpoint}"
+    name = f"{init_from}_{endpoint}"
     runs = []
     for seed, own in enumerate(errors):
         path = write(folder / f"{name}-{seed}.h5", own)
@@ -172,11 +172,11 @@ def probe(folder: Path, start: str, endpoint: str, errors: list[dict[str, float]
         stage="finetune",
         dataset="set",
         modality="rgb",
-        start=start,
+        init_from=init_from,
         splits=[1],
         seeds=list(range(len(errors))),
         protocols=["p"],
-        objective=FlowRegression(endpoint=endpoint, action_weight=0.0, freeze=True),
+        objective=FlowRegression(endpoint=endpoint, ce_weight=0.0, freeze=True),
     )
     return Result(experiment, "p", runs)
 
@@ -189,8 +189,8 @@ def test_the_drawing_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path
         ("student", "Mixed_4f"): [{"a": 0.4, "b": 0.6}],
         ("alone", "Mixed_4f"): [{"a": 0.4, "b": 0.6}],
     }
-    results = [probe(tmp_path, start, endpoint, own) for (start, endpoint), own in errors.items()]
-    endpoints, lines = lines_of(results)
+    results = [probe(tmp_path, init_from, endpoint, own) for (init_from, endpoint), own in errors.items()]
+    endpoints, lines = layer_curves(results)
     assert endpoints == ["MaxPool_3a_3x3", "Mixed_4f"]
     assert [(line.name, line.tuned) for line in lines] == [("baseline", False), ("student", False)]
     mean, low, high = lines[0].points["MaxPool_3a_3x3"]
@@ -208,9 +208,9 @@ def test_the_drawing_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path
 def test_layers_stand_from_the_pixels_up_whatever_was_asked_for_first(tmp_path: Path) -> None:
     names = ["Mixed_4f", "MaxPool_3a_3x3", "Conv2d_1a_7x7", "Mixed_3c"]
     results = [probe(tmp_path, "student", name, [{"a": 1.0}]) for name in names]
-    assert lines_of(results)[0] == ["Conv2d_1a_7x7", "MaxPool_3a_3x3", "Mixed_3c", "Mixed_4f"]
+    assert layer_curves(results)[0] == ["Conv2d_1a_7x7", "MaxPool_3a_3x3", "Mixed_3c", "Mixed_4f"]
     results = [probe(tmp_path, "student", name, [{"a": 1.0}]) for name in ("res5", "conv1", "res2")]
-    assert lines_of(results)[0] == ["conv1", "res2", "res5"]
+    assert layer_curves(results)[0] == ["conv1", "res2", "res5"]
 
 
 def test_probes_of_different_flow_do_not_replace_each_other(tmp_path: Path) -> None:
@@ -219,7 +219,7 @@ def test_probes_of_different_flow_do_not_replace_each_other(tmp_path: Path) -> N
     )
     for one in raft:
         one.experiment = one.experiment.model_copy(update={"motion": "raft"})
-    assert len(lines_of([*tvl1, *raft])[1]) == 2
+    assert len(layer_curves([*tvl1, *raft])[1]) == 2
 
 
 def test_the_error_of_several_splits_is_the_mean_of_theirs(tmp_path: Path) -> None:
@@ -227,5 +227,5 @@ def test_the_error_of_several_splits_is_the_mean_of_theirs(tmp_path: Path) -> No
     # Splits judge different videos.
     first.runs = [replace(run, split=split) for split, run in enumerate(first.runs, start=1)]
     other = probe(tmp_path, "student", "Mixed_3b", [{"a": 1.0, "b": 1.2}])
-    _, (line,) = lines_of([first, other])
+    _, (line,) = layer_curves([first, other])
     assert line.points["Mixed_4f"][0] == pytest.approx(1.6)

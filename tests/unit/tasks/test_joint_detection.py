@@ -11,31 +11,31 @@ from packed_set import PackedSet
 from torchvision.ops import box_iou
 
 from pipeline_lib import load_model
-from pipeline_lib.clips.batches import to_network_input
-from pipeline_lib.clips.index import build_index
-from pipeline_lib.configuration.specification import (
-    EvaluationSpecification,
-    FeaturesSpecification,
-    TrainingSpecification,
+from pipeline_lib.config.job_specs import (
+    EvaluationSpec,
+    FeaturesSpec,
+    TrainingSpec,
 )
-from pipeline_lib.configuration.training import Recipe
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
-from pipeline_lib.evaluation.runner import evaluate
-from pipeline_lib.inference import detection
-from pipeline_lib.models.region_proposals import detect
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.tasks.detection import joint_objective as joint_detection
+from pipeline_lib.tasks.detection import predict as detection
+from pipeline_lib.tasks.detection.rcnn_head import detect
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.training.batch_norm import freeze
-from pipeline_lib.training.inputs import open_training_list, training_clips
-from pipeline_lib.training.objectives import joint_detection
-from pipeline_lib.training.run import first_network, train
+from pipeline_lib.training.inputs import open_train_index, training_clips
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.train import first_network, train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights
 
 OBJECTIVE = {
     "name": "joint_detection",
     "endpoint": "res3",
-    "image_start": "random",
+    "image_init": "random",
     "image_depth": 18,
     "image_width": 8,
     "anchor_sizes": [16],
@@ -47,14 +47,14 @@ SAMPLING = {"resize": [36, 64], "short_side": None, "flip": False}
 MOTION = {"motion": "exact", "motion_kind": {"method": "tvl1"}}
 
 
-def shortest(specification: TrainingSpecification) -> Recipe:
+def shortest(specification: TrainingSpec) -> Recipe:
     return specification.recipe.model_copy(update={"steps": 1})
 
 
-def evaluation(specification: TrainingSpecification) -> EvaluationSpecification:
+def evaluation(specification: TrainingSpec) -> EvaluationSpec:
     protocol = {"num_clips": "all_frames"}
     values = {"task": "detection", "training": specification.model_dump(), "protocol_name": "all", "protocol": protocol}
-    return EvaluationSpecification.model_validate(values, strict=False)
+    return EvaluationSpec.model_validate(values, strict=False)
 
 
 class Alone:
@@ -68,8 +68,8 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return make_packed_boxes(tmp_path_factory.mktemp("films"), num_train=2, num_validation=1, num_frames=6)
 
 
-def specified(packed: PackedSet, **recipe: Any) -> TrainingSpecification:
-    return tiny_detector(packed, objective=OBJECTIVE, recipe={"global_batch": 2, "sampling": SAMPLING, **recipe})
+def specified(packed: PackedSet, **recipe: Any) -> TrainingSpec:
+    return tiny_detector(packed, objective=OBJECTIVE, recipe={"global_batch_size": 2, "sampling": SAMPLING, **recipe})
 
 
 def test_two_networks_that_see_rgb_and_flow_share_a_detector(packed: PackedSet) -> None:
@@ -80,9 +80,9 @@ def test_two_networks_that_see_rgb_and_flow_share_a_detector(packed: PackedSet) 
         folder = packed.layout.experiment(experiment, "1", "0")
         assert train(source.model_copy(update={"recipe": shortest(source)}), packed.root, folder, 0) == 0
         starts[seen] = load_weights(folder / "weights.safetensors")[0]
-    names = {"start": "rgb_boxes/1-0", "flow_start": "flow_boxes/1-0"}
+    names = {"init_from": "rgb_boxes/1-0", "flow_init_from": "flow_boxes/1-0"}
     wanted = specified(packed, steps=1).model_copy(update={"modality": "rgb+flow", "experiment": "both", **names})
-    wanted = TrainingSpecification.model_validate(wanted.model_dump() | {**MOTION}, strict=False)
+    wanted = TrainingSpec.model_validate(wanted.model_dump() | {**MOTION}, strict=False)
     network = first_network(wanted, packed.layout, ("a", "b", "c"), Alone())
     for seen, tensors in starts.items():
         own = network.streams[seen].state_dict()
@@ -99,7 +99,7 @@ def test_two_networks_that_see_rgb_and_flow_share_a_detector(packed: PackedSet) 
     figures = evaluate(evaluation(wanted), packed.root, packed.layout.evaluation("both", "1", "0", "all"), 0)
     assert figures["num_clips"] == 2 and figures["num_boxes"] > 0
     # Its features are those of both networks too.
-    stored = FeaturesSpecification(**dict(evaluation(wanted)), endpoints=["res3"])
+    stored = FeaturesSpec(**dict(evaluation(wanted)), endpoints=["res3"])
     assert set(store_features(stored, packed.root, packed.root / "features.parquet", 0)) == {"res3"}
 
 
@@ -108,14 +108,14 @@ def prepared(packed: PackedSet, **objective_settings: Any) -> tuple[Any, Any, An
     own = specification.objective.model_copy(update=objective_settings)
     specification = specification.model_copy(update={"objective": own})
     objective = joint_detection.build(specification)
-    clips = training_clips(open_training_list(specification, packed.layout, objective), objective, specification)
+    clips = training_clips(open_train_index(specification, packed.layout, objective), objective, specification)
     return objective, clips, objective.attach(first_network(specification, packed.layout, ("a", "b", "c"), Alone()))
 
 
 @pytest.mark.parametrize("class_agnostic", [True, False])
 def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, class_agnostic: bool) -> None:
     objective, clips, module = prepared(packed, class_agnostic_boxes=class_agnostic)
-    batch = to_network_input(clips.__getitems__([0, 1]), torch.device("cpu"))
+    batch = to_model_input(clips.__getitems__([0, 1]), torch.device("cpu"))
     optimizer = torch.optim.Adam([one for one in module.parameters() if one.requires_grad], lr=0.01)
     module.train()
     for _ in range(48):
@@ -142,7 +142,7 @@ def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedS
     def losses(*samples: int) -> dict[str, torch.Tensor]:
         torch.manual_seed(len(samples))
         found: dict[str, torch.Tensor] = objective.losses(
-            module, to_network_input(clips.__getitems__(samples), torch.device("cpu"))
+            module, to_model_input(clips.__getitems__(samples), torch.device("cpu"))
         )
         return {name: value.detach() for name, value in found.items()}
 
@@ -156,7 +156,7 @@ def test_the_losses_of_a_step_do_not_depend_on_how_it_is_divided(packed: PackedS
 def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_its_own(
     packed: PackedSet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    specification = specified(packed, steps=3, checkpoint_steps=100)
+    specification = specified(packed, steps=3, save_every=100)
     folder, whole = packed.layout.experiment("tiny", "1", "0"), packed.root / "whole"
     assert train(specification, packed.root, whole, 0) == 0
     original = Trainer._forward

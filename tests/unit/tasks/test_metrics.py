@@ -12,8 +12,7 @@ from scipy import special, stats
 from sklearn import metrics as reference
 from whole_scores import replaced, whole
 
-from pipeline_lib.configuration.experiments import Averaged
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.classification import combination, comparison, metrics
 from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.metrics import (
@@ -36,6 +35,7 @@ from pipeline_lib.tasks.classification.scores import (
     same_clips,
 )
 from pipeline_lib.tasks.differences import Difference, difference_of_videos
+from pipeline_lib.utils.errors import UserError
 
 
 def random_scores(
@@ -100,7 +100,7 @@ def test_pieces_do_not_change_a_figure(monkeypatch: pytest.MonkeyPatch, tmp_path
     )
     combined = whole(combine({"a": first, "b": second}, tmp_path))
     for module in (metrics, score_files):
-        monkeypatch.setattr(module, "CLIPS_AT_A_TIME", 7)
+        monkeypatch.setattr(module, "CLIPS_PER_CHUNK", 7)
     np.testing.assert_array_equal(whole(first).video_probabilities, probabilities)
     assert Evaluation(first).summary() == figures
     assert Evaluation(first).clip_top1 == clip_top1
@@ -326,7 +326,7 @@ def test_an_ensemble_and_a_difference_take_the_videos_that_all_have(
 def test_some_videos_are_read_from_any_place(kept: set[int], a: int, b: int) -> None:
     scores = random_scores(1)
     expected = without(scores, {f"v{row:04d}" for row in set(range(60)) - kept})
-    some = score_files.SomeVideos(scores, {f"v{row:04d}" for row in kept})
+    some = score_files.ScoreSubset(scores, {f"v{row:04d}" for row in kept})
     first, last = sorted(min(place, 3 * len(kept)) for place in (a, b))
     for ours, theirs in zip(some.read(first, last), expected.read(first, last), strict=True):
         np.testing.assert_array_equal(ours, theirs)

@@ -14,9 +14,9 @@ from whole_scores import whole
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.cli.evaluate import describe
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.specification import EvaluationSpecification
-from pipeline_lib.evaluation.runner import evaluate
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import EvaluationSpec
+from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.tasks.classification.scores import ScoreFile
 
 
@@ -32,8 +32,8 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
     training = training_specification("baseline")
     make_run(layout, training)
     place = layout.evaluation("baseline", "1", "0", "asked")
-    protocol = Protocol(num_clips=2, subset="unlabeled")
-    specification = EvaluationSpecification(training=training, protocol_name="asked", protocol=protocol)
+    protocol = EvalConfig(num_clips=2, subset="unlabeled")
+    specification = EvaluationSpec(training=training, protocol_name="asked", protocol=protocol)
     record = evaluate(specification, layout.root, place, 1)
     assert record["metrics"] == {}
     assert record["counts"]["evaluated"] == record["num_videos"] > 1

@@ -13,7 +13,7 @@ from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.combination import combine
 from pipeline_lib.tasks.classification.comparison import student_teacher_distance
 from pipeline_lib.tasks.classification.metrics import Evaluation
-from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, ScoresPart
+from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile
 
 NUM_VIDEOS, NUM_CLIPS, NUM_CLASSES = 600, 40, 400
 FILE_BYTES = 4 * NUM_VIDEOS * NUM_CLIPS * NUM_CLASSES
@@ -34,7 +34,7 @@ def peak_of(work: Callable[[], object]) -> int:
 def make(path: Path, seed: int, num_videos: int = NUM_VIDEOS) -> None:
     random = np.random.default_rng(seed)
     starts, crops = np.arange(NUM_CLIPS) * 8, np.zeros(NUM_CLIPS, np.int8)
-    with ScoresPart(path, "origin", CLASSES) as part:
+    with PartialScores(path, "origin", CLASSES) as part:
         for video in VIDEOS[:num_videos]:
             if video.id not in part.done:
                 part.add(video.id, starts, crops, random.standard_normal((NUM_CLIPS, NUM_CLASSES)).astype("f4"))
@@ -46,7 +46,7 @@ def make(path: Path, seed: int, num_videos: int = NUM_VIDEOS) -> None:
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     # Pieces as small beside this file as 16,384 clips are beside Sports-1M's.
     for module in (metrics, score_files):
-        monkeypatch.setattr(module, "CLIPS_AT_A_TIME", 128)
+        monkeypatch.setattr(module, "CLIPS_PER_CHUNK", 128)
 
 
 @pytest.mark.usefixtures("few")

@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 from whole_scores import whole
 
-from pipeline_lib.errors import UserError
 from pipeline_lib.evaluation.results import read_metrics, write_metrics
 from pipeline_lib.tasks.classification.metrics import figures
-from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, ScoresPart, label_indices
+from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile, label_indices
+from pipeline_lib.utils.errors import UserError
 
 CLASSES = ("air drumming", "abseiling", "çà et là")
 VIDEOS = [
@@ -27,7 +27,7 @@ def clips(seed: int, count: int = 2) -> tuple[np.ndarray, np.ndarray, np.ndarray
 
 
 def make(path: Path, order: list[int]) -> None:
-    with ScoresPart(path, "digest", CLASSES) as part:
+    with PartialScores(path, "digest", CLASSES) as part:
         for index in order:
             if VIDEOS[index].id not in part.done:
                 part.add(VIDEOS[index].id, *clips(index, count=index + 1))
@@ -51,7 +51,7 @@ def test_round_trip_and_order_does_not_matter(tmp_path: Path) -> None:
 def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Path) -> None:
     make(tmp_path / "whole.h5", [0, 1, 2])
     path = tmp_path / "killed.h5"
-    with ScoresPart(path, "digest", CLASSES) as part:
+    with PartialScores(path, "digest", CLASSES) as part:
         part.add(VIDEOS[0].id, *clips(0, 1))
         part.add(VIDEOS[1].id, *clips(1, 2))
     folder = tmp_path / ".killed.h5.part"
@@ -60,7 +60,7 @@ def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Pa
         blob.write(b"\x01\x02\x03\x04\x05")
     journal = (folder / "journal").read_bytes()
     (folder / "journal").write_bytes(journal + journal.splitlines(keepends=True)[0][:-9])
-    with ScoresPart(path, "digest", CLASSES) as part:
+    with PartialScores(path, "digest", CLASSES) as part:
         assert part.resumed == 2
         assert part.done == {VIDEOS[0].id, VIDEOS[1].id}
     make(path, [2])
@@ -68,20 +68,20 @@ def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Pa
 
 
 def test_a_part_of_other_weights_is_not_resumed(tmp_path: Path) -> None:
-    with ScoresPart(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
         part.add("zzz", *clips(2))
-    with ScoresPart(tmp_path / "a.h5", "another", CLASSES) as part:
+    with PartialScores(tmp_path / "a.h5", "another", CLASSES) as part:
         assert part.resumed == 0
         assert part.done == set()
 
 
 def test_a_journal_ahead_of_its_blob_is_cut(tmp_path: Path) -> None:
-    with ScoresPart(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
         part.add("a", *clips(0))
         part.add("b", *clips(1))
     blob = tmp_path / ".a.h5.part" / "blob"
     blob.write_bytes(blob.read_bytes()[:-1])
-    with ScoresPart(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
         assert part.done == {"a"}
 
 

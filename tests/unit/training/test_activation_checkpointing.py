@@ -13,13 +13,13 @@ from small_networks import noise, small
 from torch import nn
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.errors import UserError
-from pipeline_lib.training.activation_checkpointing import checkpoint_activations, fits
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.training.activation_checkpointing import apply_activation_checkpointing, fits
 from pipeline_lib.training.batch_norm import batch_norms
-from pipeline_lib.training.distribution import Ranks
-from pipeline_lib.training.run import train
+from pipeline_lib.training.distributed import DistContext
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights
+from pipeline_lib.utils.errors import UserError
 
 FAMILIES = ["s3dg_slim", "r2plus1d_18", "slow_r50", "torchvision/mvit_v2_s", "torchvision/swin3d_t"]
 
@@ -55,7 +55,7 @@ def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, t
 def test_gradients_and_statistics_are_the_same_and_less_is_kept(name: str) -> None:
     plain = small(name, dropout=0.5).train()
     checkpointed = copy.deepcopy(plain)
-    checkpoint_activations(checkpointed)
+    apply_activation_checkpointing(checkpointed)
     # The moving average of the weights is a copy too.
     copied = copy.deepcopy(checkpointed)
     clip = noise(plain, batch=4)
@@ -74,7 +74,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 @pytest.mark.slow
 def test_a_training_ends_with_the_same_weights(packed: PackedSet, tmp_path: Path) -> None:
-    recipe = {"steps": 3, "dropout": 0.5, "ema_decay": 0.9, "reestimate_batch_norm": 1}
+    recipe = {"steps": 3, "dropout": 0.5, "ema_decay": 0.9, "precise_bn_batches": 1}
     plain = tiny_training(packed, recipe=recipe)
     hardware = plain.hardware.model_copy(update={"activation_checkpointing": "always"})
     train(plain, packed.root, tmp_path / "plain", 0)
@@ -94,7 +94,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
     # So a teacher that is finished stays when the key is set for its student.
     assert written == plain.model_dump_json()
     used = []
-    monkeypatch.setattr("pipeline_lib.training.run.checkpoint_activations", used.append)
+    monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", used.append)
     command = ["train", "--specification", written, "--root", str(packed.root), "--loader-workers", "0"]
     for value, times in (("never", 0), ("auto", 0), ("always", 1)):
         words = ["--output", str(tmp_path / value), "--activation-checkpointing", value]
@@ -117,12 +117,12 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
 
     def tried(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
         with card(room):
-            has_room = fits(module, total_loss, 0, device)
+            fits_in_memory = fits(module, total_loss, 0, device)
         # Another process may try a single clip, which has no deviation to divide by.
         assert not any(norm.training for norm in batch_norms(module))
-        return has_room
+        return fits_in_memory
 
-    monkeypatch.setattr("pipeline_lib.training.run.has_room", tried)
+    monkeypatch.setattr("pipeline_lib.training.train.fits_in_memory", tried)
     train(specification, packed.root, tmp_path / "small", 0)
     assert ("activations" in capsys.readouterr().err) == computed_again
     expected, found = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("large", "small"))
@@ -134,7 +134,7 @@ def test_all_processes_compute_them_again_if_one_has_no_room(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # This process has room, and what another one says is added.
-    monkeypatch.setattr(Ranks, "sum", lambda _, values: values + 1)
+    monkeypatch.setattr(DistContext, "sum", lambda _, values: values + 1)
     used: list[nn.Module] = []
 
     def noted(module: nn.Module) -> None:
@@ -142,7 +142,7 @@ def test_all_processes_compute_them_again_if_one_has_no_room(
         # It is decided; with such sums nothing can be trained.
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("pipeline_lib.training.run.checkpoint_activations", noted)
+    monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", noted)
     with pytest.raises(KeyboardInterrupt):
         train(tiny_training(packed, recipe={"steps": 1}), packed.root, tmp_path / "run", 0)
     assert len(used) == 1
@@ -158,17 +158,17 @@ def test_a_trial_that_fails_otherwise_is_no_full_gpu() -> None:
         fits(network, broken, 0, torch.device("cpu"))
 
 
-@pytest.mark.parametrize("batch_norm_batch", [None, 2])
+@pytest.mark.parametrize("micro_batch_size", [None, 2])
 def test_a_full_gpu_is_one_message_with_remedies(
-    packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batch_norm_batch: int | None
+    packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, micro_batch_size: int | None
 ) -> None:
     def full(*_: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory")
 
     monkeypatch.setattr(Trainer, "_forward", full)
     with pytest.raises(UserError, match=r"hardware\.activation_checkpointing: auto") as refused:
-        plain = tiny_training(packed, recipe={"batch_norm_batch": batch_norm_batch})
+        plain = tiny_training(packed, recipe={"micro_batch_size": micro_batch_size})
         hardware = plain.hardware.model_copy(update={"activation_checkpointing": "never"})
         train(plain.model_copy(update={"hardware": hardware}), packed.root, tmp_path / "run", 0)
     # A pass of a fixed size stays as large on any number of GPUs.
-    assert ("take more GPUs" in str(refused.value)) == (batch_norm_batch is None)
+    assert ("take more GPUs" in str(refused.value)) == (micro_batch_size is None)

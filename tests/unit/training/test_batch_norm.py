@@ -4,22 +4,22 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline_lib.configuration.objective_settings import Model
+from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.models.layers import batch_norm
+from pipeline_lib.objectives.classification import LinearProbe
 from pipeline_lib.training.batch_norm import (
-    SynchronizedBatchNorm3d,
+    CpuSyncBatchNorm3d,
     batch_norms,
     freeze,
     reestimate,
     separate,
     synchronize,
 )
-from pipeline_lib.training.networks import build_network
-from pipeline_lib.training.objectives.classification import FrozenForward
+from pipeline_lib.training.build_model import build_network
 
 
 @pytest.mark.parametrize("scale", [True, False])
-@pytest.mark.parametrize(("device", "kind"), [("cpu", SynchronizedBatchNorm3d), ("cuda", nn.SyncBatchNorm)])
+@pytest.mark.parametrize(("device", "kind"), [("cpu", CpuSyncBatchNorm3d), ("cuda", nn.SyncBatchNorm)])
 def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind, scale):
     network = nn.Sequential(nn.Conv3d(3, 4, 1), nn.Sequential(batch_norm(4, eps=0.01, momentum=0.3, scale=scale)))
     network.eval()
@@ -41,10 +41,10 @@ def test_synchronized_norms_hold_the_same_tensors_and_can_be_undone(device, kind
 
 
 def test_a_standardized_classifier_sees_the_clips_of_all_processes():
-    network = build_network(Model(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
-    module = FrozenForward(network, standardized=True)
+    network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 3, "rgb", 0.0)
+    module = LinearProbe(network, normalize_features=True)
     synchronize(module, torch.device("cpu"))
-    assert [type(norm) for norm in batch_norms(module.network.head)] == [SynchronizedBatchNorm3d]
+    assert [type(norm) for norm in batch_norms(module.network.head)] == [CpuSyncBatchNorm3d]
 
 
 def test_frozen_norms_do_not_change_in_training():
@@ -62,7 +62,7 @@ def test_frozen_norms_do_not_change_in_training():
 def test_layers_that_no_batch_passes_keep_their_statistics():
     # As behind the endpoint that a detector or a flow decoder reads.
     torch.manual_seed(0)
-    network = build_network(Model(name="slow_r50", options={"depth": 18, "width": 8}), 4, "rgb")
+    network = build_network(ModelConfig(name="slow_r50", options={"depth": 18, "width": 8}), 4, "rgb")
     for norm in network.modules():
         if isinstance(norm, nn.BatchNorm3d):
             norm.running_mean.fill_(0.5)

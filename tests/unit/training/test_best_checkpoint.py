@@ -15,25 +15,25 @@ from packed_set import CLASSES, PackedSet, make_packed_set, tiny_training
 
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.clips.batches import to_network_input
-from pipeline_lib.clips.dataset import ClipReader
-from pipeline_lib.clips.index import build_index
-from pipeline_lib.clips.protocol_clips import video_requests
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.training import Recipe
-from pipeline_lib.planning.plan import load_plan
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.eval_clips import video_requests
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training import validation
+from pipeline_lib.training.build_model import load_network
+from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
 from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.networks import load_network
-from pipeline_lib.training.run import train
-from pipeline_lib.training.saving import Saving
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.training.validation import Score
-from pipeline_lib.training.weights import load_weights
 
 # Behind step 8 the rate is forty times what is good: the last weights are bad ones.
-SPOILT = {"lr": 0.05, "milestones": [8], "factor": 40.0}
+SPOILT = {"lr": 0.05, "milestones": [8], "gamma": 40.0}
 
 
 @pytest.fixture(scope="module")
@@ -50,9 +50,9 @@ def state(value: float) -> dict[str, object]:
 
 
 def test_a_loss_that_is_no_number_is_never_the_best_for_long(tmp_path):
-    recipe = load_plan(Path()).configuration.recipes["demo_rgb"].model_copy(update={"validation_steps": 1})
+    recipe = load_plan(Path()).configuration.recipes["demo_rgb"].model_copy(update={"val_every": 1})
     checkpoints = Checkpoints(tmp_path / "c", "origin", keep=1)
-    saving = Saving(recipe, checkpoints, torch.device("cpu"), writes=True)
+    saving = CheckpointPolicy(recipe, checkpoints, torch.device("cpu"), writes=True)
     best = []
     for step, loss in enumerate([math.nan, 0.5, math.nan, 0.7, 0.4], start=1):
         saving.save(step, [torch.zeros(1)], lambda: state(1.0), Score(loss, step))
@@ -88,7 +88,7 @@ def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
 
 
 def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tmp_path, monkeypatch):
-    recipe = {"schedule": SPOILT, "steps": 12, "checkpoint_steps": 2, "keep_checkpoints": 1, "final_weights": "best"}
+    recipe = {"schedule": SPOILT, "steps": 12, "save_every": 2, "keep_checkpoints": 1, "final_weights": "best"}
     specification = tiny_training(packed, recipe=recipe)
     train(specification, packed.root, tmp_path / "whole", 0)
     totals = [line["total"] for line in lines(tmp_path / "whole")]
@@ -119,7 +119,7 @@ def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tm
 def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, tmp_path):
     recipe = {"schedule": SPOILT, "steps": 12}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "plain", 0)
-    watched = {**recipe, "validation_steps": 3, "final_weights": "best"}
+    watched = {**recipe, "val_every": 3, "final_weights": "best"}
     train(tiny_training(packed, recipe=watched), packed.root, tmp_path / "watched", 0)
     log = lines(tmp_path / "watched")
     assert [line for line in log if "total" in line] == lines(tmp_path / "plain")
@@ -133,9 +133,9 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
     network, _ = load_network(tmp_path / "watched" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")
     sampling = tiny_training(packed).recipe.sampling
-    requests = [video_requests(Protocol(num_clips=1), sampling, index.video(row))[0] for row in range(len(index))]
+    requests = [video_requests(EvalConfig(num_clips=1), sampling, index.video(row))[0] for row in range(len(index))]
     labels = torch.tensor([index.labels[row][0] for row in range(len(index))])
-    clips = to_network_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
+    clips = to_model_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
     with torch.no_grad():
         logits = network(clips["rgb"])
     at_best = next(line for line in log if line["step"] == best and "validation_loss" in line)
@@ -147,9 +147,9 @@ def test_validation_decides_where_there_is_one_and_changes_nothing_else(packed, 
 def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_nothing(packed, tmp_path, monkeypatch):
     monkeypatch.setattr(validation, "CLIPS_PER_CURVE_VIDEO", 4)
     monkeypatch.setattr(validation, "CURVE_VIDEOS", (2, 3))
-    recipe = {"schedule": {"lr": 0.01}, "steps": 20, "checkpoint_steps": 8, "reestimate_batch_norm": 0}
-    drawn, plain = (tiny_training(packed, recipe={**recipe, **own}) for own in ({}, {"validation_steps": 0}))
-    assert drawn.recipe.validation_steps is None
+    recipe = {"schedule": {"lr": 0.01}, "steps": 20, "save_every": 8, "precise_bn_batches": 0}
+    drawn, plain = (tiny_training(packed, recipe={**recipe, **own}) for own in ({}, {"val_every": 0}))
+    assert drawn.recipe.val_every is None
     original = Trainer._forward
 
     def stop_in_step_eleven(self, *arguments):
@@ -176,8 +176,8 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
     network, _ = load_network(tmp_path / "drawn" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")
     rows = sorted(range(len(index)), key=lambda row: hashlib.sha256(index.ids[row].encode()).hexdigest())[:3]
-    requests = [video_requests(Protocol(num_clips=1), drawn.recipe.sampling, index.video(row))[0] for row in rows]
-    clips = to_network_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
+    requests = [video_requests(EvalConfig(num_clips=1), drawn.recipe.sampling, index.video(row))[0] for row in rows]
+    clips = to_model_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
     with torch.no_grad():
         logits = network(clips["rgb"])
     labels = torch.tensor([index.labels[row][0] for row in rows])
@@ -187,16 +187,16 @@ def test_a_curve_is_drawn_by_default_from_a_fixed_part_of_the_list_and_changes_n
 def test_a_curve_costs_at_most_a_twentieth_of_the_trained_clips_and_a_short_training_has_none():
     for name, recipe in load_plan(Path()).configuration.recipes.items():
         count = validation.curve_videos(recipe)
-        assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch / 20, name
+        assert validation.CURVE_CHECKS * count <= recipe.steps * recipe.global_batch_size / 20, name
         assert count in (0, *range(8, 257)), name
     recipe = Recipe.model_validate(tiny := {
         "source": "", "optimizer": {}, "schedule": {"lr": 0.1}, "sampling": {"crop": 224},
-        "steps": 200, "global_batch": 8,
+        "steps": 200, "global_batch_size": 8,
     })  # fmt: skip
     assert validation.curve_videos(recipe) == 8
     assert validation.curve_videos(Recipe.model_validate(tiny | {"steps": 199})) == 0
-    assert validation.curve_videos(Recipe.model_validate(tiny | {"validation_steps": 0})) == 0
-    assert recipe.shrunk(0.5).validation_steps is None
+    assert validation.curve_videos(Recipe.model_validate(tiny | {"val_every": 0})) == 0
+    assert recipe.downscaled(0.5).val_every is None
 
 
 @pytest.mark.slow
@@ -209,14 +209,14 @@ def test_validation_counts_every_label_of_a_video(tmp_path):
         first = CLASSES.index(manifest.at[row, "labels"][0])
         manifest.at[row, "labels"] = [CLASSES[(first + other) % 4] for other in range(3)]
     write_table(packed.layout.manifest(packed.name), pa.Table.from_pandas(manifest))
-    specification = tiny_training(packed, recipe={"steps": 2, "validation_steps": 2, "schedule": {"lr": 0.01}})
+    specification = tiny_training(packed, recipe={"steps": 2, "val_every": 2, "schedule": {"lr": 0.01}})
     train(specification, packed.root, tmp_path / "run", 0)
     network, _ = load_network(tmp_path / "run" / "weights.safetensors")
     index = build_index(packed.layout, packed.name, "short36", None, packed.num_shards, 1, "validation")
     assert all(len(labels) == 3 for labels in index.labels)
     sampling = specification.recipe.sampling
-    requests = [video_requests(Protocol(num_clips=1), sampling, index.video(row))[0] for row in range(len(index))]
-    clips = to_network_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
+    requests = [video_requests(EvalConfig(num_clips=1), sampling, index.video(row))[0] for row in range(len(index))]
+    clips = to_model_input(ClipReader(index, ["rgb"]).read(requests), torch.device("cpu"))
     with torch.no_grad():
         logits = network(clips["rgb"])
     losses = -F.log_softmax(logits, 1)

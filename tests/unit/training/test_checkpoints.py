@@ -12,10 +12,10 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.artifacts.store import claim
-from pipeline_lib.errors import UserError
+from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.metrics_log import Means, MetricsLog
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.training.metrics_log import AverageMeter, MetricsLog
+from pipeline_lib.utils.errors import UserError
 
 
 def state(value: float) -> dict[str, object]:
@@ -125,7 +125,7 @@ def test_a_kill_while_a_run_starts_again_forgets_no_checkpoint(tmp_path, monkeyp
 @pytest.mark.slow
 def test_weights_have_the_same_bytes_in_every_process(tmp_path):
     program = (
-        "import sys, torch; from pathlib import Path; from pipeline_lib.training.weights import save_weights;"
+        "import sys, torch; from pathlib import Path; from pipeline_lib.models.io import save_weights;"
         "t = {n: torch.arange(6.).view(2, 3) for n in 'zyxa'};"
         "save_weights(Path(sys.argv[1]), t, {n: {'k': n} for n in ('specification', 'provenance', 'classes', 'input')})"
     )
@@ -194,12 +194,12 @@ def test_tensorboard_groups_the_figures(tmp_path):
 
 
 def test_means_survive_a_checkpoint_to_the_bit():
-    whole, first = Means(), Means()
+    whole, first = AverageMeter(), AverageMeter()
     values = [{"total": torch.tensor(v, dtype=torch.float64)} for v in (0.1, 0.7, 1e-9)]
     for value in values:
         whole.add(value)
     first.add(values[0])
-    second = Means()
+    second = AverageMeter()
     second.restore(first.state(), torch.device("cpu"))
     for value in values[1:]:
         second.add(value)

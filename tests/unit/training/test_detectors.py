@@ -10,11 +10,11 @@ from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet
 from real_processes import train_in_processes
 
-from pipeline_lib.clips.dataset import ClipReader
-from pipeline_lib.clips.index import build_index
-from pipeline_lib.clips.keyframe_clips import TrainingKeyframes, keyframes_of
-from pipeline_lib.configuration.training import Sampling
-from pipeline_lib.training.run import train
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.tasks.detection.clips import TrainingKeyframes, keyframes_of
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 
 
@@ -29,20 +29,20 @@ def losses(folder: Path) -> list[float]:
 
 def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_path, monkeypatch):
     # Dropout draws random numbers, which depend on the step alone.
-    recipe = {"steps": 5, "checkpoint_steps": 2, "dropout": 0.5, "validation_steps": 0}
+    recipe = {"steps": 5, "save_every": 2, "dropout": 0.5, "val_every": 0}
     specification = tiny_detector(packed, recipe=recipe)
     assert train(specification, packed.root, tmp_path / "whole", 0) == 0
-    step = Trainer._one_step
+    step = Trainer._train_step
 
     def killed(self, *arguments):
         if self.step == 3:
             raise KeyboardInterrupt
         return step(self, *arguments)
 
-    monkeypatch.setattr(Trainer, "_one_step", killed)
+    monkeypatch.setattr(Trainer, "_train_step", killed)
     with pytest.raises(KeyboardInterrupt):
         train(specification, packed.root, tmp_path / "cut", 0)
-    monkeypatch.setattr(Trainer, "_one_step", step)
+    monkeypatch.setattr(Trainer, "_train_step", step)
     assert train(specification, packed.root, tmp_path / "cut", 0) == 0
     for name in ("weights.safetensors", "metrics.jsonl"):
         assert (tmp_path / "whole" / name).read_bytes() == (tmp_path / "cut" / name).read_bytes()
@@ -51,7 +51,7 @@ def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_pa
 @pytest.mark.slow
 def test_two_processes_give_a_detector_the_losses_of_one(packed, tmp_path):
     # Their shares of a step have unequal numbers of people, and each person counts alike.
-    recipe = {"steps": 4, "global_batch": 6, "batch_norm_batch": 3, "validation_steps": 0}
+    recipe = {"steps": 4, "global_batch_size": 6, "micro_batch_size": 3, "val_every": 0}
     specification = tiny_detector(packed, recipe=recipe)
     train(specification, packed.root, tmp_path / "one", 0)
     train_in_processes(specification, packed, tmp_path / "two", 2)
@@ -69,9 +69,9 @@ def test_the_order_of_a_clips_people_changes_nothing(packed):
     turned = dataclasses.replace(
         keyframes, flat_corners=keyframes.corners[order].reshape(-1), labels=keyframes.labels[order]
     )
-    sampling = Sampling(num_frames=2, crop=32, short_side=(36, 40), past_end="clamp")
+    sampling = SamplingConfig(num_frames=2, crop=32, short_side=(36, 40), pad_mode="clamp")
     batches = [
-        TrainingKeyframes(ClipReader(one, ("rgb",)), sampling, 0, True, global_batch=8).__getitems__(range(8))
+        TrainingKeyframes(ClipReader(one, ("rgb",)), sampling, 0, True, global_batch_size=8).__getitems__(range(8))
         for one in (index, dataclasses.replace(index, keyframes=turned))
     ]
     for name, tensor in batches[0].items():

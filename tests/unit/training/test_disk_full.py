@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from packed_set import make_packed_set, tiny_training
 
-from pipeline_lib.training.run import train
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 
 
@@ -36,10 +36,10 @@ def fill(folder: Path) -> Path:
 
 def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, monkeypatch, capsys):
     packed = make_packed_set(tmp_path / "set")
-    specification = tiny_training(packed, recipe={"steps": 8, "checkpoint_steps": 2})
+    specification = tiny_training(packed, recipe={"steps": 8, "save_every": 2})
     assert train(specification, packed.root, tmp_path / "free", 0) == 0
     output = small_disk / "run"
-    original = Trainer._one_step
+    original = Trainer._train_step
     kept: list[str] = []
 
     def one_step(self, *arguments):
@@ -50,7 +50,7 @@ def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, m
             (small_disk / "filler").unlink()
         return original(self, *arguments)
 
-    monkeypatch.setattr(Trainer, "_one_step", one_step)
+    monkeypatch.setattr(Trainer, "_train_step", one_step)
     assert train(specification, packed.root, output, 0) == 0
     said = capsys.readouterr().err
     assert "disk" in said and "step 4" in said

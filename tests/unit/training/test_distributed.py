@@ -13,13 +13,13 @@ import torch
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_training
 from real_processes import free_port, train_as_rank, train_in_processes
 
-from pipeline_lib.configuration.specification import TrainingSpecification
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.objectives.base import Outputs
 from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.objectives.base import Outputs
-from pipeline_lib.training.run import train
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights
 
 
 @pytest.fixture(scope="module")
@@ -35,11 +35,11 @@ def losses(folder: Path) -> list[float]:
     return [line["total"] for line in lines(folder) if "total" in line]
 
 
-def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpecification:
-    return tiny_training(packed, recipe={"dropout": 0.0, "synchronize_batch_norm": True, "steps": 6, **recipe})
+def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpec:
+    return tiny_training(packed, recipe={"dropout": 0.0, "sync_bn": True, "steps": 6, **recipe})
 
 
-def train_words(specification: TrainingSpecification, packed: PackedSet, output: Path) -> list[str]:
+def train_words(specification: TrainingSpec, packed: PackedSet, output: Path) -> list[str]:
     words = ["-m", "pipeline_lib", "train", "--specification", specification.model_dump_json()]
     return [*words, "--root", str(packed.root), "--output", str(output), "--loader-workers", "0"]
 
@@ -49,7 +49,7 @@ ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # Three videos: the processes' shares of the validation are not equal.
-    specification = synchronized(packed, reestimate_batch_norm=2, validation_steps=3, validation_videos=3)
+    specification = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)
     train(specification, packed.root, tmp_path / "one", 0)
     printed = train_in_processes(specification, packed, tmp_path / "two", 2)
     assert "global batch 4 = 2 clips per forward pass × 2 processes × 1 accumulated passes" in printed
@@ -66,9 +66,9 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
 
 # R(2+1)D's 4 groups, S3D-G's 56 in small, and a smaller last group.
 PLANS: dict[str, dict[str, object]] = {
-    "4 groups": {"global_batch": 8, "batch_norm_batch": 2},
-    "7 groups": {"global_batch": 14, "batch_norm_batch": 2},
-    "3, 3, 2 clips": {"global_batch": 8, "batch_norm_batch": 3, "optimizer": {"clip_gradient_norm": 1.0}},
+    "4 groups": {"global_batch_size": 8, "micro_batch_size": 2},
+    "7 groups": {"global_batch_size": 14, "micro_batch_size": 2},
+    "3, 3, 2 clips": {"global_batch_size": 8, "micro_batch_size": 3, "optimizer": {"max_grad_norm": 1.0}},
 }
 RUNS = [
     ("7 groups", 2),
@@ -91,15 +91,15 @@ def alone(packed, tmp_path_factory):
     return {name: (losses(folder / name), load_weights(folder / name / "weights.safetensors")[0]) for name in PLANS}
 
 
-def uneven(packed: PackedSet, recipe: dict[str, object]) -> TrainingSpecification:
-    return tiny_training(packed, recipe={"steps": 3, "reestimate_batch_norm": 2, **recipe})
+def uneven(packed: PackedSet, recipe: dict[str, object]) -> TrainingSpec:
+    return tiny_training(packed, recipe={"steps": 3, "precise_bn_batches": 2, **recipe})
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("plan", "num_ranks"), RUNS)
-def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path, plan, num_ranks):
+@pytest.mark.parametrize(("plan", "world_size"), RUNS)
+def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path, plan, world_size):
     # With dropout: the random numbers of a group are the same too.
-    train_in_processes(uneven(packed, PLANS[plan]), packed, tmp_path / "run", num_ranks)
+    train_in_processes(uneven(packed, PLANS[plan]), packed, tmp_path / "run", world_size)
     expected, weights = alone[plan]
     assert losses(tmp_path / "run") == pytest.approx(expected, rel=1e-4)
     tensors = load_weights(tmp_path / "run" / "weights.safetensors")[0]
@@ -110,7 +110,7 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["classification", "modist"])
 def test_three_processes_share_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
-    recipe = {"global_batch": 8, "steps": 5}
+    recipe = {"global_batch_size": 8, "steps": 5}
     specification = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
     if objective == "modist":
         measure_strengths(packed)
@@ -164,7 +164,7 @@ def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
 
 
 def start_nodes(
-    specification: TrainingSpecification, packed: PackedSet, output: Path, num_nodes: int
+    specification: TrainingSpec, packed: PackedSet, output: Path, num_nodes: int
 ) -> "list[subprocess.Popen[bytes]]":
     port = free_port()
     nodes = []
@@ -193,7 +193,7 @@ def end(nodes: "list[subprocess.Popen[bytes]]") -> None:
 @pytest.mark.slow
 @pytest.mark.soak
 def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
-    specification = synchronized(packed, steps=30, checkpoint_steps=2)
+    specification = synchronized(packed, steps=30, save_every=2)
     whole, killed = tmp_path / "whole", tmp_path / "killed"
     nodes = start_nodes(specification, packed, whole, 4)
     try:

@@ -8,11 +8,11 @@ import torch
 import yaml
 from markers import slow_except
 
-from pipeline_lib.clips.batches import CHANNELS
-from pipeline_lib.configuration.experiments import Experiment
-from pipeline_lib.configuration.tasks import streams
-from pipeline_lib.configuration.training import Recipe, Sampling
-from pipeline_lib.training.networks import build_network, build_pathway
+from pipeline_lib.config.experiments import Experiment
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.training import Recipe, SamplingConfig
+from pipeline_lib.data.loading.batches import CHANNELS
+from pipeline_lib.training.build_model import build_network, build_pathway
 
 WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
 EXPERIMENTS = {
@@ -24,14 +24,14 @@ EXPERIMENTS = {
 
 
 @functools.cache
-def sampling_of(recipe: str) -> Sampling:
+def sampling_of(recipe: str) -> SamplingConfig:
     return Recipe.model_validate(yaml.safe_load((WORKFLOW / "recipes" / f"{recipe}.yaml").read_text())).sampling
 
 
 def clip_size(experiment: Experiment) -> tuple[int, int]:
     """Return the number of frames and the crop size."""
     sampling = sampling_of(experiment.recipe)
-    return experiment.recipe_changes.get("sampling", {}).get("num_frames", sampling.num_frames), sampling.crop
+    return experiment.overrides.get("sampling", {}).get("num_frames", sampling.num_frames), sampling.crop
 
 
 def group_by_network() -> dict[str, list[Experiment]]:
@@ -75,7 +75,7 @@ def test_a_student_and_its_baseline_are_trained_alike():
     assert {"d3d_k600", "d3d_adamw_k600"} <= pairs.keys()
     for names in pairs.items():
         student, baseline = (EXPERIMENTS[name] for name in names)
-        for key in ("recipe", "recipe_changes", "model", "dataset", "frame_format"):
+        for key in ("recipe", "overrides", "model", "dataset", "frame_format"):
             assert getattr(student, key) == getattr(baseline, key), (names, key)
 
 
@@ -89,4 +89,4 @@ def test_the_teacher_has_the_endpoint(name):
     teacher = EXPERIMENTS[experiment.teacher]
     with torch.device("meta"):
         network = build_network(teacher.model, 7, teacher.modality)
-    assert experiment.objective.taught_endpoint in network.endpoints
+    assert experiment.objective.teacher_layer_name in network.endpoints

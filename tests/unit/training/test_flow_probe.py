@@ -14,31 +14,31 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
-from pipeline_lib.configuration.experiments import Protocol
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.configuration.specification import (
-    EvaluationSpecification,
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import (
+    EvaluationSpec,
     ReportedExperiment,
-    ReportSpecification,
-    TrainingSpecification,
+    ReportSpec,
+    TrainingSpec,
 )
-from pipeline_lib.errors import UserError
-from pipeline_lib.evaluation.runner import evaluate
-from pipeline_lib.reporting.drawings.predicted_flow import rows_of
-from pipeline_lib.reporting.report import write_report
-from pipeline_lib.reporting.tables import results_text
-from pipeline_lib.tasks.flow.scores import FlowScores
-from pipeline_lib.training.networks import build_network, initialize, load_network
-from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjective
-from pipeline_lib.training.run import train
-from pipeline_lib.training.weights import load_weights
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.report.build import write_report
+from pipeline_lib.report.results_table import results_text
+from pipeline_lib.tasks.flow_probe.flow_plots import rows_of
+from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective
+from pipeline_lib.tasks.flow_probe.scores import FlowScores
+from pipeline_lib.training.build_model import build_network, initialize, load_network
+from pipeline_lib.training.train import train
+from pipeline_lib.utils.errors import UserError
 
-KIND = {"method": "farneback", "gap": 1, "bound": 4.0}
+KIND = {"method": "farneback", "frame_offset": 1, "bound": 4.0}
 
 
 @pytest.fixture(scope="module")
-def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, TrainingSpecification]:
+def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, TrainingSpec]:
     """A network that was never trained, and a probe on it."""
     packed = make_packed_set(tmp_path_factory.mktemp("probe"), num_train=16, num_validation=8)
     start = tiny_training(packed, recipe={"steps": 1, "schedule": {"lr": 1e-9}})
@@ -46,11 +46,11 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
     probe = tiny_training(
         packed,
         experiment="probe",
-        start="tiny/1-0",
+        init_from="tiny/1-0",
         motion="exact",
         motion_kind=KIND,
-        objective={"name": "flow_regression", "decoder": "spatial", "action_weight": 0.0, "freeze": True},
-        recipe={"steps": 20, "schedule": {"lr": 0.1, "milestones": [15]}, "checkpoint_steps": 100},
+        objective={"name": "flow_regression", "decoder": "spatial", "ce_weight": 0.0, "freeze": True},
+        recipe={"steps": 20, "schedule": {"lr": 0.1, "milestones": [15]}, "save_every": 100},
     )
     assert train(probe, packed.root, packed.layout.experiment("probe", "1", "0"), 0) == 0
     return packed, probe
@@ -58,7 +58,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
 
 @pytest.mark.slow
 def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
-    trained: tuple[PackedSet, TrainingSpecification],
+    trained: tuple[PackedSet, TrainingSpec],
 ) -> None:
     packed, probe = trained
     tensors, _ = load_weights(packed.layout.weights("probe", "1", "0"))
@@ -72,12 +72,10 @@ def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
 
 @pytest.mark.slow
 def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
-    trained: tuple[PackedSet, TrainingSpecification],
+    trained: tuple[PackedSet, TrainingSpec],
 ) -> None:
     packed, probe = trained
-    specification = EvaluationSpecification(
-        task="flow", training=probe, protocol_name="p", protocol=Protocol(num_clips=1)
-    )
+    specification = EvaluationSpec(task="flow", training=probe, protocol_name="p", protocol=EvalConfig(num_clips=1))
     folder = packed.layout.evaluation("probe", "1", "0", "p")
     found = evaluate(specification, packed.root, folder, 0)
     assert (found["task"], found["num_videos"], found["counts"]["evaluated"]) == ("flow", 8, 8)
@@ -102,7 +100,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
         stage="finetune",
         dataset=packed.name,
         modality="rgb",
-        start="tiny",
+        init_from="tiny",
         objective=probe.objective,
         splits=[1],
         seeds=[0],
@@ -110,7 +108,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     )
     page = packed.layout.report("flow")
     report = write_report(
-        ReportSpecification(name="flow", title="Flow", experiments=[reported], compare=[("probe", "probe")]),
+        ReportSpec(name="flow", title="Flow", experiments=[reported], compare=[("probe", "probe")]),
         packed.root,
         page,
     )
@@ -125,7 +123,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
 
 @pytest.mark.slow
 def test_the_flow_of_any_video_is_drawn_beside_its_reference(
-    trained: tuple[PackedSet, TrainingSpecification], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    trained: tuple[PackedSet, TrainingSpec], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     packed, _ = trained
     video, picture, film = tmp_path / "video.mkv", tmp_path / "flow.png", tmp_path / "flow.mp4"
@@ -149,7 +147,7 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     steps = np.arange(len(short.seconds), dtype=np.float32).reshape(-1, 1, 1, 1)
     numbered = short._replace(predicted=np.broadcast_to(steps, short.predicted.shape))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("pipeline_lib.reporting.drawings.predicted_flow.flow_to_rgb", lambda field, _: field[0, 0, 0])
+        patch.setattr("pipeline_lib.tasks.flow_probe.flow_plots.flow_to_rgb", lambda field, _: field[0, 0, 0])
         assert rows_of([numbered], 1.0)[2][1] == steps.ravel().tolist()
     with pytest.raises(UserError, match="not a video classifier"):
         load_model("probe", packed.root).predict(frames)
@@ -161,11 +159,11 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
 def test_a_probe_pays_for_the_layers_up_to_its_own_alone(freeze: bool, trains: int) -> None:
     """S3D-G up to 3A takes 33.9 of the network's 64 billion multiply-adds (64 frames of 224²)."""
     with torch.device("meta"):
-        network = build_network(Model(name="s3dg_slim"), 400, "rgb")
+        network = build_network(ModelConfig(name="s3dg_slim"), 400, "rgb")
         clip, flow = torch.empty(1, 3, 64, 224, 224), torch.empty(1, 2, 64, 224, 224)
         with FlopCounterMode(display=False) as forward, torch.no_grad():
             network.forward_features(clip, ["MaxPool_3a_3x3"])
-        settings = FlowRegression(decoder="simple", action_weight=0.0, freeze=freeze)
+        settings = FlowRegression(decoder="simple", ce_weight=0.0, freeze=freeze)
         module = FlowRegressionObjective(settings, bound=20.0).attach(network).train()
         with FlopCounterMode(display=False) as step:
             module(clip, ())["predicted_flow"].sum().backward()

@@ -5,19 +5,19 @@ import pytest
 import torch
 from packed_set import PackedSet, tiny_training
 
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.configuration.root import Configuration
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.decoders import FlowDecoder
-from pipeline_lib.planning.plan import load_plan
-from pipeline_lib.planning.run import Run
-from pipeline_lib.training.networks import build_network
-from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjective, build, flow_loss
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.config.root import Config
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.run import Run
+from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder
+from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective, build, flow_loss
+from pipeline_lib.training.build_model import build_network
 from pipeline_lib.training.optimizers import build_optimizer
 from pipeline_lib.training.schedules import learning_rate, scaled
+from pipeline_lib.utils.errors import UserError
 
-NETWORK = Model(name="s3dg_slim", options={"depth_multiplier": 0.0625, "min_depth": 4})
+NETWORK = ModelConfig(name="s3dg_slim", options={"depth_multiplier": 0.0625, "min_depth": 4})
 
 
 def test_the_loss_by_hand():
@@ -52,7 +52,7 @@ def test_in_pixels_the_loss_is_that_of_flow_in_pixels(decoder, endpoint):
         return {"logits": torch.zeros(2, 4), "predicted_flow": predicted}
 
     def losses(**changes):
-        settings = FlowRegression(decoder=decoder, endpoint=endpoint, action_weight=0.0)
+        settings = FlowRegression(decoder=decoder, endpoint=endpoint, ce_weight=0.0)
         return FlowRegressionObjective(settings, **changes).losses(student, batch)
 
     found = losses(bound=20.0)
@@ -68,7 +68,7 @@ def test_in_pixels_the_loss_is_that_of_flow_in_pixels(decoder, endpoint):
 
 
 @pytest.fixture(scope="module")
-def configuration(repository: Path) -> Configuration:
+def configuration(repository: Path) -> Config:
     return load_plan(repository).configuration
 
 
@@ -86,7 +86,7 @@ def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
     def student(clip, _names):
         return {"logits": torch.zeros(4, 400), "predicted_flow": decoder(clip)}
 
-    rate = learning_rate(scaled(training.recipe.schedule, training.recipe.global_batch), 0, training.recipe.steps)
+    rate = learning_rate(scaled(training.recipe.schedule, training.recipe.global_batch_size), 0, training.recipe.steps)
     optimizer = build_optimizer(decoder, training.recipe.optimizer, rate)
     losses = []
     for _ in range(12):
@@ -100,7 +100,7 @@ def test_the_papers_flow_losses_stay_finite_at_their_rates(configuration, name):
 
 def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
     packed = PackedSet(tmp_path, "squares", 1)
-    kind = {"method": "tvl1", "gap": 1, "bound": 4.0}
+    kind = {"method": "tvl1", "frame_offset": 1, "bound": 4.0}
 
     def built(motion_kind, **objective):
         objective = {"name": "flow_regression", **objective}
@@ -119,7 +119,7 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
 def test_what_learns(decoder, freeze):
     torch.manual_seed(0)
     network = build_network(NETWORK, 4, "rgb")
-    objective = FlowRegressionObjective(FlowRegression(decoder=decoder, freeze=freeze, action_weight=0.0))
+    objective = FlowRegressionObjective(FlowRegression(decoder=decoder, freeze=freeze, ce_weight=0.0))
     module = objective.attach(network).train()
     before = {name: tensor.clone() for name, tensor in network.state_dict().items()}
     batch = {
@@ -139,7 +139,7 @@ def test_what_learns(decoder, freeze):
 
 def test_a_network_decodes_the_flow_that_it_sees():
     torch.manual_seed(0)
-    objective = FlowRegressionObjective(FlowRegression(decoder="simple", action_weight=0.0), "flow")
+    objective = FlowRegressionObjective(FlowRegression(decoder="simple", ce_weight=0.0), "flow")
     assert objective.modalities == ("flow",)
     module = objective.attach(build_network(NETWORK, 4, "flow")).train()
     batch = {"flow": torch.rand(2, 2, 8, 32, 32), "labels": torch.tensor([0, 1])}

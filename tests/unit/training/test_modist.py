@@ -7,22 +7,22 @@ from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modis
 from real_processes import train_in_processes
 from test_distributed import losses
 
-from pipeline_lib.clips.batches import to_network_input
-from pipeline_lib.clips.index import build_index
-from pipeline_lib.configuration.data import Motion
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import MotionDistillation
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.objectives.modist import loss as modist
+from pipeline_lib.objectives.modist.loss import MoDistModule
+from pipeline_lib.training.build_model import build_network, load_network
 from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.distribution import Ranks
+from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import training_clips
-from pipeline_lib.training.networks import build_network, load_network
-from pipeline_lib.training.objectives import modist
-from pipeline_lib.training.objectives.modist import ContrastForward
-from pipeline_lib.training.run import train
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights
+from pipeline_lib.utils.errors import UserError
 
 
 @pytest.fixture(scope="module")
@@ -32,20 +32,20 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
     return made
 
 
-def attached(specification: TrainingSpecification) -> tuple[modist.MotionDistillationObjective, ContrastForward]:
+def attached(specification: TrainingSpec) -> tuple[modist.MotionDistillationObjective, MoDistModule]:
     torch.manual_seed(0)
     objective = modist.build(specification)
     network = build_network(specification.model, 4, "rgb", 0.0)
     module = objective.attach(network)
-    assert isinstance(module, ContrastForward)
+    assert isinstance(module, MoDistModule)
     return objective, module
 
 
-def batches(packed: PackedSet, specification: TrainingSpecification, count: int) -> list[dict[str, torch.Tensor]]:
+def batches(packed: PackedSet, specification: TrainingSpec, count: int) -> list[dict[str, torch.Tensor]]:
     place = (packed.layout, packed.name, "short36", "exact", packed.num_shards, 1, "train")
     clips = training_clips(build_index(*place, with_strengths=True), modist.build(specification), specification)
     rows = [list(range(4 * step, 4 * step + 4)) for step in range(count)]
-    return [to_network_input(clips.__getitems__(samples), torch.device("cpu")) for samples in rows]
+    return [to_model_input(clips.__getitems__(samples), torch.device("cpu")) for samples in rows]
 
 
 class Bank:
@@ -99,7 +99,7 @@ def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
         found = objective.losses(module, batch)
         assert {name: found[name].item() for name in expected} == pytest.approx(expected, rel=1e-4, abs=1e-5)
         assert found["total"].item() == pytest.approx(sum(expected.values()), rel=1e-4, abs=1e-5)
-        module.end_step(Ranks())
+        module.end_step(DistContext())
         for name in pathways:
             banks[name].enqueue(embedded[name][1], videos)
     assert masked > 0, "no batch met one of its own videos in the bank: the masks were not put to the test"
@@ -117,7 +117,7 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
         if batch is first:
             # Nothing to be told apart from: the banks' empty rows are masked.
             assert losses["total"].item() == pytest.approx(0.0, abs=1e-6)
-            module.end_step(Ranks())
+            module.end_step(DistContext())
     losses["total"].backward()
     online = {name: value for name, value in module.named_parameters() if not name.startswith("momentum.")}
     assert {name.split(".")[0] for name in online} == {"network", "motion", "projections"}
@@ -133,7 +133,7 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
 
 
 def test_a_pretraining_leaves_the_visual_trunk(packed, tmp_path):
-    specification = tiny_modist(packed, recipe={"steps": 12, "reestimate_batch_norm": 2})
+    specification = tiny_modist(packed, recipe={"steps": 12, "precise_bn_batches": 2})
     assert train(specification, packed.root, tmp_path / "a", 0) == 0
     assert train(specification, packed.root, tmp_path / "b", 2) == 0
     assert (tmp_path / "a" / "weights.safetensors").read_bytes() == (tmp_path / "b/weights.safetensors").read_bytes()
@@ -153,7 +153,7 @@ class StoppedError(Exception):
 
 
 def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path, monkeypatch):
-    specification = tiny_modist(packed, recipe={"steps": 9, "checkpoint_steps": 4})
+    specification = tiny_modist(packed, recipe={"steps": 9, "save_every": 4})
     finals: list[dict[str, torch.Tensor]] = []
     original = Trainer.final_network
 
@@ -164,14 +164,14 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
     monkeypatch.setattr(Trainer, "final_network", final)
     assert train(specification, packed.root, tmp_path / "whole", 0) == 0
 
-    step = Trainer._one_step
+    step = Trainer._train_step
 
     def stop(self, *arguments):
         if self.step == 6:
             raise StoppedError
         return step(self, *arguments)
 
-    monkeypatch.setattr(Trainer, "_one_step", stop)
+    monkeypatch.setattr(Trainer, "_train_step", stop)
     with pytest.raises(StoppedError):
         train(specification, packed.root, tmp_path / "cut", 0)
     header = json.loads(next((tmp_path / "cut/checkpoints").glob("step_*.pt")).open("rb").readline())
@@ -182,7 +182,7 @@ def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path,
         set(state["banks.motion.video_index"].tolist())
     )
     assert int(state["banks.visual.cursor"]) == 16 % 10
-    monkeypatch.setattr(Trainer, "_one_step", step)
+    monkeypatch.setattr(Trainer, "_train_step", step)
     assert train(specification, packed.root, tmp_path / "cut", 0) == 0
     whole, resumed = finals
     assert {name for name in whole if name.startswith("banks.")} == {
@@ -212,8 +212,8 @@ def test_two_processes_give_the_losses_of_one(packed, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("standardized", [False, True])
-def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, standardized):
+@pytest.mark.parametrize("normalize_features", [False, True])
+def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeypatch, normalize_features):
     pretraining = tiny_modist(packed, recipe={"steps": 4})
     source = packed.layout.experiment("modist_tiny", "1", "0")
     train(pretraining, packed.root, source, 0)
@@ -222,8 +222,8 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
         experiment="linear",
         stage="finetune",
         model=pretraining.model.model_dump(),
-        start="modist_tiny/1-0",
-        objective={"name": "classification", "frozen": True, "standardized": standardized},
+        init_from="modist_tiny/1-0",
+        objective={"name": "classification", "frozen": True, "normalize_features": normalize_features},
         recipe={"steps": 4, "dropout": 0.0, "batch_norm_momentum": None},
     )
     clip = torch.rand(3, 3, 8, 32, 32)
@@ -272,8 +272,8 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
     ("changes", "words"),
     [
         ({"objective": {"losses": ["visual", "motion"]}}, "cross"),
-        ({"recipe": {"synchronize_batch_norm": False}}, "synchronize_batch_norm"),
-        ({"recipe": {"validation_steps": 2}}, "validation_steps"),
+        ({"recipe": {"sync_bn": False}}, "sync_bn"),
+        ({"recipe": {"val_every": 2}}, "val_every"),
         ({"objective": {"threshold": 1.0, "threshold_of": "clip_fraction"}}, "threshold.*share, below 1"),
         ({"recipe": {"sampling": {"spacing": "segments", **CLIPS}}}, "sampling.*segments.*whole video"),
     ],
@@ -286,10 +286,10 @@ def test_settings_that_cannot_work_are_refused(packed, changes, words):
 def test_the_motion_pathway_takes_any_kind_of_motion():
     settings = MotionDistillation(motion_network={"name": "modist_motion_r50", "options": {"depth": 18, "width": 8}})
     for method, channels in (("flow_edges", 1), ("frame_difference", 1), ("tvl1", 2), ("raft", 2)):
-        kind = Motion(method=method, gap=1, bound=10.0)
+        kind = Motion(method=method, frame_offset=1, bound=10.0)
         torch.manual_seed(0)
         objective = modist.MotionDistillationObjective(settings, kind)
-        network = build_network(Model(name="modist_r18", options={"width": 8}), 4, "rgb")
+        network = build_network(ModelConfig(name="modist_r18", options={"width": 8}), 4, "rgb")
         module = objective.attach(network)
         assert module.motion.input.channels == channels
 

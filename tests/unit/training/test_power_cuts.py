@@ -17,15 +17,15 @@ from loopback_server import loopback_server
 from packed_set import PackedSet, make_packed_set, tiny_training
 
 from pipeline_lib.artifacts.sealing import sealed
-from pipeline_lib.configuration.data import Generated
-from pipeline_lib.configuration.download import Download
-from pipeline_lib.downloads.stage import run_download
-from pipeline_lib.generation.stage import generate
-from pipeline_lib.media.shards import ShardPart
-from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoresPart
+from pipeline_lib.config.data import Generated
+from pipeline_lib.data.download.config import Download
+from pipeline_lib.data.download.stage import run_download
+from pipeline_lib.data.synthetic.stage import generate
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
+from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
 from pipeline_lib.training.metrics_log import MetricsLog
-from pipeline_lib.training.run import train
-from pipeline_lib.training.saving import Saving
+from pipeline_lib.training.train import train
 
 IDS = [f"v{number}" for number in range(6)]
 QUIETLY = settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
@@ -59,7 +59,7 @@ def frames(final: Path, ids: Iterable[str], finish: bool) -> None:
 
 
 def scores(final: Path, ids: Iterable[str], finish: bool) -> None:
-    with ScoresPart(final, "origin", ("a", "b", "c")) as part:
+    with PartialScores(final, "origin", ("a", "b", "c")) as part:
         for id in ids:
             if id not in part.done:
                 logits = np.arange(6, dtype=np.float32).reshape(2, 3) + IDS.index(id)
@@ -103,20 +103,20 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 def test_a_training_goes_on_from_any_ruin_of_its_checkpoints_and_log(
     packed: PackedSet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    specification = tiny_training(packed, recipe={"steps": 4, "checkpoint_steps": 1, "keep_checkpoints": 2})
+    specification = tiny_training(packed, recipe={"steps": 4, "save_every": 1, "keep_checkpoints": 2})
     assert train(specification, packed.root, tmp_path / "whole", 0) == 0
 
     class LostPowerError(Exception):
         pass
 
-    save = Saving.save
+    save = CheckpointPolicy.save
 
-    def lose_power(self: Saving, step: int, *rest: object) -> None:
+    def lose_power(self: CheckpointPolicy, step: int, *rest: object) -> None:
         save(self, step, *rest)  # type: ignore[arg-type]
         if step == 3:
             raise LostPowerError
 
-    monkeypatch.setattr(Saving, "save", lose_power)
+    monkeypatch.setattr(CheckpointPolicy, "save", lose_power)
     with pytest.raises(LostPowerError):
         train(specification, packed.root, tmp_path / "cut", 0)
     monkeypatch.undo()

@@ -7,15 +7,15 @@ import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_teacher, tiny_training
 
-from pipeline_lib.configuration.objective_settings import Model
-from pipeline_lib.configuration.objectives import FlowRegression
-from pipeline_lib.errors import UserError
-from pipeline_lib.models.decoders import polar_to_flow
-from pipeline_lib.models.predicted_flow import Resampling
-from pipeline_lib.training.networks import build_network, grouped, load_network
-from pipeline_lib.training.objectives.flow_regression import FlowRegressionObjective
-from pipeline_lib.training.run import train
-from pipeline_lib.training.weights import load_weights
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.tasks.flow_probe.decoders import polar_to_flow
+from pipeline_lib.tasks.flow_probe.model import Resampling
+from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective
+from pipeline_lib.training.build_model import build_network, grouped, load_network
+from pipeline_lib.training.train import train
+from pipeline_lib.utils.errors import UserError
 
 WIDTHS = {"depth_multiplier": 0.0625, "min_depth": 8}
 NETWORK = {"name": "s3dg_predicted_flow", "options": WIDTHS}
@@ -53,7 +53,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
     folders = {name: packed.layout.experiment(name, "1", "0") for name in ("flow_tiny", "predictor", "whole")}
     train(teacher, packed.root, folders["flow_tiny"], 0)
 
-    recipe = {"steps": 40, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": [30]}, "global_batch": 8}
+    recipe = {"steps": 40, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": [30]}, "global_batch_size": 8}
     predictor = tiny_training(
         packed,
         experiment="predictor",
@@ -61,14 +61,14 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         model=NETWORK,
         motion="exact",
         motion_kind={"method": "tvl1", "bound": 20.0},
-        start="flow_tiny/1-0",
+        init_from="flow_tiny/1-0",
         recipe={**recipe, "optimizer": {"name": "adamw", "weight_decay": 0.0}, "schedule": {"lr": 0.003}},
         objective={
             "name": "flow_regression",
             "endpoint": "predicted_flow",
             "decoder": "none",
             "unit": "bound",
-            "action_weight": 0.0,
+            "ce_weight": 0.0,
         },
     )
     train(predictor, packed.root, folders["predictor"], 0)
@@ -88,7 +88,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
         experiment="whole",
         stage="finetune",
         model=NETWORK,
-        start="predictor/1-0",
+        init_from="predictor/1-0",
         recipe={"steps": 2, "dropout": 0.0, "schedule": {"lr": 0.05, "milestones": []}},
     )
     train(whole, packed.root, folders["whole"], 0)
@@ -104,7 +104,7 @@ def test_the_predictor_learns_flow_and_both_train_end_to_end(packed):
 
 
 def test_only_flow_is_taken_for_flow():
-    network = build_network(Model.model_validate(NETWORK), 4, "rgb")
+    network = build_network(ModelConfig.model_validate(NETWORK), 4, "rgb")
     FlowRegressionObjective(FlowRegression(endpoint="predicted_flow", decoder="none")).attach(network)
     with pytest.raises(UserError, match="Mixed_3b"):
         FlowRegressionObjective(FlowRegression(endpoint="Mixed_3b", decoder="none")).attach(network)

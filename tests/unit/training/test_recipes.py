@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from pipeline_lib.configuration.training import Colors, Recipe
+from pipeline_lib.config.training import Colors, Recipe
 from pipeline_lib.training.batch_plan import plan_batches
 from pipeline_lib.training.schedules import learning_rate, scaled
 
@@ -17,20 +17,20 @@ def load(name: str) -> Recipe:
 
 
 def rate(recipe: Recipe, step: int) -> float:
-    return learning_rate(scaled(recipe.schedule, recipe.global_batch), step, recipe.steps)
+    return learning_rate(scaled(recipe.schedule, recipe.global_batch_size), step, recipe.steps)
 
 
 @pytest.mark.parametrize("name", TRAINING)
 def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
     recipe = load(name)
-    for num_ranks in (1, 2, 3, 8):
-        plan = plan_batches(recipe, num_ranks, recipe.synchronize_batch_norm)
-        assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch
-    assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch).lr
+    for world_size in (1, 2, 3, 8):
+        plan = plan_batches(recipe, world_size, recipe.sync_bn)
+        assert sum(part.num_clips for parts in plan.parts for part in parts if part.counts) == recipe.global_batch_size
+    assert rate(recipe, 0) <= scaled(recipe.schedule, recipe.global_batch_size).lr
     # On Something-something S3D-G trains "at learning rate of 0.1 for 10k steps" (section 3.2).
     ends_lower = rate(recipe, recipe.steps - 1) < rate(recipe, recipe.steps // 4)
     assert ends_lower == (name != "something_something")
-    assert recipe.shrunk(0.001).steps == max(1, round(recipe.steps * 0.001))
+    assert recipe.downscaled(0.001).steps == max(1, round(recipe.steps * 0.001))
     assert len(recipe.source) > 20
 
 
@@ -38,7 +38,7 @@ def test_every_recipe_runs_on_any_number_of_devices_and_shrinks(name):
 def test_a_job_reads_the_recipe_of_a_trial_of_a_few_steps(name):
     recipe = load(name)
     for steps in (1, 2, 3, 4, 8, 40):
-        short = recipe.shrunk(min(1.0, steps / recipe.steps))
+        short = recipe.downscaled(min(1.0, steps / recipe.steps))
         assert Recipe.model_validate(short.model_dump()).steps == steps
 
 
@@ -92,7 +92,7 @@ def test_rates_are_the_papers(name, rates):
 )
 def test_on_the_papers_devices_nothing_is_accumulated(name, devices, clips):
     plan = plan_batches(load(name), devices)
-    assert (plan.micro_batch, plan.num_accumulated) == (clips, 1)
+    assert (plan.micro_batch, plan.accum_steps) == (clips, 1)
     assert all(len(parts) == 1 and parts[0].counts for parts in plan.parts)
 
 
@@ -104,11 +104,11 @@ def test_lengths_are_the_papers():
     assert load("r2plus1d_long").steps / epoch == pytest.approx(hours, abs=0.1)
     for name, clips in (("ucf101", 100_000), ("hmdb51", 40_000)):
         recipe = load(f"r2plus1d_{name}")
-        assert recipe.steps * recipe.global_batch == 8 * clips
+        assert recipe.steps * recipe.global_batch_size == 8 * clips
     # D3D, sections 5.2 and 5.3: the probes, and one length for student, baseline and teacher.
     probe = load("d3d_flow_probe")
-    assert (probe.steps, probe.global_batch) == (100_000, 12)
-    assert (load("d3d").steps, load("d3d").global_batch) == (140_000, 384)
+    assert (probe.steps, probe.global_batch_size) == (100_000, 12)
+    assert (load("d3d").steps, load("d3d").global_batch_size) == (140_000, 384)
     # MaCLR: 10 and 4 epochs, of 20 and 50 rounds over UCF101's 9,537 training videos.
     full, linear = load("modist_full"), load("modist_linear")
     assert full.steps == 200 * (9_537 // 64) and full.schedule.warmup_steps == 34 * (9_537 // 64)
@@ -125,16 +125,18 @@ def test_geometry_and_time_are_the_papers():
         elif path.stem == "modist_ssv2":
             assert (sampling.spacing, sampling.num_frames, sampling.flip) == ("segments", 16, False)
         elif path.stem.startswith(("modist", "slow_r50")):
-            assert (sampling.fps, sampling.past_end) == (30.0, "clamp"), path.stem
+            assert (sampling.fps, sampling.pad_mode) == (30.0, "clamp"), path.stem
 
 
 def test_modists_fine_tuning_has_the_releases_colors_and_precise_statistics():
     full = load("modist_full")
-    assert full.sampling.colors == Colors(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.6, gray=0.5)
-    before = Colors(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.8, gray=0.2, blur=0.5)
-    assert load("modist").sampling.colors == load("modist_mini").sampling.colors == before
-    assert load("modist_linear").sampling.colors is None
-    precise = {path.stem for path in RECIPES.glob("*.yaml") if load(path.stem).reestimate_batch_norm == 200}
+    assert full.sampling.color_jitter == Colors(
+        brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.6, grayscale_prob=0.5
+    )
+    before = Colors(brightness=0.4, contrast=0.4, saturation=0.4, jitter=0.8, grayscale_prob=0.2, blur=0.5)
+    assert load("modist").sampling.color_jitter == load("modist_mini").sampling.color_jitter == before
+    assert load("modist_linear").sampling.color_jitter is None
+    precise = {path.stem for path in RECIPES.glob("*.yaml") if load(path.stem).precise_bn_batches == 200}
     assert precise == {"modist_full", "modist_ssv2", "slow_r50"}
     # Sync-BN over 4 GPUs of 2 clips.
     ssv2 = plan_batches(load("modist_ssv2"), 8, synchronized=True)

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.configuration.training import Recipe, Schedule
-from pipeline_lib.errors import UserError
+from pipeline_lib.config.training import Recipe, Schedule
 from pipeline_lib.training.batch_plan import BatchPlan, plan_batches
-from pipeline_lib.training.schedules import learning_rate, rate_arithmetic, scaled
+from pipeline_lib.training.schedules import describe_lr, learning_rate, scaled
+from pipeline_lib.utils.errors import UserError
 
 
 def recipe(**changes: object) -> Recipe:
@@ -16,8 +16,8 @@ def recipe(**changes: object) -> Recipe:
         "optimizer": {},
         "schedule": {"lr": 0.1, "milestones": [60_000, 70_000], "restarts": [75_000]},
         "steps": 80_000,
-        "global_batch": 336,
-        "batch_norm_batch": 6,
+        "global_batch_size": 336,
+        "micro_batch_size": 6,
         "sampling": {},
         **changes,
     }
@@ -49,7 +49,7 @@ def test_cosine_and_warm_up():
 
 def test_rates_per_clips_grow_with_the_batch():
     # R(2+1)D: 0.01 for the 32 clips of a GPU, on 4, 64 and one GPU.
-    own = Schedule(lr=0.01, warmup_start_lr=0.001, warmup_steps=10, per_clips=32)
+    own = Schedule(lr=0.01, warmup_start_lr=0.001, warmup_steps=10, base_batch_size=32)
     for batch, rate in ((128, 0.04), (2048, 0.64), (32, 0.01), (16, 0.005)):
         large = scaled(own, batch)
         assert large.lr == pytest.approx(rate)
@@ -57,42 +57,42 @@ def test_rates_per_clips_grow_with_the_batch():
         for step in (0, 5, 9, 50):
             ratio = learning_rate(large, step, 100) / learning_rate(own, step, 100)
             assert ratio == pytest.approx(batch / 32)
-    assert rate_arithmetic(own, 2048) == "rate 0.01 per 32 clips × 2048 clips = 0.64"
+    assert describe_lr(own, 2048) == "rate 0.01 per 32 clips × 2048 clips = 0.64"
     as_given = Schedule(lr=0.1)
     assert scaled(as_given, 336) is as_given
-    assert rate_arithmetic(as_given, 336) == "rate 0.1"
+    assert describe_lr(as_given, 336) == "rate 0.1"
 
 
-@given(trial=st.floats(0.0005, 1.0))
-def test_one_number_shrinks_a_recipe_and_keeps_its_shape(trial):
-    whole, short = recipe(), recipe().shrunk(trial)
-    assert short.steps == max(1, round(80_000 * trial))
+@given(debug_scale=st.floats(0.0005, 1.0))
+def test_one_number_shrinks_a_recipe_and_keeps_its_shape(debug_scale):
+    whole, short = recipe(), recipe().downscaled(debug_scale)
+    assert short.steps == max(1, round(80_000 * debug_scale))
     # Whole groups of batch normalization, at least two clips, and rates in proportion to the batch.
-    assert 2 <= short.global_batch <= max(2, round(336 * trial))
-    assert short.global_batch % short.batch_norm_batch == 0
-    rates = [scaled(r.schedule, r.global_batch).lr for r in (whole, short)]
-    assert rates[1] / rates[0] == pytest.approx(short.global_batch / 336)
+    assert 2 <= short.global_batch_size <= max(2, round(336 * debug_scale))
+    assert short.global_batch_size % short.micro_batch_size == 0
+    rates = [scaled(r.schedule, r.global_batch_size).lr for r in (whole, short)]
+    assert rates[1] / rates[0] == pytest.approx(short.global_batch_size / 336)
     for fraction in (0.1, 0.5, 0.8, 0.9):
-        if trial > 0.01:
+        if debug_scale > 0.01:
             rates = [learning_rate(r.schedule, int(r.steps * fraction), r.steps) for r in (whole, short)]
             assert rates[0] == pytest.approx(rates[1])
-    assert recipe().shrunk(1.0) == whole
+    assert recipe().downscaled(1.0) == whole
 
 
 @pytest.mark.parametrize(
-    ("num_ranks", "synchronized", "micro", "accumulated"),
+    ("world_size", "synchronized", "micro", "accumulated"),
     [(1, False, 6, 56), (4, False, 6, 14), (56, False, 6, 1), (2, True, 3, 56), (6, True, 1, 56)],
 )
-def test_accumulation_gives_the_papers_batch_on_any_devices(num_ranks, synchronized, micro, accumulated):
-    plan = plan_batches(recipe(), num_ranks, synchronized)
-    assert (plan.micro_batch, plan.num_accumulated) == (micro, accumulated)
-    assert plan.micro_batch * plan.num_accumulated * plan.num_ranks == 336
+def test_accumulation_gives_the_papers_batch_on_any_devices(world_size, synchronized, micro, accumulated):
+    plan = plan_batches(recipe(), world_size, synchronized)
+    assert (plan.micro_batch, plan.accum_steps) == (micro, accumulated)
+    assert plan.micro_batch * plan.accum_steps * plan.world_size == 336
     assert "336" in plan.arithmetic()
 
 
 def test_without_a_batch_norm_batch_a_device_takes_its_share():
-    assert plan_batches(recipe(batch_norm_batch=None), 4).micro_batch == 84
-    assert plan_batches(recipe(batch_norm_batch=None), 4, synchronized=True).micro_batch == 84
+    assert plan_batches(recipe(micro_batch_size=None), 4).micro_batch == 84
+    assert plan_batches(recipe(micro_batch_size=None), 4, synchronized=True).micro_batch == 84
 
 
 def every_clip(plan: BatchPlan) -> list[int]:
@@ -103,20 +103,20 @@ def every_clip(plan: BatchPlan) -> list[int]:
 @given(
     total=st.integers(1, 60),
     size=st.integers(1, 20) | st.none(),
-    num_ranks=st.integers(1, 12),
+    world_size=st.integers(1, 12),
     synchronized=st.booleans(),
 )
-def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(total, size, num_ranks, synchronized):
+def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(total, size, world_size, synchronized):
     if size is not None and size > total:
         return
-    settings = recipe(global_batch=total, batch_norm_batch=size)
-    if synchronized and num_ranks > min(total, size or total, (total % size if size else 0) or total):
+    settings = recipe(global_batch_size=total, micro_batch_size=size)
+    if synchronized and world_size > min(total, size or total, (total % size if size else 0) or total):
         with pytest.raises(UserError, match="processes"):
-            plan_batches(settings, num_ranks, synchronized)
+            plan_batches(settings, world_size, synchronized)
         return
-    plan = plan_batches(settings, num_ranks, synchronized)
+    plan = plan_batches(settings, world_size, synchronized)
     assert every_clip(plan) == list(range(total))
-    assert len(plan.parts) == num_ranks and all(plan.parts)
+    assert len(plan.parts) == world_size and all(plan.parts)
     assert sum(plan.groups) == total
     # A pass's loss is the mean over its clips; weighted, it counts as its share of the global batch.
     weights = {part: plan.weight(part) / plan.total_weight for own in plan.parts for part in own if part.counts}
@@ -134,21 +134,21 @@ def test_every_clip_is_counted_once_with_one_weight_on_any_number_of_processes(t
 
 
 @pytest.mark.parametrize(
-    ("changes", "num_ranks", "passes"),
+    ("changes", "world_size", "passes"),
     [
-        ({"global_batch": 128, "batch_norm_batch": 32}, 8, "4 × 1, 4 × 0"),
+        ({"global_batch_size": 128, "micro_batch_size": 32}, 8, "4 × 1, 4 × 0"),
         ({}, 16, "8 × 4, 8 × 3"),
         ({}, 32, "24 × 2, 8 × 1"),
         ({}, 64, "56 × 1, 8 × 0"),
     ],
 )
-def test_the_papers_batches_are_said_where_they_do_not_divide(changes, num_ranks, passes):
-    plan = plan_batches(recipe(**changes), num_ranks)
+def test_the_papers_batches_are_said_where_they_do_not_divide(changes, world_size, passes):
+    plan = plan_batches(recipe(**changes), world_size)
     assert f"clips: {passes}; batch normalization sees {plan.groups[0]} clips" in plan.arithmetic()
 
 
 def test_only_what_means_nothing_is_refused():
-    with pytest.raises(ValueError, match=r"batch_norm_batch: 512.*global_batch.*336"):
-        recipe(batch_norm_batch=512)
+    with pytest.raises(ValueError, match=r"micro_batch_size: 512.*global_batch_size.*336"):
+        recipe(micro_batch_size=512)
     with pytest.raises(UserError, match=r"8 processes.*6 clips"):
         plan_batches(recipe(), 8, synchronized=True)

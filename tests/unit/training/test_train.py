@@ -16,14 +16,14 @@ from packed_set import FRAME_FORMAT, PackedSet, make_packed_set, tiny_teacher, t
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.clips import decoding
-from pipeline_lib.configuration.specification import TrainingSpecification
-from pipeline_lib.errors import UserError
-from pipeline_lib.training.networks import autocast, load_network
-from pipeline_lib.training.run import train
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.data.loading import decoding
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.training.build_model import autocast, load_network
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
-from pipeline_lib.training.weights import load_weights, save_weights
+from pipeline_lib.utils.errors import UserError
 
 ARTIFACTS = ("weights.safetensors", "metrics.jsonl", "specification.json")
 
@@ -34,11 +34,11 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 
 @pytest.fixture(scope="module")
-def teacher(packed: PackedSet) -> TrainingSpecification:
+def teacher(packed: PackedSet) -> TrainingSpec:
     schedule = {"lr": 0.05, "milestones": [24]}
-    recipe = {"steps": 40, "global_batch": 8, "dropout": 0.0, "schedule": schedule, "reestimate_batch_norm": 10}
+    recipe = {"steps": 40, "global_batch_size": 8, "dropout": 0.0, "schedule": schedule, "precise_bn_batches": 10}
     model = {"name": "s3dg_slim", "options": {"depth_multiplier": 0.0625, "min_depth": 8}}
-    specification = tiny_teacher(packed, model=model, recipe={**recipe, "checkpoint_steps": 20})
+    specification = tiny_teacher(packed, model=model, recipe={**recipe, "save_every": 20})
     assert train(specification, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0) == 0
     return specification
 
@@ -51,7 +51,7 @@ def lines(folder: Path) -> list[dict[str, float]]:
     return [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
 
 
-def student(packed: PackedSet, teacher: TrainingSpecification, **changes: object) -> TrainingSpecification:
+def student(packed: PackedSet, teacher: TrainingSpec, **changes: object) -> TrainingSpec:
     defaults = {"experiment": "d3d_tiny", "stage": "distill", "teacher": teacher, "motion": "exact"}
     return tiny_training(packed, **{**defaults, "objective": {"name": "distillation"}, **changes})
 
@@ -67,7 +67,7 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
     assert config.classes == ("down", "left", "right", "up")
     assert config.motion.bound == 4.0
     assert config.frame_format.model_dump() == FRAME_FORMAT
-    assert TrainingSpecification.model_validate(metadata["specification"]) == teacher
+    assert TrainingSpec.model_validate(metadata["specification"]) == teacher
     assert json.loads((folder / "specification.json").read_text()) == metadata["specification"]
     inputs = sorted(metadata["provenance"]["inputs"])
     assert [key.partition("/")[0] for key in inputs] == ["frames", "motion"]
@@ -100,7 +100,7 @@ def test_a_finished_run_is_not_repeated(packed, tmp_path, capsys):
     assert len(lines(tmp_path / "run")) == 3
 
 
-def start(specification: TrainingSpecification, packed: PackedSet, output: Path) -> ForkServerProcess:
+def start(specification: TrainingSpec, packed: PackedSet, output: Path) -> ForkServerProcess:
     words = ["train", "--specification", specification.model_dump_json(), "--root", str(packed.root)]
     words += ["--output", str(output), "--loader-workers", "1"]
     return real_processes.start(real_processes.run_command, words, output.with_suffix(".log"))
@@ -130,7 +130,7 @@ STEPS = 28
 @pytest.fixture(scope="module")
 def undisturbed(packed, teacher, tmp_path_factory):
     """A training, and the folder in which it ran to its end at once."""
-    recipe = {"checkpoint_steps": 3, "log_steps": 4, "ema_decay": 0.9, "reestimate_batch_norm": 3, "steps": STEPS}
+    recipe = {"save_every": 3, "log_every": 4, "ema_decay": 0.9, "precise_bn_batches": 3, "steps": STEPS}
     specification, folder = student(packed, teacher, recipe=recipe), tmp_path_factory.mktemp("undisturbed")
     assert train(specification, packed.root, folder, 0) == 0
     return specification, folder
@@ -181,7 +181,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
 
 
 def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, tmp_path, monkeypatch):
-    recipe = {"steps": 6, "checkpoint_steps": 2}
+    recipe = {"steps": 6, "save_every": 2}
     stopped = tmp_path / "run"
 
     def stop_after_four(self, *arguments):
@@ -211,7 +211,7 @@ def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tm
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
-        patched.setattr("pipeline_lib.training.run.save_weights", full)
+        patched.setattr("pipeline_lib.training.train.save_weights", full)
         train(second, packed.root, tmp_path, 0)
     assert train(first, packed.root, tmp_path, 0) == 0
     assert contents(tmp_path) == before
@@ -238,7 +238,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
         return True
 
     monkeypatch.setattr(Trainer, "run", run)
-    recipe = {"steps": 60, "global_batch": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
+    recipe = {"steps": 60, "global_batch_size": 8, "dropout": 0.0, "schedule": {"lr": 0.01, "milestones": [40]}}
     # It sees flow as well, so that a few steps suffice.
     changes = {"modality": "flow", "model": teacher.model.model_dump(), "objective": objective}
     specification = student(packed, teacher, recipe=recipe, **changes)
@@ -256,7 +256,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
 
 def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
     source = packed.layout.experiment("flow_tiny", "1", "0")
-    changes: dict[str, object] = {"start": "flow_tiny/1-0", "experiment": "tuned", "stage": "finetune"}
+    changes: dict[str, object] = {"init_from": "flow_tiny/1-0", "experiment": "tuned", "stage": "finetune"}
     changes["model"] = teacher.model.model_dump()
     specification = tiny_teacher(packed, **changes, recipe={"steps": 1, "schedule": {"lr": 1e-12}})
     train(specification, packed.root, tmp_path / "tuned", 0)
@@ -268,9 +268,9 @@ def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
         if "running" not in name and "num_batches" not in name:
             assert torch.allclose(tuned[name], tensor, atol=1e-7), name
     with pytest.raises(UserError, match=r"weights\.safetensors"):
-        train(tiny_training(packed, start="flow_tiny/1-0"), packed.root, tmp_path / "wrong", 0)
+        train(tiny_training(packed, init_from="flow_tiny/1-0"), packed.root, tmp_path / "wrong", 0)
     with pytest.raises(UserError, match=r"nothing/1-0/weights\.safetensors"):
-        train(tiny_training(packed, start="nothing/1-0"), packed.root, tmp_path / "none", 0)
+        train(tiny_training(packed, init_from="nothing/1-0"), packed.root, tmp_path / "none", 0)
 
 
 def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
@@ -286,8 +286,8 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
 
 
 def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_path):
-    whole = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch": 8})
-    parts = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch": 8, "batch_norm_batch": 2})
+    whole = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8})
+    parts = tiny_training(packed, recipe={"steps": 1, "dropout": 0.0, "global_batch_size": 8, "micro_batch_size": 2})
     for name, specification in (("whole", whole), ("parts", parts)):
         train(specification, packed.root, tmp_path / name, 0)
     # Batch normalization sees 8 clips in one and 2 in the other: close, and not equal.
@@ -297,7 +297,7 @@ def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_pat
 
 
 def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
-    recipe = {"steps": 2, "global_batch": 8, "schedule": {"lr": 0.01, "per_clips": 2}}
+    recipe = {"steps": 2, "global_batch_size": 8, "schedule": {"lr": 0.01, "base_batch_size": 2}}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "scaled", 0)
     assert "rate 0.01 per 2 clips × 8 clips = 0.04; global batch 8" in capsys.readouterr().err
     plain = {**recipe, "schedule": {"lr": 0.04}}
@@ -322,9 +322,9 @@ def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
 
 
 def test_a_frozen_networks_statistics_are_not_computed_anew(packed):
-    frozen = {"name": "flow_regression", "action_weight": 0.0, "freeze": True}
-    with pytest.raises(UserError, match=r"recipe\.reestimate_batch_norm"):
-        tiny_training(packed, objective=frozen, motion="exact", recipe={"reestimate_batch_norm": 2})
+    frozen = {"name": "flow_regression", "ce_weight": 0.0, "freeze": True}
+    with pytest.raises(UserError, match=r"recipe\.precise_bn_batches"):
+        tiny_training(packed, objective=frozen, motion="exact", recipe={"precise_bn_batches": 2})
 
 
 @pytest.mark.slow
@@ -376,9 +376,9 @@ def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, 
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
     with pytest.raises(UserError, match=r"step 2.*recipe\.max_skipped_steps: 0"):
-        train(tiny_training(packed, recipe={"steps": 4, "checkpoint_steps": 1}), packed.root, tmp_path / "run", 0)
+        train(tiny_training(packed, recipe={"steps": 4, "save_every": 1}), packed.root, tmp_path / "run", 0)
     steps.clear()
-    more = {"steps": 4, "checkpoint_steps": 1, "max_skipped_steps": 1, "keep_checkpoints": 1}
+    more = {"steps": 4, "save_every": 1, "max_skipped_steps": 1, "keep_checkpoints": 1}
     train(tiny_training(packed, recipe=more), packed.root, tmp_path / "run", 0)
     assert set(steps) == {2, 3}
 
@@ -392,7 +392,7 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
         return original(self, model, batch, group)
 
     monkeypatch.setattr(Trainer, "_forward", watched)
-    specification = tiny_training(packed, recipe={"steps": 5, "global_batch": 4})
+    specification = tiny_training(packed, recipe={"steps": 5, "global_batch_size": 4})
     assert train(specification, packed.root, tmp_path / "run", 0, overfit=3) == 0
     assert seen == {0, 1, 2}
     # Another number is another training, not a finished one.
@@ -401,12 +401,12 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("standardized", [False, True])
-def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, standardized):
-    changes = {"objective": {"name": "classification", "frozen": True, "standardized": standardized}}
+@pytest.mark.parametrize("normalize_features", [False, True])
+def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, normalize_features):
+    changes = {"objective": {"name": "classification", "frozen": True, "normalize_features": normalize_features}}
     changes["model"] = {"name": "f_r2d_18", "options": {"width": 8}}
     for name, steps in (("plain", 0), ("watched", 1)):
-        recipe = {"steps": 4, "dropout": 0.5, "validation_steps": steps, "reestimate_batch_norm": 0}
+        recipe = {"steps": 4, "dropout": 0.5, "val_every": steps, "precise_bn_batches": 0}
         train(tiny_training(packed, recipe=recipe, **changes), packed.root, tmp_path / name, 0)
     assert [line for line in lines(tmp_path / "watched") if "total" in line] == lines(tmp_path / "plain")
     one, other = (load_weights(tmp_path / name / "weights.safetensors")[0] for name in ("plain", "watched"))
@@ -418,7 +418,7 @@ def test_no_flow_is_read_where_none_is_needed(packed, tmp_path, monkeypatch):
         raise AssertionError("motion was read")
 
     monkeypatch.setattr(decoding, "decode_motion", refuse)
-    monkeypatch.setattr("pipeline_lib.clips.dataset.decode_motion", refuse)
+    monkeypatch.setattr("pipeline_lib.data.loading.dataset.decode_motion", refuse)
     root = tmp_path / "rgb_only"
     shutil.copytree(packed.root / "frames", root / "frames")
     shutil.copytree(packed.root / "manifests", root / "manifests")

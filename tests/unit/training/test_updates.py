@@ -6,9 +6,9 @@ import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_training
 
+from pipeline_lib.models.io import load_weights
 from pipeline_lib.training.optimizers import averaged
-from pipeline_lib.training.run import train
-from pipeline_lib.training.weights import load_weights
+from pipeline_lib.training.train import train
 
 PLAIN = {"name": "sgd", "momentum": 0.0, "weight_decay": 0.0}
 NO_STEP = 1e-30
@@ -22,7 +22,7 @@ def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
 
 def trained(packed: PackedSet, output: Path, **recipe: object) -> dict[str, torch.Tensor]:
     """Tensors after a training that is the same but for the changes."""
-    defaults = {"optimizer": PLAIN, "steps": 1, "checkpoint_steps": 100}
+    defaults = {"optimizer": PLAIN, "steps": 1, "save_every": 100}
     train(tiny_training(packed, recipe={**defaults, **recipe}), packed.root, output, 0)
     return load_weights(output / "weights.safetensors")[0]
 
@@ -38,9 +38,9 @@ def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
     schedule = {"lr": rate}
     first = trained(packed, tmp_path / "first", schedule={"lr": NO_STEP})
     free = movement(first, trained(packed, tmp_path / "free", schedule=schedule))
-    clipping = {**PLAIN, "clip_gradient_norm": norm}
+    clipping = {**PLAIN, "max_grad_norm": norm}
     clipped = movement(first, trained(packed, tmp_path / "clipped", schedule=schedule, optimizer=clipping))
-    loose = {**PLAIN, "clip_gradient_norm": 1e6}
+    loose = {**PLAIN, "max_grad_norm": 1e6}
     unclipped = movement(first, trained(packed, tmp_path / "loose", schedule=schedule, optimizer=loose))
     assert free.norm().item() > 2 * rate * norm
     assert clipped.norm().item() == pytest.approx(rate * norm, rel=1e-3)

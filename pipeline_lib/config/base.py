@@ -1,0 +1,81 @@
+"""Base class of all configuration models: immutable, with unknown keys rejected."""
+
+import ast
+import inspect
+import os
+import re
+import textwrap
+from collections.abc import Collection
+from itertools import pairwise
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args, get_origin
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, GetJsonSchemaHandler
+from pydantic_core import CoreSchema, to_jsonable_python
+
+
+def _local_path(value: str) -> str:
+    if re.match(r"[A-Za-z][\w+.-]*://", value):
+        raise ValueError(f"{value!r} is a URL, but only local paths are supported; mount the storage or copy the files")
+    return os.path.expanduser(value)  # noqa: PTH111 (Path would normalize the rest of the text)
+
+
+PathText = Annotated[str, AfterValidator(_local_path)]
+"""A path in which ``~`` expands to the home directory."""
+
+
+class Section(BaseModel):
+    """Base class of configuration sections. Unknown keys and implicit conversions are errors.
+
+    Attribute docstrings become the field descriptions in the JSON schemas.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
+
+    @classmethod
+    def __get_pydantic_json_schema__(cls, core_schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
+        # Parse docstrings lazily: pydantic's use_attribute_docstrings adds 0.3 s of import time to every command.
+        schema = handler(core_schema)
+        properties = handler.resolve_ref_schema(schema).get("properties", {})
+        descriptions: dict[str, str] = {}
+        for ancestor in reversed(cls.__mro__):
+            if issubclass(ancestor, Section):
+                descriptions |= _attribute_docstrings(ancestor)
+        for name, field in cls.model_fields.items():
+            if name in descriptions:
+                properties[field.alias or name]["description"] = descriptions[name]
+        return schema
+
+
+def _attribute_docstrings(model: type[Section]) -> dict[str, str]:
+    """Return the attribute docstrings defined directly in ``model``, keyed by attribute name."""
+    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
+    assert isinstance(definition, ast.ClassDef)
+    return {
+        field.target.id: inspect.cleandoc(statement.value.value)
+        for field, statement in pairwise(definition.body)
+        if isinstance(field, ast.AnnAssign) and isinstance(field.target, ast.Name)
+        if isinstance(statement, ast.Expr)
+        and isinstance(statement.value, ast.Constant)
+        and isinstance(statement.value.value, str)
+    }
+
+
+def non_default(section: BaseModel, exclude: Collection[str] = ()) -> dict[str, Any]:
+    """Dump the values that differ from their defaults, so that a key added by an update changes no job's identity.
+
+    Unlike ``model_dump(exclude_defaults=True)`` this keeps tags, such as the ``name`` of an objective.
+    """
+    values = {}
+    for name, field in type(section).model_fields.items():
+        value, is_tag = getattr(section, name), get_origin(field.annotation) is Literal
+        is_tag = is_tag and len(get_args(field.annotation)) == 1
+        if name not in exclude and not field.exclude and (is_tag or value != field.default):
+            values[name] = non_default(value) if isinstance(value, BaseModel) else to_jsonable_python(value)
+    return values
+
+
+def named_file(value: str) -> Path | None:
+    """Interpret ``value`` as a file path, which need not exist. Return None for a bare name such as ``COCO_V1``."""
+    path = Path(value).expanduser()
+    return path if path.is_file() or path.suffix or "/" in value else None

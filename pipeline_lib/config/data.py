@@ -1,0 +1,278 @@
+"""Configuration of datasets, frame formats and motion inputs."""
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import (
+    AfterValidator,
+    Field,
+    ValidationError,
+    ValidationInfo,
+    WithJsonSchema,
+    field_validator,
+    model_validator,
+)
+from pydantic_core import PydanticCustomError
+
+from pipeline_lib.config.base import PathText, Section
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.motions import METHODS, FlowEdgesParameters, MotionMethodEntry, MotionParameters
+
+MAX_AUTO_SHARDS = 256
+"""Upper bound on the number of shards when it is chosen automatically."""
+
+
+class Generated(Section):
+    """Parameters of the synthetic dataset (pipeline_lib/data/synthetic/videos.py)."""
+
+    family: Literal["directions", "motions", "trajectories"] = "motions"
+    """Set of classes and textures (docs/generated.md)."""
+    num_train: int = Field(default=320, ge=1)
+    num_validation: int = Field(default=160, ge=1)
+    num_frames: int = Field(default=20, ge=4)
+    short_side: int = Field(default=64, ge=32)
+    num_objects: int = Field(default=1, ge=1, le=4)
+    """Maximum number of objects per video. Values above 1 make an action detection dataset: each video has at least two
+    independently moving objects, annotated with boxes."""
+    misleading_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
+    """Fraction of training videos whose background hue is correlated with the class. Never applied to validation."""
+    seed: int = 0
+
+
+class Filter(Section):
+    """Selects a part of the annotated videos. The filters are applied in the order listed here."""
+
+    ids: PathText | None = None
+    """Keep only the videos in this file, which has one video ID (or YouTube ID) per line."""
+    classes: PathText | None = None
+    """Keep only the classes in this file, which has one class name per line."""
+    largest_classes: int | None = Field(default=None, ge=1)
+    """Keep only this many classes, those with the most training videos; ties are broken by name. Mini-Kinetics-200 uses
+    the 200 largest classes of Kinetics-400 (S3D-G, section 3.1)."""
+    per_class: dict[Literal["train", "validation"], int] = {}
+    """Maximum number of videos per class in each subset, sampled with ``seed``."""
+    total: dict[Literal["train", "validation"], int] = {}
+    """Maximum number of videos in each subset, sampled with ``seed``."""
+    seed: int = 0
+
+
+SUBSET_KEYS = ("subset_of", "own_shards", "filter", "class_groups")
+"""Keys that a dataset with ``subset_of`` may set. All others are inherited from the parent dataset."""
+
+
+def _one_of(names: Iterable[str]) -> Callable[[str], str]:
+    """Return a validator that accepts only ``names``."""
+
+    def check(name: str) -> str:
+        if name not in names:
+            raise PydanticCustomError("enum", "unknown name", {"expected": ", ".join(names)})
+        return name
+
+    return check
+
+
+class DatasetConfig(Section):
+    """Location, annotation format and filtering of a dataset."""
+
+    subset_of: str | None = None
+    """Parent dataset, from which ``filter`` selects the videos. All keys except ``filter``, ``own_shards`` and
+    ``class_groups`` are inherited from the parent."""
+    own_shards: bool = False
+    """With ``subset_of``: extract frames and motion for the selected videos only, instead of using the parent's
+    shards."""
+    format: Annotated[str, WithJsonSchema({"type": "string", "enum": list(FORMATS)})] = Field(
+        default="", validate_default=True
+    )
+    """Annotation format. pipeline_lib/config/formats.py lists the annotations that each one requires."""
+    annotations: dict[str, PathText | None] = {}
+    """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""
+    videos: list[PathText] = []
+    """Directories to search for videos, in order."""
+    replacements: list[PathText] = []
+    """Directories with replacements for corrupt videos. A replacement takes precedence over the original. It is matched
+    by name, or by the first 11 characters of the name (the YouTube ID) if they are unique."""
+    filter: Filter = Filter()
+    """Selects a part of the dataset. Changing it changes the manifest's digest."""
+    validation_fraction: float = Field(default=0.2, ge=0.0, lt=1.0)
+    """Fraction of each class held out for validation. Used when ``num_splits`` is 1 and the annotations define no
+    validation subset (formats ``folder`` and ``table``)."""
+    generated: Generated | None = None
+    fps: float | None = Field(default=None, gt=0)
+    """Frame rate of a dataset stored as image directories. If null, it is the format's default (12 for
+    Something-Something v1) or unknown."""
+    num_splits: int = Field(default=1, ge=1)
+    """Number of official train/validation splits (3 for UCF101 and HMDB51). If the annotations define no subsets, the
+    number of cross-validation folds: each fold is the validation subset of one split."""
+    horizontal_flip: Literal["allowed", "forbidden", "by_label"] = "allowed"
+    """Whether a horizontal flip preserves the label. ``by_label``: only if the class name does not mention left or
+    right (Something-Something)."""
+    num_shards: int | None = Field(default=None, ge=1)
+    """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number of annotated videos
+    (pipeline_lib/orchestration/sharding.py) and fixed once the manifest exists."""
+    group_pattern: str | None = None
+    """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
+    assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""
+    probe: Literal["decode", "headers", "none"] = "decode"
+    """How videos are validated: ``decode`` decodes all frames, ``headers`` only opens the file, ``none`` skips it."""
+    on_decode_error: Literal["reject", "keep"] = "reject"
+    """Whether to reject or keep a video for which the decoder reports an error."""
+    probe_timeout_seconds: float = Field(default=120.0, gt=0)
+    """Timeout in seconds for probing one file, after which it is rejected. For long videos it is extended to ten times
+    the duration, up to one hour."""
+    max_seconds: float | None = Field(default=None, gt=0)
+    """Trim longer videos to this many seconds around their center. The other frames are neither stored nor used."""
+    min_frames: int = Field(default=8, ge=1)
+    min_short_side: int = Field(default=32, ge=1)
+    max_reject_fraction: float = Field(default=0.5, ge=0.0, le=1.0)
+    """The manifest stage fails if more than this fraction of the annotated videos is unusable."""
+    max_failed_fraction: float = Field(default=0.05, ge=0.0, le=1.0, exclude=True)
+    """Frame or motion extraction fails if more than this fraction of a shard's videos cannot be processed. A single
+    video never fails a shard. Changing this value invalidates no artifacts."""
+
+    class_groups: dict[str, list[str]] = Field(default={}, exclude=True)
+    """Classes that get the same color in feature plots, as a mapping from group name to class names (``*`` is a
+    wildcard). Affects only the report."""
+
+    @field_validator("format")
+    @classmethod
+    def _known_format(cls, value: str, info: ValidationInfo) -> str:
+        if value:
+            return _one_of(FORMATS)(value)
+        if info.data.get("subset_of") is None:
+            raise PydanticCustomError("missing", "Field required")
+        return value
+
+    @field_validator("group_pattern")
+    @classmethod
+    def _check_group_pattern(cls, value: str | None) -> str | None:
+        if value is not None:
+            try:
+                num_groups = re.compile(value).groups
+            except re.error as error:
+                raise ValueError(f"{value!r} is no regular expression ({error})") from None
+            if not num_groups:
+                raise ValueError(f"{value!r}: put what names the source into brackets, as in '_(g[0-9]+)_'")
+        return value
+
+    @model_validator(mode="after")
+    def _check_max_seconds(self) -> Self:
+        if self.max_seconds is not None:
+            if self.has_boxes:
+                raise ValueError("max_seconds: keyframes may lie outside the middle of a film; take the key away")
+            if FORMATS[self.format].folders_of_frames:
+                raise ValueError("max_seconds: folders of images are used whole; take the key away")
+            if self.probe == "none":
+                raise ValueError("max_seconds: with `probe: none` nobody knows how long a video is; take `headers`")
+        return self
+
+    def shard_owner(self, name: str) -> str:
+        """Return the name of the dataset that holds this one's shards: ``name`` (its own) or the parent's."""
+        return name if self.subset_of is None or self.own_shards else self.subset_of
+
+    @property
+    def shards(self) -> int:
+        """Number of shards, or the upper bound if neither the configuration nor the planner has set it."""
+        return self.num_shards or MAX_AUTO_SHARDS
+
+    @property
+    def has_boxes(self) -> bool:
+        """Whether the dataset has keyframes annotated with boxes."""
+        return FORMATS[self.format].has_boxes or (self.generated is not None and self.generated.num_objects > 1)
+
+    def inherit_from(self, whole: "DatasetConfig") -> "DatasetConfig":
+        """Return this dataset with the settings it inherits from its parent ``whole`` filled in."""
+        overrides = {key: getattr(self, key) for key in SUBSET_KEYS if key in self.model_fields_set}
+        return whole.model_copy(update={"filter": Filter()} | overrides)
+
+    @property
+    def is_generated(self) -> bool:
+        """Whether the dataset is synthetic."""
+        return FORMATS[self.format].importer is None
+
+
+class FrameFormat(Section):
+    """Storage format of extracted RGB frames."""
+
+    short_side: int = Field(default=256, ge=16)
+    """Short side in pixels. Smaller videos are not upscaled."""
+    fps: float | None = Field(default=None, gt=0)
+    """Frame rate to resample to. If null, the native frame rate is kept."""
+    jpeg_quality: int = Field(default=75, ge=1, le=100)
+
+
+def _not_zero(frame_offset: int) -> int:
+    if frame_offset == 0:
+        raise ValueError("a gap of 0 gives no motion; set at least 1 or at most −1")
+    return frame_offset
+
+
+class Motion(Section):
+    """A motion input stored with the frames: its method, frame offset and quantization."""
+
+    method: Annotated[str, AfterValidator(_one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
+    frame_offset: Annotated[int, AfterValidator(_not_zero)] = 1
+    """Frame offset: motion is computed from frame t to frame t + gap. MoDist uses −5."""
+    bound: float = Field(default=20.0, gt=0)
+    """Values are clipped to ±bound (pixels) before 8-bit quantization."""
+    jpeg_quality: int = Field(default=95, ge=1, le=100)
+    parameters: dict[str, Any] = Field(default={}, validate_default=True)
+    """Parameters of the method, documented in pipeline_lib/config/motions.py."""
+    training_videos_only: bool = False
+    """Compute motion for training videos only. This suffices for pretraining, but not for a model that needs the motion
+    at evaluation."""
+
+    @field_validator("parameters")
+    @classmethod
+    def _complete(cls, value: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        try:
+            return METHODS[info.data["method"]].parameters.complete(value)
+        except (KeyError, ValidationError):
+            # Reported elsewhere under the right key: by the `method` validator, or by check_references and create.
+            return value
+
+    @property
+    def parsed_parameters(self) -> MotionParameters:
+        """The validated parameters of the method. Raises ``UserError`` if they are invalid."""
+        return parsed(METHODS[self.method].parameters, self.parameters, f"motion method {self.method}: parameters")
+
+    @property
+    def flow(self) -> "Motion | None":
+        """The underlying optical flow computation, or None if no flow is computed.
+
+        Motion inputs with equal ``flow`` can be extracted in one pass.
+        """
+        parameters = self.parsed_parameters
+        if isinstance(parameters, FlowEdgesParameters):
+            return Motion(
+                method=parameters.source, frame_offset=self.frame_offset, parameters=parameters.source_parameters
+            )
+        method = METHODS[self.method]
+        computed = method.is_flow and not method.reads_files
+        return (
+            Motion(method=self.method, frame_offset=self.frame_offset, parameters=self.parameters) if computed else None
+        )
+
+    @property
+    def methods(self) -> list[MotionMethodEntry]:
+        """The method, followed by the flow methods that it depends on."""
+        return [METHODS[name] for name in (self.method, *self.parsed_parameters.sources)]
+
+    @property
+    def uses_gpu(self) -> bool:
+        """Whether extraction benefits from a GPU."""
+        return self.parsed_parameters.uses_gpu
+
+    @property
+    def reads_lists(self) -> bool:
+        """Whether extraction needs the shard's video list, to locate precomputed flow or select training videos."""
+        return METHODS[self.method].reads_files or self.training_videos_only
+
+    @property
+    def channels(self) -> tuple[str, ...]:
+        """Names of the stored channels."""
+        return METHODS[self.method].channels
+
+
+Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_]*$")]

@@ -1,0 +1,183 @@
+"""Formatting of pydantic errors as messages with the file, key, value and closest valid name."""
+
+import difflib
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cache
+from typing import Any, TypeVar
+
+from pydantic import BaseModel, ValidationError
+
+from pipeline_lib.config.merge import Key, Sources
+from pipeline_lib.utils.errors import UserError
+
+MAX_SHOWN = 12
+Checked = TypeVar("Checked", bound=BaseModel)
+
+
+def nearest(name: str, valid: Iterable[str]) -> str:
+    """Return a hint with the closest valid name, or the valid names if none is close."""
+    names = sorted(valid)
+    if not names:
+        return "There is none to choose from."
+    matches = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
+    if matches:
+        return f"Did you mean `{matches[0]}`?"
+    listing = ", ".join(names[:20]) + (", …" if len(names) > 20 else "")
+    return f"Valid: {listing}."
+
+
+@cache
+def _schema(model: type[BaseModel]) -> dict[str, Any]:
+    return model.model_json_schema()
+
+
+def _branches(node: Mapping[str, Any], root: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """Flatten a schema node into its alternatives, resolving references."""
+    if "$ref" in node:
+        return _branches(root["$defs"][node["$ref"].rsplit("/", 1)[1]], root)
+    alternatives = [*node.get("anyOf", ()), *node.get("oneOf", ()), *node.get("allOf", ())]
+    return [branch for child in alternatives for branch in _branches(child, root)] if alternatives else [node]
+
+
+def nodes_at(model: type[BaseModel], key: Sequence[str], data: Any) -> list[Mapping[str, Any]]:
+    """Return the JSON schema nodes of ``model`` at the path ``key``, or an empty list if there is no such key.
+
+    ``data`` is the whole document. Its discriminator fields (e.g. ``name: distillation``) select among union members.
+    """
+    root = _schema(model)
+    nodes: list[Mapping[str, Any]] = [root]
+    value = data
+    for name in key:
+        nodes = _chosen(nodes, value)
+        value = value.get(name) if isinstance(value, Mapping) else None
+        children: list[Mapping[str, Any]] = []
+        for node in nodes:
+            if name in node.get("properties", {}):
+                children += _branches(node["properties"][name], root)
+            elif isinstance(node.get("additionalProperties"), Mapping):
+                children += _branches(node["additionalProperties"], root)
+            else:
+                for pattern in node.get("patternProperties", {}).values():
+                    children += _branches(pattern, root)
+        nodes = children
+    return _chosen(nodes, value)
+
+
+def _chosen(nodes: list[Mapping[str, Any]], value: Any) -> list[Mapping[str, Any]]:
+    """Keep the union members that match ``value``'s discriminator and have the fewest missing required keys."""
+    if len(nodes) < 2 or not isinstance(value, Mapping):
+        return nodes
+    candidates = [
+        node
+        for node in nodes
+        if all(
+            value.get(name, property.get("default", property.get("const"))) == property["const"]
+            for name, property in node.get("properties", {}).items()
+            if "const" in property
+        )
+    ]
+    candidates = candidates or nodes
+    if not all("properties" in node for node in candidates):
+        return candidates
+    missing = [len(set(node.get("required", ())) - set(value)) for node in candidates]
+    return [node for node, count in zip(candidates, missing, strict=True) if count == min(missing)]
+
+
+def valid_keys(model: type[BaseModel], key: Sequence[str], data: Any) -> list[str]:
+    """Return the valid keys of the section at ``key``, using ``data`` to select among union members."""
+    return sorted({name for node in nodes_at(model, key, data) for name in node.get("properties", {})})
+
+
+def _key(location: Sequence[int | str], data: Any, is_of_section: bool) -> Key:
+    """Convert a pydantic error location to the user's key by dropping union tags."""
+    key: list[str] = []
+    value = data
+    for position, part in enumerate(location):
+        name = str(part)
+        if isinstance(value, Mapping) and name in value:
+            value = value[name]
+        elif isinstance(value, list) and isinstance(part, int) and part < len(value):
+            value = value[part]
+        elif position and not isinstance(value, Mapping | list):
+            # A scalar has no children, so this part is a union tag such as `int`.
+            continue
+        elif name in ("[key]", "experiment", "ensemble") or is_of_section or position < len(location) - 1:
+            continue
+        key.append(name)
+    return tuple(key)
+
+
+def problems_of(error: ValidationError, model: type[BaseModel], values: Any) -> list[tuple[Key, str]]:
+    """Convert a validation error into one ``(key, message)`` pair per invalid key of ``values``."""
+    problems: dict[Key, str] = {}
+    for item in error.errors(include_url=False):
+        key, problem = _problem_of(item, model, values)  # type: ignore[arg-type]
+        if key in problems:
+            # A union reports one error per member: "should be a valid integer", "should be 'auto'".
+            problems[key] = f"{problems[key].rstrip('.')} or {item['msg'].removeprefix('Input should be ')}."
+        else:
+            problems[key] = problem
+    return list(problems.items())
+
+
+def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -> tuple[Key, str]:
+    location = error["loc"]
+    kind, value = error["type"], error["input"]
+    # Messages from model validators already name their keys.
+    is_of_section = kind == "value_error" and isinstance(value, Mapping)
+    key = _key(location, values, is_of_section)
+    context = error.get("ctx", {})
+    if kind in ("union_tag_invalid", "literal_error", "enum"):
+        expected = str(context.get("expected_tags", context.get("expected", "")))
+        choices = [word.strip().strip("'\"") for word in expected.replace(" or ", ", ").split(",")]
+        if kind == "union_tag_invalid":
+            key, value = (*key, "name"), context.get("tag", value)
+        problem = f"{value!r} is not valid. {nearest(str(value), choices)}"
+        if len(choices) > 1 and "Did you mean" in problem:
+            problem += f" Valid: {', '.join(choices)}."
+    elif kind == "extra_forbidden":
+        problem = f"unknown key. {nearest(key[-1], valid_keys(model, key[:-1], values))}"
+    elif kind in ("missing", "union_tag_not_found"):
+        key = (*key, "name") if kind == "union_tag_not_found" else key
+        problem = "this key is required, and missing."
+    elif kind == "string_pattern_mismatch" and "[key]" in location:
+        problem = "a name consists of letters, digits and underscores."
+    elif is_of_section:
+        problem = f"{error['msg'].removeprefix('Value error, ')}."
+    else:
+        value_repr = repr(value)
+        problem = f"the value {value_repr:.80} is not valid: {error['msg'].removeprefix('Value error, ')}."
+    return key, problem
+
+
+def parsed(model: type[Checked], values: Mapping[str, Any], where: str) -> Checked:
+    """Validate ``values`` against ``model`` in lax mode (e.g. a list is accepted for a tuple).
+
+    Raises:
+        UserError: If a key is unknown or a value is invalid. The key is prefixed with ``where``.
+    """
+    try:
+        return model.model_validate(dict(values))
+    except ValidationError as error:
+        key, problem = problems_of(error, model, values)[0]
+        raise UserError(f"{'.'.join((where, *key))}: {problem}") from None
+
+
+def combine_errors(problems: Sequence[str]) -> UserError:
+    """Combine messages into one error, dropping duplicates."""
+    problems = list(dict.fromkeys(problems))
+    if len(problems) == 1:
+        return UserError(problems[0])
+    lines = "\n".join(f"  {problem}" for problem in problems[:MAX_SHOWN])
+    more = f"\n  … and {len(problems) - MAX_SHOWN} more" if len(problems) > MAX_SHOWN else ""
+    return UserError(f"The configuration has {len(problems)} problems:\n{lines}{more}")
+
+
+def validation_message(error: ValidationError, model: type[BaseModel], sources: Sources) -> UserError:
+    """Convert a validation error into a ``UserError`` that gives the file and key of each problem."""
+    return combine_errors(
+        [
+            f"{sources.origin(key)}: {'.'.join(key)}: {problem}"
+            for key, problem in problems_of(error, model, sources.values)
+        ]
+    )

@@ -1,0 +1,166 @@
+"""Configuration of experiments, ensembles, targets and evaluation protocols."""
+
+from typing import Any, Literal
+
+from pydantic import Field, field_validator, model_validator
+
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objectives import Classification, Objective
+from pipeline_lib.config.training import PadMode
+from pipeline_lib.utils.errors import UserError
+
+PUBLISHERS = ("torchvision/", "timm/", "slim/", "pyslowfast/", "maclr/", "kylemin/")
+"""Name prefixes of public pretrained weights (see pipeline_lib/models/pretrained/sources.py)."""
+
+
+RANDOM, IMAGENET, IMPORTED = "random", "imagenet", "imported/"
+"""Values of ``init_from`` that are not experiments. ``IMPORTED`` is the name prefix of imported weights."""
+
+
+def qualify_weights_name(init_from: str) -> str:
+    """Prefix the name of public pretrained weights with ``imported/``. Return other names unchanged."""
+    return f"{IMPORTED}{init_from}" if init_from.startswith(PUBLISHERS) else init_from
+
+
+def check_not_imported(name: str) -> None:
+    """Raise ``UserError`` if ``name`` refers to imported weights instead of a trained experiment."""
+    if qualify_weights_name(name).startswith(IMPORTED):
+        raise UserError(
+            f"{name} are imported weights, and this takes a trained experiment. `predict VIDEO --weights {name}` "
+            f"judges videos by them as they are; an experiment with `init_from: {name}` trains on them (docs/using.md)."
+        )
+
+
+class Experiment(Section):
+    """A training setup, run once per split and seed."""
+
+    description: str
+    stage: Literal["train_teacher", "train_baseline", "pretrain", "distill", "finetune"]
+    """Snakemake rule that runs the training."""
+    dataset: str
+    frame_format: str
+    modality: Literal["rgb", "flow", "rgb+flow"] = "rgb"
+    """Input modality. Classifiers and detectors also accept ``rgb+flow``: a two-stream model whose features and logits
+    are averaged."""
+    motion: str | None = None
+    """Motion input (a key of ``motions``) for the model, its teacher or its loss."""
+    model: ModelConfig
+    recipe: str
+    overrides: dict[str, Any] = {}
+    """Overrides of the recipe, e.g. ``{sampling: {num_frames: 16}}``."""
+    objective: Objective = Classification()
+    teacher: str | None = None
+    """Experiment whose trained model is the frozen teacher."""
+    init_from: str = RANDOM
+    """Initial weights: ``random``; ``imagenet`` (the pretrained 2D counterpart, inflated to 3D, unless the top-level
+    ``init_from`` overrides it); the name of an experiment; or ``imported/NAME``. The name of public pretrained weights,
+    such as ``torchvision/s3d``, is short for ``imported/torchvision/s3d``."""
+    flow_init_from: str | None = None
+    """With ``rgb+flow``: experiment whose weights initialize the flow stream. If null, it is initialized randomly."""
+    splits: list[int] = [1]
+    seeds: list[int] = [0]
+    train_fraction: float = Field(default=1.0, gt=0, le=1)
+    """Fraction of each class's training videos to use (low-shot learning). All runs use the same videos."""
+    protocols: list[str] = ["ten_clips"]
+    """Evaluation protocols. Empty for pretraining without a classifier."""
+    retrieval: str | None = None
+    """Protocol used to embed videos for nearest-neighbor retrieval (R@1, 5, 10) and k-NN. Null disables both."""
+    features: list[str] = []
+    """Layers whose pooled features are saved for every evaluated video and plotted with t-SNE in the report."""
+
+    @property
+    def networks(self) -> dict[tuple[str, ...], ModelConfig]:
+        """All models that the experiment builds, by configuration key."""
+        return {("model",): self.model} | {("objective", key): model for key, model in self.objective.networks.items()}
+
+    @property
+    def visualization_protocol(self) -> str | None:
+        """The protocol used for visualizations, or None if the experiment is not evaluated."""
+        return next(iter(self.protocols), self.retrieval)
+
+    @field_validator("init_from")
+    @classmethod
+    def _public_source(cls, value: str) -> str:
+        return qualify_weights_name(value)
+
+
+Averaged = Literal["scores", "logits"]
+"""What an ensemble averages: softmax scores (D3D, section 5.3) or logits (I3D, evaluate_sample.py in
+github.com/deepmind/kinetics-i3d)."""
+
+
+class Ensemble(Section):
+    """An average of the members' predictions, computed from their saved score files."""
+
+    description: str
+    stage: Literal["ensemble"] = "ensemble"
+    members: list[str] = Field(min_length=2)
+    """Member experiments. ``NAME@SEED`` selects one seed, so two seeds of one experiment can form an ensemble."""
+    average: Averaged = "scores"
+    """Average softmax ``scores`` (D3D) or ``logits`` (I3D). With logits, a single confident member can veto a class."""
+    protocols: list[str] = ["ten_clips"]
+
+
+class Target(Section):
+    """A named set of experiments that are trained, evaluated and reported together."""
+
+    description: str
+    experiments: list[str] = []
+    tables: list[str] = []
+    """Paper tables to include. Their experiments are run, and the report shows them in the paper's layout."""
+    compare: list[tuple[str, str]] = []
+    """Pairs of experiments to compare in the report. If empty, each student is compared with its baselines."""
+    notes: list[str] = []
+    """Notes shown below the report's title."""
+
+
+class EvalConfig(Section):
+    """An evaluation protocol."""
+
+    num_clips: int | Literal["all_frames"] = 10
+    """Number of uniformly spaced clips per video. ``all_frames`` uses a single clip of every ``stride``-th frame, as
+    S3D-G and D3D do, padded to the training clip length or to ``min_frames``. For detection: the number of keyframes
+    per video (or all of them), each with a clip around it."""
+    min_frames: int | None = Field(default=None, ge=1)
+    """With ``all_frames``: pad shorter clips to this many frames according to ``pad_mode``. S3D-G (section 3.3) pads to
+    250 frames on Mini-Kinetics and 64 on Something-Something, without specifying the padding."""
+    max_frames: int | None = Field(default=None, ge=1)
+    """With ``all_frames``: truncate longer clips to this many frames."""
+    num_crops: Literal[1, 3] = 1
+    num_frames: int | None = None
+    """Frames per clip. If null, the recipe's value is used."""
+    crop: int | None = None
+    """Crop size in pixels. If null, the recipe's value is used."""
+    pad_mode: PadMode | None = None
+    """Padding mode past the end of the video (``loop``, ``clamp`` or ``pad``). If null, the recipe's value is used."""
+    reverse: bool = False
+    """Reverse the frame order (arrow of time)."""
+    proposals: str | None = None
+    """For detection: the proposals (a key of ``proposals``) to evaluate on. Null uses the ground-truth boxes, which
+    measures action classification without localization. Must be null for a detector that proposes its own boxes."""
+    min_score: float = Field(default=0.0, ge=0, le=1)
+    """For detection: drop proposals that score below this threshold."""
+    evaluator: Literal["pascal", "ava", "pyslowfast", "act"] = "pascal"
+    """For detection: which implementation's conventions to follow for frame-mAP (docs/detection.md)."""
+    eval_classes: list[str] | None = None
+    """For detection: classes to evaluate, or null for all. AVA evaluates 60 of its 80 classes."""
+    subset: Literal["validation", "train", "unlabeled"] = "validation"
+    """Subset to evaluate. ``train`` helps diagnose overfitting; ``unlabeled`` gives predictions but no metrics."""
+
+    @model_validator(mode="after")
+    def _check_clip_lengths(self) -> "EvalConfig":
+        if self.num_clips != "all_frames" and self.num_clips < 1:
+            raise ValueError(f"num_clips: {self.num_clips} clips judge nothing; give at least 1, or all_frames")
+        for key in ("min_frames", "max_frames"):
+            if getattr(self, key) is not None and self.num_clips != "all_frames":
+                raise ValueError(f"{key}: it bounds the clip of `num_clips: all_frames`; other clips have `num_frames`")
+        if self.min_frames is not None and self.max_frames is not None and self.min_frames > self.max_frames:
+            raise ValueError(f"min_frames: {self.min_frames} is more than max_frames, {self.max_frames}")
+        return self
+
+
+def member_name(member: str) -> tuple[str, int | None]:
+    """Parse ``NAME`` or ``NAME@SEED`` into the experiment name and the seed (None if absent)."""
+    name, at, seed = member.partition("@")
+    return name, int(seed) if at and seed.isdecimal() else None

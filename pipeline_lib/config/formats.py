@@ -1,0 +1,101 @@
+"""Registry of dataset annotation formats."""
+
+from typing import NamedTuple
+
+
+class Format(NamedTuple):
+    """An annotation format."""
+
+    importer: str | None
+    """``module:function`` of the importer (``Dataset → Listing``). None for synthetic datasets."""
+    lists: dict[str, str] = {}
+    """Required annotation keys, with a description of each."""
+    any_list: dict[str, str] = {}
+    """Annotation key to ask for when none is configured, with its description."""
+    often_pretrimmed: bool = False
+    """Whether videos are commonly stored already trimmed to the annotated segment."""
+    has_boxes: bool = False
+    """Whether the format has keyframes with boxes (action detection)."""
+    folders_of_frames: bool = False
+    """Whether each video is a directory of images instead of a file."""
+    seconds_per_video: float = 10.0
+    """Average video duration, used for cost estimates."""
+    fps: float | None = None
+    """Documented frame rate of the image directories, if any. A dataset's ``fps`` overrides it."""
+
+    @property
+    def module(self) -> str:
+        """Module of the importer."""
+        assert self.importer is not None, "generated datasets are read as the table that `generate` wrote"
+        return self.importer.partition(":")[0]
+
+
+_KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc]) or the crawler's JSON"
+
+FORMATS: dict[str, Format] = {
+    "generated": Format(None),
+    "kinetics": Format("pipeline_lib.data.datasets.kinetics:read", {"train": _KINETICS, "validation": _KINETICS}),
+    "ucf101": Format(
+        "pipeline_lib.data.datasets.ucf101_hmdb51:read_ucf101",
+        {"splits": "the folder with classInd.txt, trainlist01.txt … testlist03.txt"},
+        seconds_per_video=7.0,
+    ),
+    "hmdb51": Format(
+        "pipeline_lib.data.datasets.ucf101_hmdb51:read_hmdb51",
+        {"splits": "the folder with the {class}_test_split{1,2,3}.txt files"},
+        seconds_per_video=3.0,
+    ),
+    "folder": Format("pipeline_lib.data.datasets.custom:read_folder"),
+    "table": Format(
+        "pipeline_lib.data.datasets.custom:read_table", any_list={"train": "a CSV with path,label[,subset]"}
+    ),
+    "something_v1": Format(
+        "pipeline_lib.data.datasets.ssv2:read_v1",
+        {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},
+        folders_of_frames=True,
+        seconds_per_video=4.0,
+        fps=12.0,
+    ),
+    "rawframes": Format("pipeline_lib.data.datasets.rawframes:read", folders_of_frames=True),
+    "something_v2": Format(
+        "pipeline_lib.data.datasets.ssv2:read_v2",
+        {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
+        seconds_per_video=4.0,
+    ),
+    "ava": Format(
+        "pipeline_lib.tasks.detection.datasets.ava:read",
+        {
+            "train": "ava_train_v2.1.csv or ava_train_v2.2.csv",
+            "validation": "ava_val_v2.1.csv or ava_val_v2.2.csv",
+            "actions": "ava_action_list_v2.1_for_activitynet_2018.pbtxt or its v2.2",
+        },
+        often_pretrimmed=True,
+        has_boxes=True,
+        seconds_per_video=901.0,
+    ),
+    "boxes": Format(
+        "pipeline_lib.tasks.detection.datasets.custom:read",
+        any_list={"train": "a CSV with path,time,x1,y1,x2,y2,label[,person][,subset]"},
+        has_boxes=True,
+    ),
+    "jhmdb": Format(
+        "pipeline_lib.tasks.detection.datasets.jhmdb:read",
+        any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`: docs/manifests.md)"},
+        has_boxes=True,
+        seconds_per_video=1.1,
+    ),
+    "ucf101_24": Format(
+        "pipeline_lib.tasks.detection.datasets.tube_pickles:read",
+        {"boxes": "UCF101v2-GT.pkl, the ground-truth tubes, or pyannot.pkl (with `splits`)"},
+        has_boxes=True,
+        seconds_per_video=7.0,
+    ),
+    "sports1m": Format(
+        "pipeline_lib.data.datasets.sports1m:read",
+        {
+            "train": "train_partition.txt (url label,label,…)",
+            "validation": "test_partition.txt (url label,label,…)",
+        },
+        seconds_per_video=336.0,
+    ),
+}

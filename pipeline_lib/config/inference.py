@@ -1,0 +1,134 @@
+"""The inference config: all that is needed to rebuild a saved model and to prepare its input.
+
+It is stored under ``config`` in the metadata of a weights file and is part of the file format. If you add, rename or
+remove one of its keys, increase ``pipeline_lib.artifacts.records.FORMAT_VERSION``. The training specification is stored
+next to it as provenance and is never validated, so training keys can change freely.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Literal, Self
+
+from pydantic import field_serializer
+
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.data import FrameFormat, Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.config.tasks import TASKS, eval_modalities
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.models.registry import NETWORKS
+from pipeline_lib.tasks.detection.config import Detection, JointDetection
+from pipeline_lib.utils.errors import UserError
+
+_SAMPLING_KEYS = {"num_frames", "stride", "fps", "spacing", "pad_mode", "crop", "resize", "short_side"}
+_ROI_KEYS = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
+# Head name -> (settings that build such a head, the keys of these settings that define its architecture).
+_HEADS: dict[str, tuple[ObjectiveSettings, set[str]]] = {
+    "flow_regression": (FlowRegression(ce_weight=0.0), {"endpoint", "decoder", "decoder_width", "unit"}),
+    "detection": (Detection(), _ROI_KEYS),
+    "joint_detection": (
+        JointDetection(image_init="random"),
+        _ROI_KEYS | {"image_depth", "image_width", "anchor_sizes", "class_agnostic_boxes"},
+    ),
+}
+
+
+class InferenceConfig(Section):
+    """The architecture, classes and preprocessing of a saved model."""
+
+    model: ModelConfig
+    modality: Literal["rgb", "flow", "rgb+flow"] = "rgb"
+    two_dimensional: bool = False
+    """True for an image model, which is inflated when a training starts from it."""
+    task: str | None = None
+    """What the model was trained to predict. None for a backbone that only provides features."""
+    has_classifier: bool = True
+    """False if the backbone outputs pooled features instead of logits."""
+    head: ModelConfig | None = None
+    """An additional detection head or flow decoder."""
+    num_classes: int | None = None
+    classes: tuple[str, ...] | None = None
+    """Class names in logit order. None if the publisher of an imported checkpoint does not provide them."""
+    sampling: SamplingConfig | None = None
+    """How clips are sampled and resized. None if the publisher of an imported checkpoint does not document it."""
+    frame_format: FrameFormat | None = None
+    motion: Motion | None = None
+    """How flow is computed. None unless flow is the model's input or target."""
+    precision: Literal["float32", "bfloat16"] = "float32"
+    """Autocast dtype on a GPU."""
+
+    @field_serializer("sampling")
+    def _drop_augmentations(self, sampling: SamplingConfig | None) -> dict[str, Any] | None:
+        return sampling and sampling.model_dump(mode="json", include=_SAMPLING_KEYS)
+
+    @field_serializer("motion")
+    def _drop_video_selection(self, motion: Motion | None) -> dict[str, Any] | None:
+        return motion and motion.model_dump(mode="json", exclude={"training_videos_only"})
+
+    @classmethod
+    def from_training(cls, spec: TrainingSpec, classes: Sequence[str], frame_format: Mapping[str, Any] | None) -> Self:
+        """Extract the config of the model that a training produces."""
+        objective, head = spec.objective, None
+        if objective.ending is not None:
+            options = objective.model_dump(mode="json", include=_HEADS[objective.name][1])
+            head = ModelConfig(name=options.pop("name"), options=options)
+        uses_flow = "flow" in eval_modalities(objective.task or "classification", spec.modality)
+        return cls(
+            model=spec.model,
+            modality=spec.modality,
+            task=objective.task,
+            has_classifier=objective.has_classifier,
+            head=head,
+            num_classes=len(classes),
+            classes=classes,
+            sampling=spec.recipe.sampling,
+            frame_format=frame_format,
+            motion=spec.motion_kind if uses_flow else None,
+            precision=spec.recipe.precision,
+        )
+
+    @classmethod
+    def from_metadata(cls, metadata: Mapping[str, Any], path: Path) -> Self:
+        """Parse and validate the config in the metadata of the weights file at ``path``.
+
+        Raises:
+            UserError: If there is no config, or it names a model, task, head or option that this version lacks.
+        """
+        if not isinstance(metadata.get("config"), Mapping):
+            raise UserError(
+                f"{path} has no inference config in its metadata. Train the model again, or convert a third-party "
+                "checkpoint with `python -m pipeline_lib weights import`."
+            )
+        try:
+            config = parsed(cls, metadata["config"], "config")
+            config._check_names()
+        except UserError as error:
+            raise UserError(
+                f"{path} was saved by an incompatible version of pipeline_lib ({str(error).rstrip('. ')}). Upgrade "
+                "pipeline_lib, or train or import the model again with this version."
+            ) from None
+        return config
+
+    def _check_names(self) -> None:
+        for key, name, known in (
+            ("model", self.model.name, NETWORKS),
+            ("task", self.task, TASKS),
+            ("head", self.head and self.head.name, _HEADS),
+        ):
+            if name is not None and name not in known:
+                raise UserError(f"unknown {key} {name!r}")
+        family = NETWORKS[self.model.name]
+        parsed(family.options_model, family.options | self.model.options, "config.model.options")
+        # Both properties validate their options.
+        _ = self.head_settings, self.motion and self.motion.parsed_parameters
+
+    @property
+    def head_settings(self) -> ObjectiveSettings | None:
+        """The objective settings that build ``head``."""
+        if self.head is None:
+            return None
+        defaults = _HEADS[self.head.name][0]
+        return parsed(type(defaults), defaults.model_dump() | self.head.options, "config.head.options")

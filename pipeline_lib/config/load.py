@@ -1,0 +1,66 @@
+"""From files to a checked configuration."""
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from pipeline_lib.config import overrides as command_line
+from pipeline_lib.config.errors import validation_message
+from pipeline_lib.config.merge import WORKFLOW_FOLDER, read_sources
+from pipeline_lib.config.models import ModelEntry
+from pipeline_lib.config.root import Config
+from pipeline_lib.config.validate import check_references
+from pipeline_lib.utils.caches import PACKAGE
+
+CONFIGURATION_FILE = Path("config.yaml")
+
+
+def find_project() -> Path:
+    """Find the Snakefile and config.yaml: in the current folder if it is a clone, else with this library."""
+    candidates = (Path(), PACKAGE / "project", PACKAGE.parent)
+    return next((folder for folder in candidates if (folder / "workflow" / "targets.yaml").is_file()), Path())
+
+
+def load(
+    base: Path = CONFIGURATION_FILE,
+    overlays: Iterable[Path] = (),
+    changes: Mapping[str, Any] | None = None,
+    networks: Mapping[str, ModelEntry] | None = None,
+    settings: Sequence[str] = (),
+) -> Config:
+    """Read, merge and check config.yaml, the files of ``workflow`` beside it, overlays and the command line's values.
+
+    Args:
+        base: config.yaml; ``workflow/`` lies beside it.
+        overlays: further files, later over earlier.
+        changes: values that go over all files, as Snakemake's ``--config`` gives them; its key ``set`` holds settings.
+        networks: the catalog by name; None leaves ``model`` unchecked.
+        settings: ``KEY=VALUE`` with dotted keys, over everything.
+
+    Raises:
+        UserError: the user can fix it; the message has file, key, value and the nearest valid name.
+    """
+    plain, own = command_line.of_snakemake(changes)
+    sources = read_sources(base, overlays, plain)
+    command_line.retype(sources, Config)
+    command_line.apply(sources, [*own, *settings], Config)
+    try:
+        # JSON's rules fit: a list may become a tuple and 1 a float, but "3" is not a number.
+        text = json.dumps(sources.values, default=str)
+        configuration = Config.model_validate_json(text, strict=True)
+    except ValidationError as error:
+        raise validation_message(error, Config, sources) from None
+    check_references(configuration, sources, networks)
+    _find_lists_beside(base, configuration)
+    return configuration
+
+
+def _find_lists_beside(base: Path, configuration: Config) -> None:
+    """Lists that come with the pipeline lie beside config.yaml, and Snakemake may work elsewhere (``--directory``)."""
+    for dataset in configuration.datasets.values():
+        for name, value in dataset.annotations.items():
+            if value is not None and WORKFLOW_FOLDER in Path(value).parents:
+                dataset.annotations[name] = str(base.parent / value)

@@ -1,0 +1,176 @@
+"""Merging of configuration files, tracking which file set each value."""
+
+import functools
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_yaml
+
+Key = tuple[str, ...]
+
+WORKFLOW_FOLDER = Path("workflow")
+COMMAND_LINE = "--config or --configfile"
+"""Snakemake merges both before the workflow sees them."""
+
+
+class _UniqueKeyLoader(yaml.CSafeLoader):
+    """Safe YAML loader that rejects duplicate keys."""
+
+
+def _construct_unique_mapping(loader: _UniqueKeyLoader, node: yaml.MappingNode) -> dict[Any, Any]:
+    seen: set[Any] = set()
+    for key_node, _ in node.value:
+        if key_node.tag == "tag:yaml.org,2002:merge":
+            continue
+        key = loader.construct_object(key_node, deep=True)  # type: ignore[no-untyped-call]
+        if key in seen:
+            raise yaml.constructor.ConstructorError(None, None, f"the key {key!r} occurs twice", key_node.start_mark)
+        seen.add(key)
+    loader.flatten_mapping(node)
+    return {
+        loader.construct_object(key, deep=True): loader.construct_object(value, deep=True)  # type: ignore[no-untyped-call]
+        for key, value in node.value
+    }
+
+
+# YAML 1.1 parses 1e-3 as a string because it has no decimal point, but learning rates are written that way.
+_UniqueKeyLoader.add_implicit_resolver(
+    "tag:yaml.org,2002:float", re.compile(r"[-+]?[0-9]+(\.[0-9]*)?[eE][-+]?[0-9]+$"), list("-+0123456789")
+)
+_UniqueKeyLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG, _construct_unique_mapping)
+
+
+def read_yaml(path: Path) -> dict[str, Any]:
+    """Read a YAML file that contains a mapping. An empty file gives an empty mapping.
+
+    Raises:
+        UserError: If the file is missing, is invalid YAML, is not a mapping or has duplicate keys.
+    """
+    try:
+        content = _parsed(path.read_text(encoding="utf-8"))
+    except FileNotFoundError as error:
+        raise UserError(f"{path}: there is no such configuration file.") from error
+    except (OSError, UnicodeDecodeError) as error:
+        raise UserError(f"{path}: the configuration file cannot be read: {error}.") from error
+    except ValueError as error:
+        raise UserError(f"{path}: this is not a configuration: {error}.") from error
+    except yaml.YAMLError as error:
+        mark = getattr(error, "problem_mark", None)
+        location = f"{path}:{mark.line + 1}" if mark is not None else f"{path}"
+        raise UserError(f"{location}: this is not valid YAML: {getattr(error, 'problem', None) or error}.") from error
+    if content is None:
+        return {}
+    if not isinstance(content, dict):
+        raise UserError(f"{path}: a mapping of keys to values is expected, not {content!r:.60}.")
+    return {str(key): _with_text_keys(value) for key, value in content.items()}
+
+
+@functools.lru_cache(maxsize=256)
+def _parsed(text: str) -> Any:
+    """Parse YAML, cached because the configuration is read more than once. Callers must copy the result."""
+    # The loader derives from CSafeLoader, so it constructs plain data only.
+    return parse_yaml(text, _UniqueKeyLoader)
+
+
+def _with_text_keys(value: Any) -> Any:
+    """Return a deep copy with all keys as strings (YAML parses ``400:`` as an int)."""
+    if isinstance(value, dict):
+        return {str(key): _with_text_keys(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_text_keys(item) for item in value]
+    return value
+
+
+@dataclass
+class Sources:
+    """Merged configuration values, with the file that last set each key."""
+
+    values: dict[str, Any] = field(default_factory=dict)
+    origins: dict[Key, str] = field(default_factory=dict)
+    workflow: set[str] = field(default_factory=set)
+    """The built-in files."""
+
+    def merge(self, values: Mapping[str, Any], origin: str) -> None:
+        """Merge in ``values`` from ``origin``. Mappings are merged recursively; other values are replaced."""
+        self._merge(self.values, values, origin, ())
+
+    def _merge(self, target: dict[str, Any], values: Mapping[str, Any], origin: str, at: Key) -> None:
+        for name, value in values.items():
+            key = (*at, str(name))
+            self.origins[key] = origin
+            if isinstance(value, Mapping):
+                child = target.get(name)
+                if not isinstance(child, dict):
+                    child = target[name] = {}
+                self._merge(child, value, origin, key)
+            else:
+                target[name] = value
+
+    def users_experiments(self) -> set[str]:
+        """Return the experiments that are defined or modified outside the built-in files."""
+        user_keys = (key for key, origin in self.origins.items() if origin not in self.workflow)
+        return {key[1] for key in user_keys if key[0] == "experiments" and len(key) > 1}
+
+    def origin(self, key: Key) -> str:
+        """Return the file that set ``key`` or, failing that, its closest parent key."""
+        for length in range(len(key), 0, -1):
+            if key[:length] in self.origins:
+                return self.origins[key[:length]]
+        return next(iter(self.origins.values()), "config.yaml")
+
+
+def _entries(folder: Path) -> Iterable[Path]:
+    return sorted(path for path in folder.glob("*.yaml") if not path.name.startswith((".", "_")))
+
+
+def _add_entry(sources: Sources, section: str, name: str, value: Any, path: Path) -> None:
+    if name in sources.values.get(section, {}):
+        first = sources.origin((section, name))
+        raise UserError(f"{path}: {section}.{name} exists already, in {first}. Choose another name.")
+    if not isinstance(value, Mapping):
+        raise UserError(f"{path}: {name} is {value!r:.60}; a mapping of keys to values is expected.")
+    sources.merge({section: {name: value}}, str(path))
+    sources.workflow.add(str(path))
+
+
+def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str, Any] | None = None) -> Sources:
+    """Read and merge all configuration sources. Later ones take precedence.
+
+    1. The built-in files next to ``base``: ``workflow/recipes/*.yaml`` (one recipe per file, named after it),
+       ``workflow/experiments/*.yaml``, ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names
+       begin with ``_`` only hold YAML anchors.
+    2. ``base`` (config.yaml).
+    3. ``overlays`` (``--configfile``), in order.
+    4. ``changes`` (``--config``).
+
+    Raises:
+        UserError: If a file is missing or malformed, or two built-in files define the same name.
+    """
+    if not base.exists():
+        raise UserError(
+            f"{base}: there is no such file. Run this in the pipeline's folder, or name that folder with --project."
+        )
+    sources = Sources()
+    workflow = base.parent / WORKFLOW_FOLDER
+    for path in _entries(workflow / "recipes"):
+        _add_entry(sources, "recipes", path.stem, read_yaml(path), path)
+    for section, paths in (
+        ("experiments", _entries(workflow / "experiments")),
+        ("targets", [path for path in [workflow / "targets.yaml"] if path.is_file()]),
+        ("tables", _entries(workflow / "tables")),
+    ):
+        for path in paths:
+            for name, value in read_yaml(path).items():
+                if not name.startswith("_"):
+                    _add_entry(sources, section, name, value, path)
+    for path in (base, *overlays):
+        sources.merge(read_yaml(path), str(path))
+    if changes:
+        sources.merge(_with_text_keys(dict(changes)), COMMAND_LINE)
+    return sources

@@ -1,0 +1,148 @@
+"""Base class of objective settings.
+
+Other code never branches on an objective's name; it reads the properties declared here.
+"""
+
+from collections.abc import Iterator
+from typing import Any, ClassVar
+
+from pydantic import SerializerFunctionWrapHandler, model_serializer
+
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.tasks.detection.proposals_config import TrainingBoxes
+
+
+class ModelConfig(Section):
+    """A registered model and its options."""
+
+    name: str
+    options: dict[str, Any] = {}
+    """Keyword arguments for the model's builder, e.g. ``depth_multiplier`` or ``gates``."""
+
+
+class ObjectiveSettings(Section):
+    """Base class that declares what an objective requires and produces. Subclasses override what differs.
+
+    Attributes named ``endpoint`` and ``teacher_layer_name`` are validated up front against the layers of the model and
+    the teacher, respectively. A layer name in any other attribute fails only at training time.
+    """
+
+    name: str
+    module: ClassVar[str]
+    """Module that defines ``build(specification) -> TrainingObjective``. Only the trainer imports it."""
+    has_classifier: ClassVar[bool] = True
+    """Whether the model has a classifier. Otherwise it outputs pooled features."""
+    needs_teacher: ClassVar[bool] = False
+    """Whether the objective needs a frozen teacher from another experiment."""
+    needs_flow: ClassVar[bool] = False
+    """Whether the motion used by the loss must be optical flow."""
+    modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
+    """Supported input modalities."""
+    unsuited: ClassVar[dict[str, str]] = {}
+    """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixing``), each with the reason."""
+
+    @property
+    def task(self) -> str | None:
+        """The evaluation task, or None if the model is evaluated only after fine-tuning."""
+        return "classification"
+
+    @property
+    def ending(self) -> str | None:
+        """Module of the auxiliary head that is trained and saved with the model, or None.
+
+        Its ``complete(network, config)`` sets ``network.ending``. The task's module must import it too, so that
+        editing it invalidates the evaluations.
+        """
+        return None
+
+    @model_serializer(mode="wrap")
+    def _serialize_with_name(self, written: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Serialize the discriminator ``name`` even when defaults are excluded."""
+        fields: dict[str, Any] = written(self)
+        return {"name": self.name} | fields
+
+    @property
+    def reads_motion(self) -> bool:
+        """Whether the loss needs motion, independently of the model's and the teacher's inputs."""
+        return False
+
+    @property
+    def distills_logits(self) -> bool:
+        """Whether the teacher's logits are distilled, which requires both models to have the same classes."""
+        return False
+
+    @property
+    def needs_strength(self) -> bool:
+        """Whether the objective reads the per-frame motion strength tables."""
+        return False
+
+    @property
+    def needs_keyframes(self) -> bool:
+        """Whether samples are keyframes with boxes instead of videos."""
+        return False
+
+    @property
+    def learned_boxes(self) -> TrainingBoxes:
+        """The boxes used for training at each keyframe."""
+        return TrainingBoxes()
+
+    @property
+    def proposes_boxes(self) -> bool:
+        """Whether the model proposes its own boxes instead of receiving them as input."""
+        return False
+
+    @property
+    def uses_whole_frames(self) -> bool:
+        """Whether training clips are whole frames instead of square crops."""
+        return False
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the backbone is frozen, so that only the classifier or decoder is trained."""
+        return False
+
+    @property
+    def networks(self) -> dict[str, ModelConfig]:
+        """Additional jointly trained models, by configuration key."""
+        return {}
+
+    @property
+    def frame_network(self) -> ModelConfig | None:
+        """An additional model that processes a single frame per clip, or None."""
+        return None
+
+    @property
+    def clip_lengths(self) -> dict[str, int]:
+        """Clip length in frames for each of ``networks``."""
+        return {}
+
+    @property
+    def first_weights(self) -> dict[str, str]:
+        """Initial weights (``imported/NAME``) for submodules of the auxiliary head, by attribute name."""
+        return {}
+
+    @property
+    def random_start(self) -> dict[str, str]:
+        """Overrides that initialize those submodules randomly, applied under ``init_from: random``."""
+        return {}
+
+    @property
+    def passes(self) -> int:
+        """Cost of a training step in forward passes. A backward pass counts as two."""
+        return 1 if self.is_frozen else 3
+
+    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
+        """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""
+        if recipe.val_every and self.task is None:
+            yield (
+                "val_every",
+                f"the objective `{self.name}` has no classifier to judge on the validation list; set 0",
+            )
+        if recipe.precise_bn_batches and self.is_frozen:
+            yield "precise_bn_batches", "a frozen network keeps its batch-norm statistics; set 0"
+        for name, reason in self.unsuited.items():
+            if name == "mixing" and recipe.mixing is not None:
+                yield "mixing", f"the objective `{self.name}` {reason}; leave it out"
+            elif getattr(recipe.sampling, name, None) is not None:
+                yield "sampling", f"{name}: the objective `{self.name}` {reason}; leave it out"

@@ -1,0 +1,275 @@
+"""Configuration of training objectives."""
+
+from collections.abc import Iterator
+from typing import Annotated, ClassVar, Literal
+
+from pydantic import Field, model_validator
+
+from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.tasks.detection.config import Detection, JointDetection
+
+
+class Classification(ObjectiveSettings):
+    """Supervised classification with cross-entropy."""
+
+    name: Literal["classification"] = "classification"
+    module: ClassVar[str] = "pipeline_lib.objectives.classification"
+    modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
+    label_smoothing: float = Field(default=0.0, ge=0, lt=1)
+    frozen: bool = False
+    """Linear probing: freeze the backbone in eval mode and train only the classifier."""
+    normalize_features: bool = False
+    """With ``frozen``: normalize each feature by its batch mean and standard deviation before the classifier (MAE's
+    linear probe, He et al. 2022, appendix A.1). The normalization is folded into the final linear layer."""
+
+    @model_validator(mode="after")
+    def _check_standardized(self) -> "Classification":
+        if self.normalize_features and not self.frozen:
+            raise ValueError("normalize_features: it needs a frozen trunk; set frozen to true too")
+        return self
+
+    @property
+    def is_frozen(self) -> bool:
+        """True for linear probing."""
+        return self.frozen
+
+    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
+        """Also reject feature normalization over a micro-batch of one clip."""
+        yield from super().recipe_problems(recipe)
+        micro_batch_size = recipe.micro_batch_size or recipe.global_batch_size
+        if self.normalize_features and 1 in (micro_batch_size, recipe.global_batch_size % micro_batch_size):
+            yield (
+                "global_batch_size",
+                f"{recipe.global_batch_size} in groups of {micro_batch_size} leaves a clip alone, whose features have "
+                "no "
+                "deviation to divide by (`normalize_features`); set a multiple of a `micro_batch_size` above 1",
+            )
+
+
+class Distillation(ObjectiveSettings):
+    """Knowledge distillation: cross-entropy + weight · distance(student, teacher) (D3D, equations 1 and 2)."""
+
+    name: Literal["distillation"] = "distillation"
+    module: ClassVar[str] = "pipeline_lib.objectives.distillation"
+    needs_teacher: ClassVar[bool] = True
+    endpoint: str = "logits"
+    """Student layer to distill into."""
+    teacher_endpoint: str | None = None
+    """Teacher layer to distill from. If null, the same as ``endpoint``."""
+    adapter: Literal["auto", "none"] = "auto"
+    """How to handle student and teacher features of different shapes. ``auto`` trains a 1×1×1 convolution from the
+    student's to the teacher's channels and resamples its output to the teacher's T×H×W; it is not saved in the final
+    weights. ``none`` raises an error. Logits and features of equal shape never use an adapter."""
+    weight: float = Field(default=1.0, ge=0)
+    """Weight of the distillation loss (λ in equation 1)."""
+    distance: Literal["mse", "mse_literal", "kl"] = "mse"
+    """Distillation loss. ``mse`` averages over all elements; ``mse_literal`` follows equation 2 literally (sum / (N −
+    1)); ``kl`` is the KL divergence at ``temperature``."""
+    temperature: float = Field(default=1.0, gt=0)
+    ce_weight: float = Field(default=1.0, ge=0)
+    """Weight of the cross-entropy. 0 gives the paper's variant without action loss."""
+    pooled: bool = False
+    """Average-pool features over time and space before the loss, as in MARS (Crasto et al. 2019)."""
+
+    @model_validator(mode="after")
+    def _check_teacher_layer(self) -> "Distillation":
+        if (self.endpoint == "logits") != self.distills_logits:
+            raise ValueError("teacher_endpoint: logits are distilled from logits, features from features")
+        return self
+
+    @model_validator(mode="after")
+    def _check_temperature(self) -> "Distillation":
+        if self.temperature != 1.0 and self.distance != "kl":
+            raise ValueError(f"temperature: `{self.distance}` has none; set distance to kl, or leave it out")
+        return self
+
+    @property
+    def teacher_layer_name(self) -> str:
+        """The teacher layer to distill from."""
+        return self.teacher_endpoint or self.endpoint
+
+    @property
+    def distills_logits(self) -> bool:
+        """Whether logits are distilled."""
+        return self.teacher_layer_name == "logits"
+
+    @property
+    def task(self) -> str | None:
+        """Classification, or None if neither the labels nor the teacher's logits train the classifier."""
+        return super().task if self.ce_weight or self.distills_logits else None
+
+
+class FlowRegression(ObjectiveSettings):
+    """Optical flow regression by a decoder on an intermediate layer, with the action loss (D3D, section 3.1)."""
+
+    name: Literal["flow_regression"] = "flow_regression"
+    module: ClassVar[str] = "pipeline_lib.tasks.flow_probe.objective"
+    needs_flow: ClassVar[bool] = True
+    unsuited: ClassVar[dict[str, str]] = {
+        "random_erasing": "learns the flow of every pixel, and an erased one has none",
+        "mixing": "learns the flow of one clip, and a mixture has two",
+    }
+    endpoint: str = "MaxPool_3a_3x3"
+    """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
+    decoder: Literal["simple", "spatial", "pwc", "none"] = "pwc"
+    """Decoder architecture. D3D names the Simple decoder in section 4.1 and the PWC decoder in section 5.6. With
+    ``none`` the layer itself outputs flow (``predicted_flow`` of ``s3dg_predicted_flow``)."""
+    decoder_width: float = Field(default=1.0, gt=0, le=1)
+    """Width multiplier of the ``pwc`` decoder's channels (128, 128, 96, 64, 32), for narrower backbones."""
+    unit: Literal["pixels", "bound"] = "pixels"
+    """Unit of the flow loss and end-point error: ``pixels`` of the input clip, or multiples of the motion's ``bound``
+    (20 px for ``tvl1``). The paper gives no unit for the loss but reports end-point errors in pixels (Table 1: 2.92 for
+    zero flow). The initial flow loss is 3.8 in pixels and 0.056 in units of the bound, against a cross-entropy of 5.99,
+    so with ``bound`` a weight of 1 has almost no effect."""
+    weight: float = Field(default=1.0, ge=0)
+    """Weight of the flow loss."""
+    ce_weight: float = Field(default=1.0, ge=0)
+    """Weight of the cross-entropy. If 0, the model is trained and evaluated on flow only and keeps its decoder.
+    Otherwise it is evaluated on classification, as in Table 6, and the decoder is discarded."""
+    freeze: bool = False
+    """Freeze the backbone and train only the decoder, to probe the features for motion information (section 3.2)."""
+
+    @model_validator(mode="after")
+    def _check_trainable(self) -> "FlowRegression":
+        if self.endpoint == "logits":
+            raise ValueError("endpoint: logits have no spatial grid, which a flow decoder needs")
+        if self.freeze and self.decoder == "none":
+            raise ValueError("freeze: without a decoder (decoder: none) nothing would be trained")
+        if self.freeze and self.ce_weight:
+            raise ValueError(
+                "freeze: true trains the decoder alone, which is thrown away beside an action loss (ce_weight: "
+                f"{self.ce_weight:g}); set ce_weight to 0"
+            )
+        return self
+
+    @property
+    def task(self) -> str | None:
+        """Flow if there is no action loss, otherwise classification."""
+        return "flow" if self.ce_weight == 0 else super().task
+
+    @property
+    def ending(self) -> str | None:
+        """Module of the flow decoder if flow is evaluated, otherwise None."""
+        return "pipeline_lib.tasks.flow_probe.head" if self.task == "flow" else None
+
+    @property
+    def reads_motion(self) -> bool:
+        """True: flow is the regression target."""
+        return True
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether only the decoder is trained."""
+        return self.freeze
+
+
+class MotionDistillation(ObjectiveSettings):
+    """Self-supervised contrastive learning between a visual and a motion pathway (MoDist, section 3.1)."""
+
+    name: Literal["modist"] = "modist"
+    module: ClassVar[str] = "pipeline_lib.objectives.modist.loss"
+    has_classifier: ClassVar[bool] = False
+    modalities: ClassVar[tuple[str, ...]] = ("rgb",)
+    unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
+        ("rand_augment", "random_erasing", "mixing"),
+        "changes its two views by `sampling.color_jitter` alone, as its paper does",
+    )
+    losses: list[Literal["visual", "motion", "cross"]] = Field(default=["visual", "motion", "cross"], min_length=1)
+    """Loss terms of equation 3: Lv, Lm and Lmv. ``[visual]`` is the paper's RGB-only baseline."""
+    temperature: float = Field(default=0.1, gt=0)
+    """Temperature (τ in equation 1)."""
+    bank_size: int = Field(default=65536, ge=1)
+    """Number of entries in each memory bank."""
+    momentum: float = Field(default=0.999, ge=0, lt=1)
+    """EMA decay of the momentum encoders."""
+    dimension: int = Field(default=128, ge=1)
+    """Embedding dimension."""
+    num_hidden: int = Field(default=1, ge=0)
+    """Number of hidden layers in the projection heads. The paper does not specify it. The official code has one
+    (``CONTRASTIVE_HEAD_LAYERS: 2``), like MoCo v2; CVRL has 3."""
+    hidden_width: int | None = Field(default=2048, ge=1)
+    """Hidden width of both projection heads, even though the motion features have only 256 channels. The default is
+    ``CONTRASTIVE_HIDDEN_DIM: 2048`` from the official code (amazon-science/self-supervised-maclr,
+    slowfast/config/defaults.py; ContrastiveCodeHead in slowfast/models/head_helper.py). If null, each head uses its
+    pathway's feature dimension."""
+    projection_norm: bool = False
+    """Use BatchNorm in the projection heads, as in SimCLR. The paper does not specify this."""
+    motion_network: ModelConfig = ModelConfig(name="modist_motion_r50")
+    """Model of the motion pathway. It is discarded after pretraining."""
+    motion_frames: int = Field(default=16, ge=1)
+    motion_stride: int = Field(default=4, ge=1)
+    threshold: float = Field(default=0.02, ge=0)
+    """Sample only motion clips whose motion strength exceeds this (γ, sections 3.1 and 4.1). 0 accepts any clip."""
+    threshold_of: Literal["frame", "clip_fraction"] = "frame"
+    """Quantity compared with γ. ``frame`` (section 3.1): Σ P / K of every frame in the clip, in the motion's units (P
+    is in [0, 10] for flow edges). ``clip_fraction``: the clip mean divided by the motion's bound, in [0, 1], which is
+    ten times stricter for flow edges."""
+    jitter: bool = True
+    """Sample the start time of each clip independently. If false, vq is aligned with mk, and vk with mq."""
+
+    @model_validator(mode="after")
+    def _check_threshold(self) -> "MotionDistillation":
+        if self.threshold_of == "clip_fraction" and self.threshold >= 1.0:
+            raise ValueError(f"threshold: {self.threshold}; with threshold_of `clip_fraction` it is a share, below 1")
+        return self
+
+    @model_validator(mode="after")
+    def _check_cross_loss(self) -> "MotionDistillation":
+        if self.reads_motion and "cross" not in self.losses:
+            raise ValueError(
+                "losses: only `cross` lets the motion pathway teach the visual one; add it, or set [visual]"
+            )
+        return self
+
+    @property
+    def task(self) -> str | None:
+        """None: the features are evaluated by fine-tuning."""
+        return None
+
+    @property
+    def reads_motion(self) -> bool:
+        """Whether there is a motion pathway."""
+        return self.losses != ["visual"]
+
+    @property
+    def needs_strength(self) -> bool:
+        """Whether motion clips are filtered by ``threshold``."""
+        return self.reads_motion and self.threshold > 0
+
+    @property
+    def networks(self) -> dict[str, ModelConfig]:
+        """The motion pathway, if any."""
+        return {"motion_network": self.motion_network} if self.reads_motion else {}
+
+    @property
+    def clip_lengths(self) -> dict[str, int]:
+        """Clip length of the motion pathway."""
+        return {"motion_network": self.motion_frames}
+
+    @property
+    def passes(self) -> int:
+        """Cost including the key encoder's forward pass. The motion pathway (1/8 of the width) is ignored."""
+        return super().passes + 1
+
+    def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
+        """Also reject segment sampling, and unsynchronized BatchNorm, whose statistics would leak the positive key."""
+        yield from super().recipe_problems(recipe)
+        if recipe.sampling.spacing == "segments":
+            yield (
+                "sampling",
+                "spacing: `segments` gives both views the whole video; the objective `modist` contrasts different "
+                "parts of it and needs `stride`",
+            )
+        if not recipe.sync_bn:
+            yield (
+                "sync_bn",
+                "false would let batch statistics of a few clips tell a query which key is its own (MoCo, section "
+                "3.3); the objective `modist` needs true",
+            )
+
+
+Objective = Annotated[
+    Classification | Distillation | FlowRegression | MotionDistillation | Detection | JointDetection,
+    Field(discriminator="name"),
+]

@@ -1,0 +1,382 @@
+"""Configuration of training recipes."""
+
+from collections.abc import Iterator
+from math import inf
+from typing import Any, Literal, TypeAlias
+
+from pydantic import Field, ValidationInfo, field_validator, model_validator
+
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.tasks import streams
+
+
+class OptimizerConfig(Section):
+    """Optimizer and its hyperparameters."""
+
+    name: Literal["sgd", "adamw"] = "sgd"
+    momentum: float = 0.9
+    """Momentum for SGD, or β1 for AdamW."""
+    beta2: float = Field(default=0.999, gt=0, lt=1)
+    """β2 for AdamW."""
+    nesterov: bool = False
+    weight_decay: float = Field(default=1e-7, ge=0)
+    weight_decay_norm: float | None = Field(default=None, ge=0)
+    """Weight decay for normalization layers and for all biases. If null, the same as ``weight_decay``."""
+    max_grad_norm: float | None = Field(default=None, gt=0)
+
+
+class Schedule(Section):
+    """Learning rate schedule."""
+
+    name: Literal["step", "cosine"] = "step"
+    lr: float = Field(gt=0)
+    """Base learning rate, for a batch size of ``base_batch_size`` if that is set and of ``global_batch_size``
+    otherwise."""
+    base_batch_size: int | None = Field(default=None, ge=1)
+    """Reference batch size for the linear scaling rule (Goyal et al. 2017, section 2.1): learning rates are multiplied
+    by ``global_batch_size / base_batch_size``. Null disables scaling."""
+    milestones: list[int] = []
+    """With ``step``: steps at which the learning rate is multiplied by ``gamma``."""
+    gamma: float = 0.1
+    restarts: list[int] = []
+    """With ``step``: steps at which the learning rate is reset to ``lr`` (I3D's flow stream). After a restart, only
+    later milestones apply."""
+    warmup_steps: int = Field(default=0, ge=0)
+    warmup_start_lr: float = Field(default=0.0, ge=0)
+    """Learning rate at the start of warmup. Scaled by ``base_batch_size`` like ``lr``."""
+
+    @model_validator(mode="after")
+    def _check_cosine(self) -> "Schedule":
+        # An override that switches to cosine would otherwise inherit these and silently ignore them.
+        for name in ("milestones", "restarts"):
+            if self.name == "cosine" and getattr(self, name):
+                raise ValueError(f"{name}: {getattr(self, name)} belong to the schedule `step`; with cosine set []")
+        return self
+
+
+class Colors(Section):
+    """Color augmentation, sampled per clip and applied identically to all its frames (MoDist, section 4.1)."""
+
+    brightness: float = Field(default=0.0, ge=0, le=1)
+    """Brightness jitter: the factor is sampled from [1 − brightness, 1 + brightness]."""
+    contrast: float = Field(default=0.0, ge=0, le=1)
+    """Contrast jitter: the factor is sampled from [1 − contrast, 1 + contrast]."""
+    saturation: float = Field(default=0.0, ge=0, le=1)
+    """Saturation jitter: the factor is sampled from [1 − saturation, 1 + saturation]."""
+    jitter: float = Field(default=0.0, ge=0, le=1)
+    """Probability of applying the brightness, contrast and saturation jitter (all together)."""
+    grayscale_prob: float = Field(default=0.0, ge=0, le=1)
+    """Probability of converting to grayscale."""
+    blur: float = Field(default=0.0, ge=0, le=1)
+    """Probability of Gaussian blur, with σ sampled from [0.1, 2] pixels."""
+
+    @model_validator(mode="after")
+    def _check_jitter(self) -> "Colors":
+        if (self.jitter > 0) != any((self.brightness, self.contrast, self.saturation)):
+            raise ValueError(
+                f"jitter: {self.jitter} is the probability that brightness, contrast and saturation change by their "
+                "ratios; set it and a ratio above 0, or neither"
+            )
+        return self
+
+
+class RandAugment(Section):
+    """RandAugment (Cubuk et al. 2020) as in torchvision, applied identically to all frames of an RGB clip."""
+
+    num_ops: int = Field(default=2, ge=1)
+    """Number of operations applied in sequence."""
+    magnitude: int = Field(default=9, ge=0, le=30)
+    """Magnitude of the operations, from 0 to 30."""
+    operations: Literal["all", "colors"] = "all"
+    """``all`` uses all of torchvision's operations. ``colors`` omits the geometric ones (shear, translation, rotation),
+    which would misalign the frames with their flow."""
+
+
+class Erasing(Section):
+    """Random erasing (Zhong et al. 2020) as in torchvision, with the same rectangle in all frames of a clip.
+
+    Erased pixels are set to zero in the model's input: mid-gray for RGB and no motion for flow.
+    """
+
+    probability: float = Field(default=0.25, gt=0, le=1)
+    """Probability of erasing a rectangle from a clip."""
+    area: tuple[float, float] = (0.02, 0.33)
+    """Range of the erased area, as a fraction of the frame."""
+    aspect: tuple[float, float] = (0.3, 3.3)
+    """Range of the rectangle's aspect ratio (height / width), sampled log-uniformly."""
+
+    @model_validator(mode="after")
+    def _ranges(self) -> "Erasing":
+        for name, (low, high), limit in (("area", self.area, 1.0), ("aspect", self.aspect, inf)):
+            if not 0 < low <= high <= limit or high == inf:
+                raise ValueError(f"{name}: {[low, high]} is no range of positive numbers, smaller one first")
+        return self
+
+
+class Mixing(Section):
+    """MixUp (Zhang et al. 2018) and CutMix (Yun et al. 2019) as in torchvision.
+
+    Each clip is mixed with its predecessor in the global batch, using one λ per step. The loss is λ · loss(label) + (1
+    − λ) · loss(other label). A teacher receives the same mixed input as the student.
+    """
+
+    mixup: float = Field(default=0.0, ge=0)
+    """MixUp α, with λ ~ Beta(α, α). 0 disables MixUp."""
+    cutmix: float = Field(default=0.0, ge=0)
+    """CutMix α. 0 disables CutMix. If both are enabled, each step picks one with equal probability."""
+    probability: float = Field(default=1.0, gt=0, le=1)
+    """Probability of mixing a batch."""
+
+    @model_validator(mode="after")
+    def _mixes(self) -> "Mixing":
+        if not (self.mixup or self.cutmix):
+            raise ValueError("mixup: 0 and cutmix 0 mix nothing; set one above 0, or leave `mixing` out")
+        return self
+
+
+PadMode: TypeAlias = Literal["loop", "clamp", "pad"]
+"""Padding past the end of a video. ``loop`` repeats the video (I3D, section 2.5: "looping the video as many times as
+necessary"), ``clamp`` repeats the last frame (PySlowFast's ``temporal_sampling`` in datasets/decoder.py), and ``pad``
+fills the model's input with zeros."""
+
+SHORT_SIDE = (256, 256)
+
+MIN_BATCH_SIZE = 2
+"""Smallest batch size that ``debug_scale`` can produce. BatchNorm and contrastive losses need at least two clips."""
+MIN_SYNC_BN_BATCH_SIZE = 8
+"""The same with synchronized BatchNorm: one clip per GPU on an 8-GPU node."""
+
+
+class SamplingConfig(Section):
+    """Clip sampling and augmentation. Evaluation and inference use the same settings without the randomness."""
+
+    num_frames: int = Field(default=64, ge=1)
+    stride: int = Field(default=1, ge=1)
+    """Temporal stride, in stored frames or, if ``fps`` is set, in units of 1 / ``fps`` seconds."""
+    fps: float | None = Field(default=None, gt=0)
+    """Frame rate at which ``stride`` is measured, regardless of the stored frame rate (PySlowFast's ``TARGET_FPS``). At
+    30, a stride of 8 is 8/30 seconds. If null, ``stride`` counts stored frames."""
+    spacing: Literal["stride", "segments"] = "stride"
+    """``stride`` samples a window of the video. ``segments`` divides the whole video into ``num_frames`` equal segments
+    and takes one frame from each: a random one for training and the center one for evaluation. It ignores ``stride``
+    and ``fps``."""
+    pad_mode: PadMode = "loop"
+    """Padding for videos shorter than the clip: ``loop`` repeats the video, ``clamp`` repeats the last frame, and
+    ``pad`` fills the model's input with zeros (mid-gray, or no motion)."""
+    crop: int = Field(default=224, ge=16)
+    """Size of the square crop in pixels."""
+    resize: tuple[int, int] | None = None
+    """Resize frames to this (height, width) in pixels before cropping, without preserving the aspect ratio. Mutually
+    exclusive with ``short_side``."""
+    short_side: tuple[int, int] | None = None
+    """Range from which the short side is sampled before cropping, preserving the aspect ratio. Evaluation uses the
+    lower bound. Defaults to [256, 256] unless ``resize`` is set."""
+    flip: bool = True
+    """Apply random horizontal flips in training, if the dataset's ``horizontal_flip`` allows it."""
+    area: tuple[float, float] | None = None
+    """Scale range of a random resized crop, as fractions of the stored frame's area. If set, ``short_side`` and
+    ``resize`` apply to evaluation only."""
+    aspect: tuple[float, float] = (3 / 4, 4 / 3)
+    """Aspect ratio range (width / height) of the random resized crop, sampled log-uniformly."""
+    augmentation: Literal["standard", "none"] = "standard"
+    """``standard`` uses random crops and flips. ``none`` uses a center crop."""
+    color_jitter: Colors | None = None
+    """Color augmentation of RGB training clips. Null disables it."""
+    rand_augment: RandAugment | None = None
+    """RandAugment of RGB training clips, applied before ``color_jitter``. Null disables it."""
+    random_erasing: Erasing | None = None
+    """Random erasing of training clips. Null disables it."""
+
+    @field_validator("short_side")
+    @classmethod
+    def _default_short_side(cls, value: tuple[int, int] | None, info: ValidationInfo) -> tuple[int, int] | None:
+        return SHORT_SIDE if value is None and info.data.get("resize") is None else value
+
+    @model_validator(mode="after")
+    def _check_crop_size(self) -> "SamplingConfig":
+        if self.resize is not None:
+            if self.short_side is not None:
+                raise ValueError(
+                    f"resize: {list(self.resize)} and short_side {list(self.short_side)} exclude each other; set one "
+                    "of them to null"
+                )
+            if min(self.resize) < self.crop:
+                raise ValueError(f"crop: {self.crop} does not fit into resize, {list(self.resize)} (height, width)")
+            return self
+        assert self.short_side is not None
+        low, high = self.short_side
+        if low > high:
+            raise ValueError(f"short_side: {[low, high]} runs from the larger value to the smaller")
+        if low < self.crop:
+            raise ValueError(f"crop: {self.crop} does not fit into the smallest short_side, {low}")
+        return self
+
+    @model_validator(mode="after")
+    def _check_augmentation_enabled(self) -> "SamplingConfig":
+        for name in ("color_jitter", "rand_augment", "random_erasing"):
+            if getattr(self, name) is not None and self.augmentation == "none":
+                raise ValueError(f"{name}: drawn at random, but augmentation is `none`; leave one of them out")
+        return self
+
+    @model_validator(mode="after")
+    def _check_area(self) -> "SamplingConfig":
+        low, high = self.aspect
+        if not 0 < low <= high < inf:
+            raise ValueError(f"aspect: {[low, high]} is no range of positive numbers, smaller one first")
+        if self.area is None:
+            return self
+        low, high = self.area
+        if not 0 < low <= high <= 1:
+            raise ValueError(f"area: {[low, high]} is no range of shares of the frame, 0 < smaller ≤ larger ≤ 1")
+        if self.augmentation == "none":
+            raise ValueError("area: drawn at random, but augmentation `none` takes the center; leave one of them out")
+        return self
+
+
+class Recipe(Section):
+    """A training recipe. Comments in the YAML files cite the source of each hyperparameter."""
+
+    source: str
+    """Source of the hyperparameters (paper and section)."""
+    optimizer: OptimizerConfig
+    schedule: Schedule
+    steps: int = Field(ge=0)
+    """Number of optimizer steps. 0 keeps the initial weights, e.g. to evaluate them or use them as a teacher."""
+    global_batch_size: int = Field(ge=1)
+    """Clips per optimizer step over all devices."""
+    micro_batch_size: int | None = Field(default=None, ge=1)
+    """Micro-batch size, over which BatchNorm statistics are computed. If null, the whole per-device batch."""
+    sync_bn: bool = False
+    """Synchronize BatchNorm statistics across the micro-batches of all processes."""
+    batch_norm_momentum: float | None = Field(default=None, gt=0, le=1)
+    """Overrides the model's BatchNorm momentum. Short runs need a larger value than the papers' 0.001."""
+    precise_bn_batches: int = Field(default=0, ge=0)
+    """Number of batches used to recompute BatchNorm running statistics after training (precise BN). 0 disables it."""
+    frozen_batch_norm: bool = False
+    """Freeze the BatchNorm statistics and affine parameters of the initial weights, as is common for detectors with
+    small per-device batches."""
+    sampling: SamplingConfig
+    mixing: Mixing | None = None
+    """MixUp and CutMix. Null disables them."""
+    dropout: float = Field(default=0.2, ge=0, lt=1)
+    """Dropout probability before the classifier."""
+    precision: Literal["float32", "bfloat16"] = "float32"
+    """Autocast dtype on GPU. CPUs and pre-Ampere NVIDIA GPUs always train in float32."""
+    ema_decay: float | None = Field(default=None, gt=0, lt=1)
+    log_every: int = Field(default=10, ge=1)
+    """Logging interval in steps. Each line of metrics.jsonl holds the means over one interval."""
+    save_every: int = Field(default=500, ge=1)
+    save_every_minutes: float = Field(default=10.0, gt=0, exclude=True)
+    keep_checkpoints: int = Field(default=2, ge=1, exclude=True)
+    """Number of most recent checkpoints to keep, in addition to the best one."""
+    val_every: int | None = Field(default=None, ge=0)
+    """Validation interval in steps. 0 disables validation. Null validates ten times per run on a fixed sample of the
+    validation subset, for monitoring only and at no more than 2% of the training cost."""
+    validation_videos: int | None = Field(default=None, ge=1)
+    """With ``val_every``: number of videos to validate on, with one center clip each. Null uses all."""
+    final_weights: Literal["last", "best"] = "last"
+    """Which weights to save. ``best`` selects the checkpoint with the lowest validation loss or, without validation,
+    the lowest training loss."""
+    max_skipped_steps: int = Field(default=0, ge=0, exclude=True)
+    """Number of steps with a non-finite loss to skip before aborting the run."""
+
+    @property
+    def care(self) -> dict[str, Any]:
+        """Runtime options, which do not affect the weights and are excluded from the job spec.
+
+        Changing them does not restart a run, so an aborted run can resume with a higher ``max_skipped_steps``.
+        """
+        return {name: getattr(self, name) for name, field in type(self).model_fields.items() if field.exclude}
+
+    @model_validator(mode="after")
+    def _check_micro_batch_size(self) -> "Recipe":
+        if self.micro_batch_size is not None and self.micro_batch_size > self.global_batch_size:
+            raise ValueError(
+                f"micro_batch_size: {self.micro_batch_size} is more than global_batch_size, {self.global_batch_size}; "
+                "set at "
+                "most that, or null"
+            )
+        return self
+
+    @model_validator(mode="after")
+    def _check_frozen_bn_options(self) -> "Recipe":
+        for name in ("sync_bn", "batch_norm_momentum", "precise_bn_batches"):
+            if self.frozen_batch_norm and getattr(self, name):
+                raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")
+        return self
+
+    @model_validator(mode="after")
+    def _check_mixing_batch_size(self) -> "Recipe":
+        if self.mixing is not None and self.global_batch_size < 2:
+            raise ValueError(
+                "mixing: a clip is mixed with another of its batch, and global_batch_size is 1; set at least 2"
+            )
+        return self
+
+    def downscaled(self, debug_scale: float) -> "Recipe":
+        """Return a copy with all step counts and the batch size scaled by ``debug_scale``, in (0, 1].
+
+        Learning rates follow the linear scaling rule (Goyal et al. 2017, section 2.1). A batch larger than one
+        micro-batch is rounded down to a multiple of the micro-batch size.
+        """
+        if debug_scale == 1.0:
+            return self
+
+        def shorter(steps: int) -> int:
+            return max(1, round(steps * debug_scale))
+
+        schedule, micro_batch_size = self.schedule, self.micro_batch_size
+        min_batch_size = MIN_SYNC_BN_BATCH_SIZE if self.sync_bn else MIN_BATCH_SIZE
+        batch_size = min(self.global_batch_size, max(min_batch_size, round(self.global_batch_size * debug_scale)))
+        if micro_batch_size is not None:
+            batch_size -= batch_size % micro_batch_size if batch_size > micro_batch_size else 0
+            micro_batch_size = min(micro_batch_size, batch_size)
+        return self.model_copy(
+            update={
+                "steps": shorter(self.steps) if self.steps else 0,
+                "global_batch_size": batch_size,
+                "micro_batch_size": micro_batch_size,
+                "val_every": shorter(self.val_every) if self.val_every else self.val_every,
+                "precise_bn_batches": shorter(self.precise_bn_batches) if self.precise_bn_batches else 0,
+                "schedule": schedule.model_copy(
+                    update={
+                        "milestones": [shorter(step) for step in schedule.milestones],
+                        "restarts": [shorter(step) for step in schedule.restarts],
+                        "warmup_steps": round(schedule.warmup_steps * debug_scale),
+                        "base_batch_size": schedule.base_batch_size or self.global_batch_size,
+                    }
+                ),
+            }
+        )
+
+
+def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tuple[str, str]]:
+    """Yield ``(key, reason)`` for each augmentation that is incompatible with motion inputs.
+
+    Args:
+        recipe: The recipe with overrides applied.
+        modality: Input modality of the trained model.
+        beside: Whether the teacher or the loss uses motion from the same frames.
+    """
+    rand_augment = recipe.sampling.rand_augment
+    if rand_augment is None:
+        return
+    if modality == "flow":
+        yield (
+            "sampling",
+            "rand_augment: flow has no colors, and turned or stretched flow would need other vectors; leave it out, "
+            "or use `random_erasing` and `mixing`, which suit flow",
+        )
+    elif (beside or "flow" in streams(modality)) and rand_augment.operations == "all":
+        yield (
+            "sampling",
+            "rand_augment.operations: `all` moves the pixels of the RGB clip, and the flow of the same frames stays "
+            "where it is; set `color_jitter`",
+        )
+
+
+def merged(base: Any, changes: Any) -> Any:
+    """Return ``base`` updated with ``changes``. Mappings are merged recursively; other values are replaced."""
+    if isinstance(base, dict) and isinstance(changes, dict):
+        return base | {name: merged(base.get(name), value) for name, value in changes.items()}
+    return changes

@@ -1,0 +1,149 @@
+"""Helpers for locating and parsing annotation files."""
+
+import csv
+import itertools
+import math
+import os
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.datasets.text_files import csv_lines, read_lines
+from pipeline_lib.utils.errors import UserError
+
+DOCUMENT = "docs/manifests.md"
+WHOLE_NUMBER = r"\d{1,18}(?!\d)"
+"""Regex for a non-negative integer. Length-limited because ``int`` rejects strings with thousands of digits."""
+CLASS_LIST = "labels"
+"""Key in ``annotations`` of the optional class list."""
+SUBSET_NAMES = dict.fromkeys(("train", "training"), "train") | dict.fromkeys(
+    ("val", "valid", "validate", "validation"), "validation"
+)
+"""Maps the subset names found in annotations to their canonical names."""
+
+
+def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[str, str]]]:
+    """Yield ``(line number, row)`` from a CSV with a header, delimited by commas, semicolons or tabs.
+
+    Column names are lowercased, and Windows backslashes in ``path`` are converted to slashes.
+
+    Raises:
+        UserError: If the file is not text, one of ``columns`` is missing, or a row has more cells than the header.
+    """
+    try:
+        lines = csv_lines(path)
+        header = next(lines, "")
+        # Spreadsheets use semicolons in many locales.
+        delimiter = max(",;\t", key=header.count)
+        reader = csv.DictReader(itertools.chain([header], lines), delimiter=delimiter)
+        header_names = [column.strip().lower() for column in reader.fieldnames or []]
+        missing = [column for column in columns if column not in header_names]
+        if missing:
+            raise UserError(
+                f"{path}: column(s) {', '.join(missing)} are missing; found {', '.join(header_names) or 'no header'}. "
+                f"{DOCUMENT} shows the format."
+            )
+        reader.fieldnames = header_names
+        for row in reader:
+            extra_cells: Any = row.get(None)  # type: ignore[call-overload]
+            if any(map(str.strip, extra_cells or ())):
+                raise UserError(
+                    f"{path}:{reader.line_num}: more cells than columns, from {extra_cells[0]!r:.200} on. A name with "
+                    f"{delimiter!r} in it needs quotation marks around it."
+                )
+            cells = {key: (value or "").strip() for key, value in row.items() if key is not None}
+            if "/" not in cells.get("path", "/"):
+                cells["path"] = cells["path"].replace("\\", "/")
+            # Spreadsheets often export trailing empty rows.
+            if any(cells.values()):
+                yield reader.line_num, cells
+    except UnicodeDecodeError as error:
+        raise UserError(f"{path} is not in UTF-8. Save it so; in Excel the file type is “CSV UTF-8”.") from error
+    except csv.Error as error:
+        raise UserError(f"{path} is not a readable CSV ({error}); {DOCUMENT} shows the format.") from error
+
+
+def files_below(folder: Path) -> list[Path]:
+    """List all files under ``folder`` recursively, sorted, following symlinks."""
+    return sorted(Path(directory) / name for directory, _, names in os.walk(folder, followlinks=True) for name in names)
+
+
+def named_sources(paths: Sequence[Path]) -> dict[str, Path]:
+    """Assign each annotation file a unique, machine-independent name for the manifest's provenance.
+
+    The name is the file name, prefixed with the parent directory and then numbered if needed to disambiguate.
+    """
+    distinct = list(dict.fromkeys(paths))
+    name_counts = Counter(path.name for path in distinct)
+    sources: dict[str, Path] = {}
+    for path in distinct:
+        stem = name = path.name if name_counts[path.name] == 1 else f"{path.parent.name}/{path.name}"
+        number = 1
+        while name in sources:
+            number += 1
+            name = f"{stem} ({number})"
+        sources[name] = path
+    return sources
+
+
+def source_digests(sources: Mapping[str, Path]) -> dict[str, str]:
+    """Compute the SHA-256 of each annotation file, keyed by name."""
+    return {name: file_digest(path) for name, path in sources.items()}
+
+
+def annotation(dataset: DatasetConfig, key: str) -> Path:
+    """Return the path in ``annotations[key]``. Its existence is checked earlier by ``check_data``."""
+    path = dataset.annotations[key]
+    if path is None:
+        raise UserError(f"annotations.{key} is not set; {DOCUMENT} says what it must name.")
+    return Path(path)
+
+
+def annotation_paths(dataset: DatasetConfig) -> dict[str, Path]:
+    """Return the annotation files that list videos, keyed as in ``annotations``."""
+    return {key: Path(value) for key, value in dataset.annotations.items() if value and key != CLASS_LIST}
+
+
+def all_sources(dataset: DatasetConfig) -> dict[str, Path]:
+    """Return all files in ``annotations``, keyed by their provenance names."""
+    return named_sources([Path(value) for value in dataset.annotations.values() if value])
+
+
+def class_list(dataset: DatasetConfig) -> list[str] | None:
+    """Read the class names from ``annotations.labels`` in file order, or return None if it is not set.
+
+    Raises:
+        UserError: If the file is not text or is empty.
+    """
+    if not dataset.annotations.get(CLASS_LIST):
+        return None
+    path = annotation(dataset, CLASS_LIST)
+    try:
+        classes = read_lines(path)
+    except UnicodeDecodeError as error:
+        raise UserError(f"{path} is not a text file; it must have one class name a line.") from error
+    if not classes:
+        raise UserError(f"{path} lists no class; it must have one class name a line.")
+    return classes
+
+
+def number(text: str, path: Path, line: int, column: str) -> float:
+    """Parse a finite number, raising a ``UserError`` with the file, line and column on failure."""
+    try:
+        return finite(text)
+    except ValueError:
+        raise UserError(f"{path}:{line}: {column} is {text!r:.200}, not a number.") from None
+
+
+def finite(value: Any) -> float:
+    """Convert ``value`` to a float, raising ``ValueError`` if it is infinite or NaN."""
+    try:
+        number = float(value)
+    except OverflowError:
+        number = math.inf
+    if not math.isfinite(number):
+        raise ValueError(f"{value!r:.40} is not a finite number")
+    return number

@@ -1,0 +1,198 @@
+"""Importers for custom datasets: a CSV of paths and labels, or one directory per class."""
+
+import os
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.errors import nearest
+from pipeline_lib.data.datasets.annotation_files import (
+    SUBSET_NAMES,
+    all_sources,
+    annotation_paths,
+    class_list,
+    number,
+    sniff_rows,
+)
+from pipeline_lib.data.manifest.content import printable
+from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
+from pipeline_lib.data.manifest.schema import UNLABELED, ListedVideo, Listing, subset_columns
+from pipeline_lib.data.manifest.split import divide
+from pipeline_lib.utils.errors import UserError
+
+SUBSET_ALIASES = SUBSET_NAMES | dict.fromkeys(("test", "testing", "eval", "evaluation", "dev"), "validation")
+SUBSET_ALIASES |= {UNLABELED: UNLABELED, "": ""}
+"""Maps the subset names accepted in keys, columns and directories to their canonical names."""
+_CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
+"""Matches ``1:02:03.5`` or ``62:03.5``."""
+
+
+def group_of(id: str, pattern: str | None) -> str:
+    """Return the capture groups of ``pattern`` in a video ID, joined by ``/``, or "" if it does not match."""
+    match = re.search(pattern, id) if pattern is not None else None
+    return "/".join(part for part in match.groups() if part) if match is not None else ""
+
+
+def subset_for_key(key: str, keys: Collection[str]) -> str:
+    """Return the subset for ``key``, one of the ``keys`` of ``annotations``, or "" to split its videos automatically.
+
+    Raises:
+        UserError: If other keys name subsets but this one does not. Splitting it could put held-out videos into the
+            training subset.
+    """
+    if len(keys) == 1 and key == "train":
+        return ""
+    if key.lower() not in SUBSET_ALIASES and any(other.lower() in SUBSET_ALIASES for other in keys):
+        names = [name for name in SUBSET_ALIASES if name]
+        raise UserError(f"annotations.{key}: no list is called so. {nearest(key, names)}")
+    return SUBSET_ALIASES.get(key.lower(), "")
+
+
+def _subset(text: str, path: Path, line: int, column: str) -> str:
+    try:
+        return SUBSET_ALIASES[text.lower()]
+    except KeyError:
+        raise UserError(
+            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val, test), unlabeled or "
+            "empty."
+        ) from None
+
+
+def _seconds(text: str, path: Path, line: int, column: str) -> float:
+    """Parse a time in seconds, given as a number or as ``[hours:]minutes:seconds``."""
+    clock = _CLOCK.fullmatch(text)
+    if clock is None:
+        return number(text, path, line, column)
+    return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
+
+
+def _interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:
+    """Return the segment's start and end in seconds, or ``(None, None)`` for the whole file."""
+    texts = {column: row[column] for column in ("start", "end") if row.get(column)}
+    if not texts:
+        return None, None
+    if len(texts) == 1:
+        raise UserError(f"{path}:{line}: {next(iter(texts))} is given alone; start and end belong together.")
+    start, end = (_seconds(texts[column], path, line, column) for column in ("start", "end"))
+    if not 0 <= start < end:
+        raise UserError(f"{path}:{line}: the part from {start:g} to {end:g} s is empty or begins before 0.")
+    return start, end
+
+
+def read_table(dataset: DatasetConfig) -> Listing:
+    """Read CSVs with the columns ``path`` and ``label`` (``|``-separated for multiple labels).
+
+    Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
+    source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
+    the subset is the CSV's key in ``annotations`` (``train``, ``validation`` or ``unlabeled``). If neither gives one, a
+    fraction of each class is held out. If ``annotations.labels`` points to a class list, other labels are unknown.
+
+    Raises:
+        UserError: If a column is missing or a value is invalid.
+    """
+    videos: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
+    columns = subset_columns(dataset.num_splits)
+    csv_paths = annotation_paths(dataset)
+    for key, path in csv_paths.items():
+        for line, row in sniff_rows(path, ("path", "label")):
+            if not row["path"]:
+                raise UserError(f"{path}:{line}: path is empty.")
+            names = (row["path"],)
+            labels = tuple(label.strip() for label in row["label"].split("|") if label.strip())
+            start, end = _interval(row, path, line)
+            subsets: tuple[str, ...] = ()
+            if all(column in row for column in columns):
+                subsets = tuple(_subset(row[column], path, line, column) for column in columns)
+            elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
+                column = "subset" if "subset" in row else "split"
+                subsets = (_subset(row[column], path, line, column),)
+            elif key_subset := subset_for_key(key, csv_paths):
+                subsets = (key_subset,) * dataset.num_splits
+            elif present := [column for column in ("subset", "split", *columns) if column in row]:
+                raise UserError(
+                    f"{path}: the column {present[0]} does not give the lists of {dataset.num_splits} splits "
+                    f"(num_splits). Name {columns[0]} … {columns[-1]}, set num_splits: 1, or take the column away: "
+                    "then the videos are divided into folds."
+                )
+            id, trim = split_suffix(row["path"])[0], start is not None
+            group = row.get("group") or group_of(id, dataset.group_pattern)
+            if trim:
+                # Keep all segments of a file in one group with the whole file, whose source is its ID.
+                group = group or id
+                id = f"{id}_{start:.2f}_{end:.2f}"
+            membership = subsets or ("",) * dataset.num_splits
+            video = ListedVideo(id, labels, membership, names, start, end, group, trim=trim)
+            (videos if subsets else unassigned).append(video)
+    videos += divide(unassigned, dataset.validation_fraction)
+    return Listing(videos, all_sources(dataset), class_list(dataset))
+
+
+def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
+    """Yield each class directory under ``root`` with its subset, or with "" if there are no subset directories.
+
+    Subset directories are named ``train`` and ``validation`` (or ``val``, ``test``) and contain the class directories.
+    """
+    children = sorted(child for child in root.iterdir() if child.is_dir() and not is_hidden(child.name))
+    subset_dirs = [
+        child for child in children if child.name.lower() in SUBSET_ALIASES and any(c.is_dir() for c in child.iterdir())
+    ]
+    for parent, subset in [(child, SUBSET_ALIASES[child.name.lower()]) for child in subset_dirs] or [(root, "")]:
+        for folder in sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name)):
+            yield folder, subset
+
+
+def read_folder(dataset: DatasetConfig) -> Listing:
+    """List the ``class/video.ext`` files under each video root.
+
+    If a root has ``train`` and ``validation`` (or ``val``, ``test``) directories, they define the subsets. Otherwise a
+    fraction of each class is held out. Files at other depths or with unknown suffixes are counted as skipped.
+
+    Raises:
+        UserError: If no class directory contains a video.
+    """
+    videos: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
+    names: dict[str, str] = {}
+    for root in map(Path, dataset.videos):
+        for folder, subset in class_folders(root):
+            for file in sorted(folder.iterdir()):
+                if file.suffix.lower() not in VIDEO_SUFFIXES or is_hidden(file.name):
+                    continue
+                name = str(file.relative_to(root))
+                id = stem = split_suffix(name)[0]
+                membership = (subset,) * dataset.num_splits
+                group = group_of(id, dataset.group_pattern)
+                if names.setdefault(stem, name) != name:
+                    # Same stem (IMG_0001.MOV, IMG_0001.mp4): group them in case they are the same video.
+                    id, group = name, group or stem
+                video = ListedVideo(id, (folder.name,), membership, (name,), group=group)
+                (videos if subset else unassigned).append(video)
+    if not videos and not unassigned:
+        raise UserError(
+            f"no class folder with a video lies in {', '.join(dataset.videos)}; looked for class/video with the "
+            f"endings {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
+        )
+    included = {name for video in (*videos, *unassigned) for name in video.names}
+    skipped = _skipped(dataset.videos, included)
+    return Listing(videos + divide(unassigned, dataset.validation_fraction), {}, skipped=skipped)
+
+
+def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
+    """Count the files under ``roots`` whose relative paths are not in ``chosen``, by reason."""
+    counts: Counter[str] = Counter()
+    for root in roots:
+        for folder, folders, files in os.walk(root):
+            folders[:] = [name for name in folders if not is_hidden(name)]
+            for file in files:
+                name = os.path.relpath(f"{folder}/{file}", root)
+                if is_hidden(file) or name in chosen:
+                    continue
+                suffix = printable(split_suffix(file)[1])
+                if suffix in VIDEO_SUFFIXES:
+                    counts["not directly in a class folder"] += 1
+                else:
+                    counts[f"ending {suffix}" if suffix else "no ending"] += 1
+    return dict(sorted(counts.items()))

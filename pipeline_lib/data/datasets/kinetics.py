@@ -1,0 +1,85 @@
+"""Importer for Kinetics-400, -600 and -700, from the official CSVs or the crawler's JSON.
+
+The CSV columns are label, youtube_id, time_start, time_end, split and, in some releases, is_cc (ActivityNet's
+Crawler/Kinetics). The JSON maps each YouTube ID to ``annotations`` (label, segment) and ``subset``. Each segment of a
+YouTube video is a separate video.
+"""
+
+from pathlib import Path
+
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.datasets.annotation_files import (
+    SUBSET_NAMES,
+    all_sources,
+    annotation_paths,
+    class_list,
+    finite,
+    number,
+    sniff_rows,
+)
+from pipeline_lib.data.datasets.text_files import read_text
+from pipeline_lib.data.manifest.schema import ListedVideo, Listing
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
+
+
+def video_id(youtube_id: str, start: float, end: float) -> str:
+    """Return ``{youtube_id}_{start:06d}_{end:06d}``, the file name used by most copies of Kinetics."""
+    return f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+
+
+def _subset(key: str, named: str) -> str:
+    """Return the subset given by the configuration key, falling back to the file's own column."""
+    return SUBSET_NAMES.get(key, SUBSET_NAMES.get(named, ""))
+
+
+def _read_csv(path: Path, key: str) -> list[ListedVideo]:
+    videos = []
+    # Intern the tuples: half a million videos have only a few hundred distinct labels.
+    interned: dict[tuple[str, ...], tuple[str, ...]] = {}
+    for line, row in sniff_rows(path, ("label", "youtube_id", "time_start", "time_end")):
+        youtube_id = row["youtube_id"]
+        if not youtube_id:
+            raise UserError(f"{path}:{line}: youtube_id is empty.")
+        start = number(row["time_start"], path, line, "time_start")
+        end = number(row["time_end"], path, line, "time_end")
+        name = video_id(youtube_id, start, end)
+        labels: tuple[str, ...] = (row["label"],) if row["label"] else ()
+        subsets: tuple[str, ...] = (_subset(key, row.get("split", "")),)
+        labels, subsets = interned.setdefault(labels, labels), interned.setdefault(subsets, subsets)
+        videos.append(ListedVideo(name, labels, subsets, (name, youtube_id), start, end))
+    return videos
+
+
+def _read_json(path: Path, key: str) -> list[ListedVideo]:
+    try:
+        content = parse_json(read_text(path))
+        videos = []
+        for youtube_id, entry in content.items():
+            annotations = entry["annotations"]
+            start, end = (finite(value) for value in annotations["segment"])
+            name = video_id(youtube_id, start, end)
+            label = (annotations.get("label") or "").strip()
+            subset = _subset(key, entry.get("subset", ""))
+            videos.append(ListedVideo(name, (label,) if label else (), (subset,), (name, youtube_id), start, end))
+        return videos
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"{path} is not a Kinetics JSON ({type(error).__name__}: {error}): it must map each YouTube id to "
+            "annotations (label, segment) and subset."
+        ) from error
+
+
+def read(dataset: DatasetConfig) -> Listing:
+    """Read the Kinetics annotation files.
+
+    ``annotations`` must have ``train`` and ``validation`` (CSV or JSON) and may have more files. ``annotations.labels``
+    may point to a class list.
+
+    Raises:
+        UserError: If a file is malformed.
+    """
+    videos: list[ListedVideo] = []
+    for key, path in annotation_paths(dataset).items():
+        videos += _read_json(path, key) if path.suffix == ".json" else _read_csv(path, key)
+    return Listing(videos, all_sources(dataset), class_list(dataset))

@@ -1,0 +1,209 @@
+"""The ``download`` stage: resumable parallel downloads with a report of failures."""
+
+import errno
+import json
+import os
+import shutil
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import ExitStack, suppress
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from pipeline_lib.artifacts.locking import artifact_lock
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed, write_sealed_json
+from pipeline_lib.data.download.archives import extract
+from pipeline_lib.data.download.config import Download
+from pipeline_lib.data.download.items import Item, read_items
+from pipeline_lib.data.download.session import (
+    FailedError,
+    OutcomeError,
+    Session,
+    UnreachableError,
+    any_reachable,
+    server_of,
+)
+from pipeline_lib.data.download.transfer import fetch
+from pipeline_lib.data.download.youtube import fetch_clip
+from pipeline_lib.utils.errors import UserError, is_full
+from pipeline_lib.utils.safe_load import parse_json
+
+# Stop after this many consecutive refusals.
+REFUSALS_BEFORE_STOP = 3
+ITEM_ERRNOS = (errno.ENAMETOOLONG, errno.EILSEQ, errno.EINVAL, errno.EISDIR, errno.ENOTDIR, errno.EEXIST)
+"""Errors caused by an item's file name. Others (stale handle, permissions) would affect every item."""
+MAX_SERVERS = 8
+"""Maximum number of servers to probe when checking for a network outage."""
+
+
+def _fetch(item: Item, session: Session, ffmpeg: Callable[[], str]) -> dict[str, Any]:
+    settings, target = session.settings, session.place(item.path)
+    if settings.kind == "youtube":
+        return {"bytes": fetch_clip(item, target, session, ffmpeg())}
+    # An existing file is an archive that a previous run did not finish extracting.
+    size = target.stat().st_size if target.is_file() else fetch(item, target, session)
+    if settings.kind == "files":
+        return {"bytes": size}
+    try:
+        members = extract(target, session)
+    except FailedError:
+        target.unlink()  # download it again on retry
+        raise
+    if not settings.keep_archives:
+        target.unlink()
+    # Log a few members, so later runs can check that the extracted files still exist.
+    return {"bytes": size, "members": len(members), "some": members[:: -(-len(members) // 4)]}
+
+
+def _offline_status(item: Item, servers: Iterable[tuple[str, int]]) -> str:
+    """Classify a connection failure, so that a network outage does not mark items as failed.
+
+    Returns ``left`` if the item's server is back, ``failed`` if only other servers respond, and ``stopped`` otherwise.
+    """
+    item_server = server_of(item.url)
+    if any_reachable([item_server]):
+        return "left"
+    return "failed" if any_reachable(server for server in servers if server != item_server) else "stopped"
+
+
+def _process_item(
+    item: Item, session: Session, ffmpeg: Callable[[], str], servers: Sequence[tuple[str, int]]
+) -> dict[str, Any]:
+    """Download an item and return its outcome. Only ``done`` and ``failed`` outcomes go into the ledger."""
+    status, details = "done", {}
+    try:
+        session.wait()
+        details = _fetch(item, session, ffmpeg)
+    except UnreachableError as error:
+        status = _offline_status(item, servers)
+        advice = ". No server of the list can be reached: look at the network" if status == "stopped" else ""
+        details = {"cause": f"{error}{advice}"}
+    except OutcomeError as error:
+        status, details = error.status, {"cause": str(error)}
+    except OSError as error:
+        status = "failed" if error.errno in ITEM_ERRNOS else "stopped"
+        details = {"cause": f"{error}{'. Make room' if is_full(error) else ''}"}
+    if status == "failed" and session.stop.is_set():
+        # A process-group signal also kills ffmpeg, which does not mean the video is bad.
+        status, details = "stopped", {"cause": "It was stopped"}
+    session.refusals = session.refusals + 1 if status == "refused" else 0
+    if session.refusals >= REFUSALS_BEFORE_STOP:
+        advice = "Wait some hours, set `requests_per_second` and fewer `workers`"
+        status, details = "stopped", {"cause": f"The site refuses further downloads ({details['cause']}). {advice}"}
+    if status == "stopped":
+        session.ended = session.ended or details["cause"]
+        session.stop.set()
+    return {"key": str(item.path), "url": item.url, "status": status, **details}
+
+
+def _text_of(source: str, session: Session, scratch: Path) -> str:
+    try:
+        if not source.startswith(("http://", "https://")):
+            return Path(source).read_text(encoding="utf-8-sig")
+        fetch(Item(PurePosixPath(scratch.name), source), scratch, session)
+        return scratch.read_text(encoding="utf-8-sig")
+    except (OSError, UnicodeDecodeError, OutcomeError) as error:
+        raise UserError(f"{source}: the list cannot be read: {error}.") from error
+
+
+def run_download(
+    name: str,
+    download: Download,
+    output: Path,
+    ffmpeg: Callable[[], str],
+    retry_failed: bool = False,
+    stop: threading.Event | None = None,
+) -> dict[str, Any]:
+    """Download all items, then write and return the summary.
+
+    Args:
+        name: Name of the download in the config.
+        download: Download config.
+        output: Path of ``summary.json``. The ledger is kept in the destination, so changing ``output`` does not trigger
+            new downloads.
+        ffmpeg: Returns the ffmpeg executable. Only called for kind ``youtube``.
+        retry_failed: Whether to retry items that failed in previous runs.
+        stop: Event that interrupts the download.
+
+    Raises:
+        UserError: If a URL list is malformed, disk space runs out, the site blocks the client or the download is
+            interrupted. No summary is written, and rerunning the command resumes.
+    """
+    session = Session(download, stop or threading.Event())
+    ledger_path, legacy_path = session.root / f".{name}.outcomes.jsonl", output.with_name("outcomes.jsonl")
+    with (
+        artifact_lock(output),
+        # Jobs with different outputs may download to the same destination.
+        artifact_lock(session.root / name),
+        ExitStack() as files,
+    ):
+        if legacy_path.is_file() and not ledger_path.exists():
+            # Migrate the ledger from its old location, since downloading the archives again could take days.
+            shutil.move(legacy_path, ledger_path)
+        ledger = files.enter_context(open(ledger_path, "a+", encoding="utf-8", errors="replace"))
+        items = read_items(download, lambda source: _text_of(source, session, output.with_name("urls.txt")))
+        # The ledger tracks what the files alone do not show: extracted archives and failure causes.
+        outcomes: dict[str, dict[str, Any]] = {}
+        ledger.seek(0)
+        for line in ledger:
+            # Skip lines corrupted by a kill, power loss or bit rot. Those items are downloaded again.
+            with suppress(ValueError, KeyError, TypeError):
+                outcome = parse_json(line)
+                # Older ledgers have no checksums.
+                if is_sealed(outcome) or CHECKSUM not in outcome:
+                    outcomes[outcome["key"]] = outcome
+
+        def is_there(key: str) -> bool:
+            if download.kind != "archives":
+                return (session.root / key).is_file()
+            outcome = outcomes.get(key, {})
+            # The destination may have been changed or emptied. Older ledgers list no members.
+            sample_members = outcome.get("some", [])
+            return outcome.get("status") == "done" and (
+                not sample_members or any((session.root / member).is_file() for member in sample_members)
+            )
+
+        failed = {key for key in outcomes if outcomes[key]["status"] == "failed"} - (
+            set(items) if retry_failed else set()
+        )
+        pending = [item for key, item in items.items() if key not in failed and not is_there(key)]
+        servers = list(dict.fromkeys(server_of(item.url) for item in items.values()))[:MAX_SERVERS]
+        with (
+            Progress(f"download {name}", len(items), "items", initial=len(items) - len(pending)) as progress,
+            ThreadPoolExecutor(download.workers) as pool,
+        ):
+            deferred = []
+            try:
+                for future in as_completed(
+                    [pool.submit(_process_item, item, session, ffmpeg, servers) for item in pending]
+                ):
+                    outcome = future.result()
+                    if outcome["status"] in ("done", "failed"):
+                        outcomes[outcome["key"]] = outcome
+                        ledger.write(f"\n{json.dumps(sealed(outcome))}\n")  # the previous line may be truncated
+                        ledger.flush()
+                        os.fsync(ledger.fileno())
+                    else:
+                        deferred.append(f"{outcome['key']}: {outcome['cause']}")
+                    progress.advance()
+            finally:
+                session.stop.set()  # on error, stop the other workers at their next chunk
+        num_done = sum(map(is_there, items))
+        if deferred:
+            raise UserError(
+                f"download {name}: {num_done} of {len(items)} items are there. {session.ended or deferred[0]}. "
+                "Run the same command again: it goes on from here."
+            )
+        failures = [
+            {"path": key, "url": item.url, "cause": outcomes[key]["cause"]}
+            for key, item in sorted(items.items())
+            if not is_there(key)
+        ]
+        causes = Counter(failure["cause"] for failure in failures)
+        counts = {"items": len(items), "done": num_done, "failed": len(failures)}
+        summary = {**counts, "causes": dict(sorted(causes.items())), "failures": failures}
+        write_sealed_json(output, summary)
+    return summary

@@ -1,0 +1,127 @@
+"""On-device preprocessing that turns uint8 batches into model inputs."""
+
+from collections.abc import Mapping
+
+import torch
+
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.augmentations import Mixture, erase, mix
+from pipeline_lib.data.loading.color_jitter import augment_colors
+from pipeline_lib.data.loading.gpu_decoding import decoded
+
+CHANNELS = {"rgb": 3, "flow": 2}
+"""Number of input channels per modality."""
+
+
+def input_clip(batch: Mapping[str, torch.Tensor], modality: str) -> torch.Tensor:
+    """Return the (B, C, T, H, W) model input for a modality. ``rgb+flow`` concatenates channels, RGB first."""
+    clips = [batch[name] for name in streams(modality)]
+    return clips[0] if len(clips) == 1 else torch.cat(clips, dim=1)
+
+
+def normalize_rgb(clip: torch.Tensor) -> torch.Tensor:
+    """Convert uint8 (B, T, H, W, 3) to channels-last float32 (B, 3, T, H, W) in [-1, 1].
+
+    The range is that of the released D3D and I3D graphs (princeton-vl/d3dhelper).
+    """
+    return clip.permute(0, 4, 1, 2, 3).to(torch.float32).mul_(1 / 127.5).sub_(1.0)
+
+
+def normalize_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> torch.Tensor:
+    """Convert uint8 (B, T, H, W, 2) flow to channels-last float32 (B, 2, T, H, W) in [-1, 1].
+
+    Args:
+        clip: Quantized flow, q = round(127 · clip(value / bound, −1, 1)) + 128. 128 maps to exactly 0.
+        scale: float32 (B, 2) resize factors for u and v. Rescaled values are clamped to the bound.
+    """
+    flow = clip.permute(0, 4, 1, 2, 3).to(torch.float32).sub_(128.0).mul_(1 / 127.0)
+    if scale is not None:
+        flow.mul_(scale.view(-1, 2, 1, 1, 1)).clamp_(-1.0, 1.0)
+    return flow
+
+
+def normalize_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
+    """Convert uint8 (B, T, H, W, C) motion to float32 (B, C, T, H, W), in units of the bound.
+
+    Args:
+        clip: Quantized motion other than flow, whose values are not rescaled on resize.
+        zero: Quantization zero point.
+        scale: Number of quantization levels between the zero point and the bound.
+    """
+    values = clip.permute(0, 4, 1, 2, 3).to(torch.float32)
+    return values.sub_(float(zero)).mul_(1 / scale).clamp_(-1.0 if zero else 0.0, 1.0)
+
+
+def flip_clips(clip: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
+    """Horizontally flip the (B, C, T, H, W) clips for which ``flip`` (B,) is True."""
+    return torch.where(flip.view(-1, 1, 1, 1, 1), clip.flip(-1), clip)
+
+
+def blank(clip: torch.Tensor, padding: torch.Tensor) -> torch.Tensor:
+    """Zero the frames of (B, C, T, H, W) clips where ``padding`` (B, T) is True, in place.
+
+    This must follow normalization, because zero in normalized RGB is 127.5, which uint8 cannot represent.
+    """
+    return clip.masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
+
+
+def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
+    """Move a batch from ``ClipReader.read`` to the device, then augment and normalize it.
+
+    Clips are flipped where ``flip`` is set (``flow_flip`` for flow, if present), which also negates u. Erased regions
+    and frames padded by ``pad_mode: pad`` are exactly 0 (mid-gray, no motion).
+
+    Returns:
+        A dict with ``rgb`` (B, 3, T, H, W) and ``flow`` (B, 2, T, H, W; one channel for other motion types) as
+        ``channels_last_3d`` float32 in [-1, 1], and ``flow_scale`` (B, 2), the resize factors of u and v. ``labels``,
+        ``videos`` and ``samples`` are passed through. MixUp and CutMix add ``other_labels`` (B,) and the scalar
+        ``share``, the weight λ of ``labels``.
+    """
+    batch = decoded(batch, device)
+    inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items()}
+    erased, mixing, partners = (inputs.pop(name, None) for name in ("erased", "mixing", "partners"))
+    flip = inputs.pop("flip")
+    any_flip = bool(batch["flip"].any())
+    scale = inputs.get("flow_scale")
+    inputs.pop("flow_stored", None)
+    flow_flip = inputs.pop("flow_flip", flip)
+    any_flow_flip = bool(batch.get("flow_flip", batch["flip"]).any())
+    colors = inputs.pop("colors", None)
+    paddings = {name: inputs.pop(f"{name}_padding", None) for name in CHANNELS}
+    if "rgb" in inputs:
+        if colors is not None:
+            inputs["rgb"] = augment_colors(inputs["rgb"], batch["colors"])
+        clip = normalize_rgb(inputs["rgb"])
+        inputs["rgb"] = flip_clips(clip, flip) if any_flip else clip
+    if "flow" in inputs:
+        assert scale is not None
+        is_flow = "flow_stored" not in batch
+        if is_flow:
+            clip = normalize_flow(inputs["flow"], scale)
+        else:
+            clip = normalize_motion(inputs["flow"], *batch["flow_stored"].tolist())
+        if any_flow_flip:
+            clip = flip_clips(clip, flow_flip)
+            if is_flow:
+                clip[:, 0] *= torch.where(flow_flip, -1.0, 1.0).view(-1, 1, 1, 1)
+        inputs["flow"] = clip
+    for name, padding in paddings.items():
+        if padding is not None:
+            inputs[name] = blank(inputs[name], padding)
+    for name in CHANNELS.keys() & inputs.keys():
+        if erased is not None:
+            inputs[name] = erase(inputs[name], batch["erased"].tolist())
+        if partners is not None:
+            inputs[name] = mix(inputs[name], partners, _mixture(batch["mixing"]))
+    if mixing is not None and partners is not None:
+        inputs["other_labels"] = inputs["labels"][partners]
+        inputs["share"] = mixing[0].to(torch.float32)
+        for name in ("labels", "videos", "samples"):
+            inputs[name] = inputs[name][: len(partners)]
+    return inputs
+
+
+def _mixture(values: torch.Tensor) -> Mixture:
+    lam, left, top, right, bottom = values.tolist()
+    # MixUp has no box, encoded as −1.
+    return Mixture(lam, None if right < 0 else (int(left), int(top), int(right), int(bottom)))

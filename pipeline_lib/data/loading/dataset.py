@@ -1,0 +1,398 @@
+"""Clip reader, training dataset and dataloader.
+
+Workers decode uint8 batches, which ``pipeline_lib.data.loading.batches.to_model_input`` flips and normalizes on the
+device.
+"""
+
+import multiprocessing
+import os
+import re
+import signal
+import sys
+import threading
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from pipeline_lib.config.training import Mixing, SamplingConfig
+from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
+from pipeline_lib.data.loading.class_names import as_words
+from pipeline_lib.data.loading.color_jitter import sample_colors
+from pipeline_lib.data.loading.columns import shared_folder
+from pipeline_lib.data.loading.decoding import Encoded, decode_frames, decode_motion, read_encoded
+from pipeline_lib.data.loading.gpu_decoding import EncodedClips
+from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
+from pipeline_lib.data.loading.sampling import (
+    AUGMENTATION,
+    COLORS,
+    ClipRequest,
+    epoch_order,
+    generator,
+    num_uniform,
+    random_request,
+)
+from pipeline_lib.data.loading.transport import ReceivedBatches, shared
+from pipeline_lib.utils.errors import UserError
+
+Batch: TypeAlias = dict[str, torch.Tensor]
+
+# From this many videos (8 MB), the epoch permutation is shared between workers.
+_MMAP_MIN_VIDEOS = 1_000_000
+# Memory budget for prefetched batches: four per worker for D3D, one for MoDist (1 GB per batch).
+_WAITING_BYTES = 8 * 2**30
+
+
+class ClipReader:
+    """Reads clip requests into batches. Cheap to send to workers, because shards are opened lazily.
+
+    Args:
+        index: Video index.
+        modalities: ``rgb``, ``flow`` or both. They share frame indices, crop and flip.
+        decodes: If False, return JPEGs for ``to_model_input`` to decode on the GPU.
+    """
+
+    def __init__(self, index: ClipIndex, modalities: Sequence[str], decodes: bool = True) -> None:
+        self.index, self.decodes = index, decodes
+        self.modalities = tuple(modalities)
+        self._shards = index.in_memory or OpenShards()
+
+    def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
+        """Read a batch of clips.
+
+        Args:
+            requests: Clips to read. All must have the same ``num_frames`` and ``size``.
+            modalities: Subset of the reader's modalities. Defaults to all.
+
+        Returns:
+            A dict of tensors. Clips are not flipped yet.
+
+            - ``rgb``: uint8 (B, T, H, W, 3).
+            - ``flow``: uint8 (B, T, H, W, C). Optical flow has C = 2 and zero point 128.
+            - ``flow_scale``: float32 (B, 2) resize factors for u and v.
+            - ``flow_stored``: int64 (2,) zero point and scale, only for motion other than flow.
+            - ``flip``: bool (B,).
+            - ``rgb_padding``, ``flow_padding``: bool (B, T), only if ``pad_mode: pad`` padded any frame.
+            - ``labels``, ``videos`` (index rows), ``samples``: int64 (B,).
+
+            With ``decodes=False``, the output of ``EncodedClips.tensors`` replaces ``rgb`` and ``flow``.
+
+        Raises:
+            UserError: If a shard is unreadable.
+        """
+        index = self.index
+        batch: dict[str, torch.Tensor] = {
+            "labels": torch.tensor([request.label for request in requests], dtype=torch.int64),
+            "videos": torch.tensor([request.video for request in requests], dtype=torch.int64),
+            "samples": torch.tensor([request.sample for request in requests], dtype=torch.int64),
+            "flip": torch.tensor([request.flip for request in requests], dtype=torch.bool),
+        }
+        selected = self.modalities if modalities is None else modalities
+        padding = np.zeros((len(requests), requests[0].num_frames), dtype=np.bool_)
+        if "rgb" in selected:
+            batch |= self._pixels("rgb", 3, requests, padding)
+        if "flow" in selected:
+            num_channels, *zero_and_scale = index.motion_stored
+            batch |= self._pixels("flow", num_channels, requests, padding)
+            cuts = [request.cut(*self._shape(request.video)) for request in requests]
+            batch["flow_scale"] = torch.tensor([cut.factors for cut in cuts], dtype=torch.float32)
+            if index.motion_stored != FLOW_STORED:
+                batch["flow_stored"] = torch.tensor(zero_and_scale, dtype=torch.int64)
+        if padding.any():
+            batch |= {f"{name}_padding": torch.from_numpy(padding) for name in selected}
+        return batch
+
+    def _shape(self, video: int) -> tuple[int, int]:
+        """Return the (height, width) of a video's stored frames."""
+        return int(self.index.heights[video]), int(self.index.widths[video])
+
+    def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Batch:
+        """Read one modality, as pixels or as JPEGs for GPU decoding."""
+        index, num_frames, size = self.index, requests[0].num_frames, requests[0].size
+        paths, first = index.frames_paths, index.frames_first
+        if name == "flow":
+            assert index.motion_first is not None, "the index was built without motion"
+            paths, first = index.motion_paths, index.motion_first
+        videos = self._encoded(paths, first, requests, padding)
+        if not self.decodes:
+            encoded = EncodedClips(len(requests), num_frames, size)
+            for video, batch_indices, video_requests, clips, source in videos:
+                encoded.add(batch_indices, clips, video_requests, self._shape(video), source)
+            return encoded.tensors(name)
+        pixels = np.empty((len(requests), num_frames, *size, num_channels), dtype=np.uint8)
+        for video, batch_indices, video_requests, clips, source in videos:
+            out = [pixels[i] for i in batch_indices]
+            if name == "flow":
+                decode_motion(clips, *self._shape(video), video_requests, out, source)
+            else:
+                decode_frames(clips, video_requests, out, source)
+        pixels[padding] = 0
+        return {name: torch.from_numpy(pixels)}
+
+    def _encoded(
+        self, paths: Sequence[Path], first: np.ndarray, requests: Sequence[ClipRequest], padding: np.ndarray
+    ) -> Iterator[tuple[int, list[int], list[ClipRequest], list[Encoded], str]]:
+        """Yield (row, batch indices, requests, JPEGs, name for errors) per video, and fill in ``padding``.
+
+        Grouping by video lets overlapping clips share decoded frames.
+        """
+        index = self.index
+        by_video: dict[int, list[int]] = {}
+        for position, request in enumerate(requests):
+            by_video.setdefault(request.video, []).append(position)
+        for video, batch_indices in by_video.items():
+            path, video_requests = paths[index.shards[video]], [requests[i] for i in batch_indices]
+            clips = read_encoded(self._shards[path], int(first[video]), int(index.video_frames[video]), video_requests)
+            padding[batch_indices] = [[frame is None for frame in clip] for clip in clips]
+            yield video, batch_indices, video_requests, clips, f"{path}: {index.ids[video]}"
+
+
+def directional_labels(classes: Sequence[str]) -> frozenset[int]:
+    """Return the labels whose class name contains "left" or "right", which a horizontal flip would invalidate."""
+    return frozenset(
+        label for label, name in enumerate(classes) if re.search(r"(?<![a-z])(left|right)(?![a-z])", as_words(name))
+    )
+
+
+class EpochOrders:
+    """Maps global sample indices to videos, reshuffling every epoch.
+
+    With N videos, sample g is element g mod N of the permutation of epoch g // N. Large permutations are memory-mapped,
+    since every worker would otherwise hold two of them at 8 bytes per video.
+    """
+
+    def __init__(self, seed: int, num_videos: int) -> None:
+        self.seed, self.num_videos = seed, num_videos
+        self._folder = shared_folder(self) if num_videos >= _MMAP_MIN_VIDEOS else None
+        self._orders: dict[int, np.ndarray] = {}
+
+    def __getstate__(self) -> dict[str, object]:
+        return self.__dict__ | {"_orders": {}}
+
+    def video(self, sample: int) -> int:
+        """Return the video row for a global sample index."""
+        epoch, offset = divmod(sample, self.num_videos)
+        order = self._orders.get(epoch)
+        if order is None:
+            # Keep the previous permutation, because batches can straddle an epoch boundary.
+            self._orders = {cached: self._orders[cached] for cached in list(self._orders)[-1:]}
+            order = self._orders[epoch] = self._order(epoch)
+        return int(order[offset])
+
+    def _order(self, epoch: int) -> np.ndarray:
+        if self._folder is None:
+            return epoch_order(self.seed, epoch, self.num_videos)
+        path = self._folder / f"{epoch}.npy"
+        if not path.exists():
+            tmp_path = path.with_name(f"{epoch}.{os.getpid()}.npy")
+            np.save(tmp_path, epoch_order(self.seed, epoch, self.num_videos))
+            tmp_path.replace(path)
+        mapped: np.ndarray = np.load(path, mmap_mode="r")
+        return mapped
+
+
+class TrainingClips(Dataset[Batch]):
+    """Training dataset addressed by global sample index.
+
+    Sample g is a pure function of (seed, g) and the index, regardless of the number of workers, the world size or
+    resuming.
+
+    Args:
+        reader: Reader for the training subset.
+        sampling: Temporal and spatial sampling options.
+        seed: Random seed.
+        horizontal_flip: Whether to flip clips at random.
+        no_flip_labels: Labels whose clips are never flipped (see ``directional_labels``).
+        mixing: MixUp and CutMix options, or None to disable them.
+        global_batch_size: Global batch size, used for ``mixing``.
+    """
+
+    def __init__(
+        self,
+        reader: ClipReader,
+        sampling: SamplingConfig,
+        seed: int,
+        horizontal_flip: bool,
+        no_flip_labels: frozenset[int] = frozenset(),
+        mixing: Mixing | None = None,
+        global_batch_size: int = 1,
+    ) -> None:
+        self.reader, self.sampling, self.seed = reader, sampling, seed
+        self.mixing, self.global_batch_size = mixing, global_batch_size
+        self.horizontal_flip, self.no_flip_labels = horizontal_flip, no_flip_labels
+        self.orders = EpochOrders(seed, len(reader.index))
+
+    def request(self, sample: int) -> ClipRequest:
+        """Return the clip request for a global sample index."""
+        index = self.reader.index
+        video = self.orders.video(sample)
+        uniform = generator(self.seed, AUGMENTATION, sample).random(num_uniform(self.sampling))
+        labels = index.labels[video]
+        # Multi-label videos (Sports-1M) train on one random label, resampled every epoch.
+        label = labels[int(uniform[5] * len(labels))] if labels else -1
+        can_flip = self.horizontal_flip and self.no_flip_labels.isdisjoint(labels)
+        return random_request(self.sampling, uniform, index.video(video), sample, label, can_flip)
+
+    def __getitem__(self, sample: int) -> Batch:
+        return self.__getitems__([sample])
+
+    def __getitems__(self, samples: Sequence[int]) -> Batch:
+        """Load a whole micro-batch at once, which avoids a collation copy.
+
+        Returns:
+            The output of ``ClipReader.read``, plus these entries if the augmentation is enabled:
+
+            - ``colors``: (B, 5) parameters from ``sample_colors``.
+            - ``erased``: int64 (B, 4) as (top, left, height, width).
+            - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
+                micro-batches are appended after the B clips.
+            - ``mixing``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
+        """
+        mix_params = self._mixed(samples)
+        partners = mix_params.pop("partners", None)
+        to_read = list(samples)
+        if partners is not None:
+            partner_samples = [int(sample) for sample in partners]
+            to_read += [sample for sample in dict.fromkeys(partner_samples) if sample not in to_read]
+            mix_params["partners"] = torch.tensor(
+                [to_read.index(sample) for sample in partner_samples], dtype=torch.int64
+            )
+        batch = self.reader.read([self.request(sample) for sample in to_read])
+        sampling = self.sampling
+        if sampling.rand_augment is not None and "rgb" in batch:
+            for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
+                clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
+        if sampling.color_jitter is not None and "rgb" in self.reader.modalities:
+            color_params = [
+                sample_colors(generator(self.seed, COLORS, sample), sampling.color_jitter) for sample in to_read
+            ]
+            batch["colors"] = torch.tensor(color_params, dtype=torch.float32)
+        if sampling.random_erasing is not None:
+            rectangles = [
+                sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
+            ]
+            batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
+        return batch | mix_params
+
+    def _mixed(self, samples: Sequence[int]) -> Batch:
+        """Return the mixing parameters and partner samples, or an empty dict if the step is not mixed.
+
+        As in torchvision, partners are the global batch rolled by one, so a micro-batch needs at most one extra clip.
+        """
+        if self.mixing is None:
+            return {}
+        size = self.global_batch_size
+        step = samples[0] // size
+        mixture = sample_mixup(self.mixing, self.sampling.crop, self.seed, step)
+        if mixture is None:
+            return {}
+        partners = [step * size + (sample - step * size - 1) % size for sample in samples]
+        values = [mixture.share, *(mixture.box or (-1, -1, -1, -1))]
+        return {"partners": torch.tensor(partners), "mixing": torch.tensor(values, dtype=torch.float64)}
+
+
+class MicroBatchSampler(Sampler[list[int]]):
+    """Yields the global sample indices of this rank's micro-batches.
+
+    With global batch size G, step s covers samples [s·G, (s + 1)·G). A rank takes the same slices of every step.
+
+    Args:
+        first_step: Step to start or resume from.
+        last_step: End step, exclusive.
+        global_batch_size: Clips per optimizer step across all ranks.
+        places: (offset in the global batch, size) of each of this rank's micro-batches.
+    """
+
+    def __init__(
+        self, first_step: int, last_step: int, global_batch_size: int, places: Sequence[tuple[int, int]]
+    ) -> None:
+        self.first_step, self.last_step = first_step, last_step
+        self.global_batch_size, self.places = global_batch_size, places
+
+    def __len__(self) -> int:
+        return (self.last_step - self.first_step) * len(self.places)
+
+    def __iter__(self) -> Iterator[list[int]]:
+        for step in range(self.first_step, self.last_step):
+            for offset, num_clips in self.places:
+                first = step * self.global_batch_size + offset
+                yield list(range(first, first + num_clips))
+
+
+def _identity(batch: Any) -> Any:
+    return batch
+
+
+class _CatchUserError(Dataset[Batch]):
+    """Returns a ``UserError`` instead of raising it, so the worker does not wrap it in a traceback."""
+
+    def __init__(self, dataset: Dataset[Batch]) -> None:
+        self.dataset = dataset
+
+    def __getitem__(self, place: Any) -> Any:
+        return self.__getitems__([place])
+
+    def __getitems__(self, places: Sequence[Any]) -> Any:
+        try:
+            return self.dataset.__getitems__(places)  # type: ignore[attr-defined]
+        except UserError as error:
+            return error
+
+
+def _exit_with_parent() -> None:
+    main = multiprocessing.parent_process()
+    assert main is not None
+    main.join()
+    os._exit(1)
+
+
+def _prepare_worker(_worker: int) -> None:
+    """Limit a worker to one thread and tie its lifetime to the main process.
+
+    Workers ignore process-group signals (Ctrl-C, preemption), since the main process needs them to finish its step.
+    """
+    import cv2
+
+    for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
+        signal.signal(signum, signal.SIG_IGN)
+    # torch only watches the process that forked the worker, which may be a fork server.
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+
+    cv2.setNumThreads(1)
+    torch.set_num_threads(1)
+
+
+def clip_loader(
+    dataset: Dataset[Batch], batches: Sampler[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
+) -> ReceivedBatches:
+    """Build a dataloader whose batches do not depend on the number of workers.
+
+    Args:
+        dataset: ``TrainingClips`` or ``ProtocolClips``.
+        batches: Batch sampler.
+        num_workers: Number of worker processes. 0 decodes in the main process.
+        pin_memory: Whether to return batches in pinned memory.
+        batch_bytes: Size of the largest batch, used to limit the prefetch factor.
+    """
+    if num_workers:
+        import cv2
+
+        # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
+        cv2.setNumThreads(1)
+    # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
+    context = "forkserver" if num_workers and "numba" in sys.modules else None
+    loader = DataLoader(
+        _CatchUserError(dataset),
+        batch_sampler=batches,
+        multiprocessing_context=context,
+        num_workers=num_workers,
+        collate_fn=shared if num_workers else _identity,
+        pin_memory=pin_memory,
+        persistent_workers=False,
+        prefetch_factor=max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes))) if num_workers else None,
+        worker_init_fn=_prepare_worker if num_workers else None,
+    )
+    return ReceivedBatches(loader)

@@ -1,0 +1,197 @@
+"""Decode, resize and crop JPEG frames on the CPU."""
+
+from collections.abc import Iterator, Sequence
+from typing import TypeAlias
+
+import cv2
+import numpy as np
+import simplejpeg
+
+from pipeline_lib.data.loading.index import FrameSource
+from pipeline_lib.data.loading.sampling import PADDING, ClipRequest, Cut
+from pipeline_lib.data.video.motion_frames import padded, unstack_channels
+from pipeline_lib.utils.errors import UserError
+
+Encoded: TypeAlias = Sequence[memoryview | None]
+"""The JPEGs of a clip in order, with None for padded frames (``pad_mode: pad``)."""
+
+
+def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
+    """Read the JPEGs for clips of one video, with one contiguous read per clip.
+
+    A frame that occurs more than once is read once and returned as the same object.
+
+    Args:
+        shard: Shard that contains the video.
+        first: Index of the video's first frame in the shard.
+        video_frames: Number of frames in the video.
+        requests: Clips to read.
+    """
+    encoded: dict[int, memoryview | None] = {PADDING: None}
+    clips: list[Encoded] = []
+    for request in requests:
+        indices = request.indices(video_frames).tolist()
+        missing = sorted(set(indices).difference(encoded))
+        if missing:
+            encoded.update(zip(missing, shard.read_frames([first + index for index in missing]), strict=True))
+        jpegs = [encoded[index] for index in indices]
+        clips.append(jpegs[::-1] if request.reverse else jpegs)
+    return clips
+
+
+def _resize(image: np.ndarray, height: int, width: int) -> np.ndarray:
+    """Resize bilinearly, or by area averaging when downscaling by more than 2×.
+
+    Bilinear is 5× faster. On three real clips, both reach 38 to 42 dB PSNR against antialiased bicubic down to scale
+    0.75. At scale 0.5, area averaging is up to 2.4 dB better.
+    """
+    if 2 * height >= image.shape[0] and 2 * width >= image.shape[1]:
+        return image if (height, width) == image.shape[:2] else cv2.resize(image, (width, height))
+    smaller = min(height, image.shape[0]), min(width, image.shape[1])
+    if smaller != image.shape[:2]:
+        image = cv2.resize(image, smaller[::-1], interpolation=cv2.INTER_AREA)
+    if smaller != (height, width):
+        image = cv2.resize(image, (width, height), interpolation=cv2.INTER_LINEAR)
+    return image
+
+
+def _scaled(image: np.ndarray, cut: Cut, shape: tuple[int, int]) -> np.ndarray:
+    """Extract and resize the cut's rectangle.
+
+    ``shape`` is the stored frame size. If the rectangle covers the whole frame, ``image`` may already be downscaled.
+    """
+    if cut.rectangle == (0, 0, *shape):
+        return _resize(image, *cut.resized)
+    top, left, height, width = cut.rectangle
+    return _resize(image[top : top + height, left : left + width], *cut.resized)
+
+
+def _cropped(scaled: np.ndarray, cut: Cut, size: tuple[int, int]) -> np.ndarray:
+    top, left = cut.corner
+    return scaled[top : top + size[0], left : left + size[1]]
+
+
+def cut(image: np.ndarray, request: ClipRequest) -> np.ndarray:
+    """Apply the request's resize and crop to a stored (H, W, …) frame."""
+    shape = image.shape[0], image.shape[1]
+    geometry = request.cut(*shape)
+    return _cropped(_scaled(image, geometry, shape), geometry, request.size)
+
+
+Place: TypeAlias = tuple[int, int]
+"""(clip index, frame position within the clip)."""
+
+
+def _decode_size(height: int, width: int, requests: Sequence[ClipRequest]) -> tuple[int, int]:
+    """Return the minimum (height, width) to decode at, or (0, 0) for full resolution.
+
+    libjpeg's DCT scaling (1/2, 1/4, 1/8) more than halves the time to decode and resize. PSNR against antialiased
+    bicubic is 37 to 48 dB, except for odd sizes, where half a pixel is repeated.
+    """
+    if any(request.rectangle is not None for request in requests):
+        return 0, 0
+    shapes = [request.resized(height, width) for request in requests]
+    min_size = max(rows for rows, _ in shapes), max(columns for _, columns in shapes)
+    return min_size if min_size[0] <= (height + 1) // 2 and min_size[1] <= (width + 1) // 2 else (0, 0)
+
+
+def _decoded(
+    clips: Sequence[Encoded], color: str, what: str, requests: Sequence[ClipRequest] = ()
+) -> Iterator[tuple[list[Place], np.ndarray, tuple[int, int]]]:
+    """Yield (destinations, image, stored shape) per unique frame. The image buffer is reused between frames.
+
+    If ``requests`` are given, frames are decoded only at the resolution they need.
+    """
+    frames: dict[int, tuple[memoryview, list[Place]]] = {}
+    for clip, encoded in enumerate(clips):
+        for position, jpeg in enumerate(encoded):
+            if jpeg is not None:
+                frames.setdefault(id(jpeg), (jpeg, []))[1].append((clip, position))
+    scratch, shape, min_size = None, (0, 0), (0, 0)
+    try:
+        for jpeg, destinations in frames.values():
+            if scratch is None:
+                height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
+                shape = height, width
+                min_size = _decode_size(height, width, requests) if requests else min_size
+                rows, columns, _, _ = simplejpeg.decode_jpeg_header(jpeg, *min_size)
+                # Reuse one buffer to avoid page faults from per-frame allocation.
+                scratch = np.empty((rows, columns, 3 if color == "RGB" else 1), dtype=np.uint8)
+            image = simplejpeg.decode_jpeg(
+                jpeg, colorspace=color, min_height=min_size[0], min_width=min_size[1], buffer=scratch
+            )
+            yield destinations, image, shape
+    except ValueError as error:
+        raise UserError(
+            f"{what}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again: "
+            "Snakemake makes it again."
+        ) from error
+
+
+def _write(
+    image: np.ndarray,
+    places: Sequence[Place],
+    shape: tuple[int, int],
+    requests: Sequence[ClipRequest],
+    out: Sequence[np.ndarray],
+) -> None:
+    """Write a frame to all its destinations, resizing once for clips that differ only in their crop."""
+    scaled: dict[tuple[object, ...], np.ndarray] = {}
+    for clip, position in places:
+        geometry = requests[clip].cut(*shape)
+        key = geometry.rectangle, geometry.resized
+        if key not in scaled:
+            scaled[key] = _scaled(image, geometry, shape)
+        out[clip][position] = _cropped(scaled[key], geometry, requests[clip].size)
+
+
+def decode_frames(
+    clips: Sequence[Encoded], requests: Sequence[ClipRequest], out: Sequence[np.ndarray], what: str
+) -> None:
+    """Decode, resize and crop the RGB clips of one video.
+
+    Args:
+        clips: JPEGs of each clip. Repeated objects (looping, overlapping clips, multi-crop) are decoded once.
+        requests: One request per clip, all with the same ``size``.
+        out: One uint8 (T, H, W, 3) output array per clip. Padded frames are left untouched.
+        what: Name of the video for error messages.
+
+    Raises:
+        UserError: If a frame is not a valid JPEG.
+    """
+    for destinations, image, shape in _decoded(clips, "RGB", what, requests):
+        _write(image, destinations, shape, requests, out)
+
+
+def decode_motion(
+    clips: Sequence[Encoded],
+    height: int,
+    width: int,
+    requests: Sequence[ClipRequest],
+    out: Sequence[np.ndarray],
+    what: str,
+) -> None:
+    """Decode, resize and crop the motion clips of one video.
+
+    Each motion frame is a grayscale JPEG with its channels stacked vertically.
+
+    Args:
+        clips: JPEGs of each clip, as in ``decode_frames``.
+        height: Stored RGB frame height in pixels.
+        width: Stored RGB frame width in pixels.
+        requests: One request per clip, all with the same ``size``.
+        out: One uint8 (T, H, W, C) output array per clip, with (u, v) if C = 2. Padded frames are left untouched.
+        what: Name of the video for error messages.
+
+    Raises:
+        UserError: If a frame is not a valid JPEG or has the wrong shape.
+    """
+    num_channels = out[0].shape[-1]
+    expected = (num_channels * padded(height), width)
+    channels = [[clip[..., channel] for clip in out] for channel in range(num_channels)]
+    for destinations, decoded, _ in _decoded(clips, "GRAY", what):
+        image = decoded[..., 0]
+        if image.shape != expected:
+            raise UserError(f"{what}: a motion frame has the shape {image.shape}, {expected} was expected")
+        for plane, channel_out in zip(unstack_channels(image, height), channels, strict=True):
+            _write(plane, destinations, (height, width), requests, channel_out)

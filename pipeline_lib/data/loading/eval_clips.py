@@ -1,0 +1,258 @@
+"""Multi-view evaluation clips, generated video by video so that the full list is never in memory."""
+
+import itertools
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import ClassVar
+
+import torch
+from torch.utils.data import Dataset, Sampler
+
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.dataset import Batch, ClipReader, clip_loader
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import (
+    ClipRequest,
+    StoredVideo,
+    segment_frames,
+    stored_stride,
+    uniform_starts,
+    whole_length,
+)
+
+# Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
+# where an evaluation was resumed.
+PIXELS_PER_PASS = 8 * 64 * 224 * 224
+CLIPS_PER_PASS = 64
+
+Place = tuple[int, int]
+"""(video row in the index, clip index within the video)."""
+
+
+def crop_positions(num_crops: int, height: int, width: int) -> list[tuple[float, float]]:
+    """Return (vertical, horizontal) crop positions in [0, 1]: centered, or spaced along the longer side.
+
+    ``height`` and ``width`` refer to the resized frame. Three-crop testing follows non-local networks (Wang et al.
+    2018, section 5.1) and covers the frame when the crop size equals the short side.
+    """
+    if num_crops == 1:
+        return [(0.5, 0.5)]
+    steps = [index / (num_crops - 1) for index in range(num_crops)]
+    return [(0.5, step) if width >= height else (step, 0.5) for step in steps]
+
+
+def eval_resize(sampling: SamplingConfig, crop: int) -> tuple[int | None, tuple[int, int] | None]:
+    """Return the evaluation (short side, (height, width)), enlarged to fit the crop. One of the two is None."""
+    if sampling.resize is None:
+        assert sampling.short_side is not None
+        return max(sampling.short_side[0], crop), None
+    height, width = sampling.resize
+    factor = max(1.0, crop / min(height, width))
+    return None, (round(height * factor), round(width * factor))
+
+
+def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: StoredVideo) -> list[ClipRequest]:
+    """Return the evaluation clips of one video, ordered by start frame and then by crop.
+
+    Protocol options that are None default to those in ``sampling``.
+
+    Raises:
+        UserError: If ``sampling.fps`` is set and the video's frame rate is unknown.
+    """
+    crop = protocol.crop or sampling.crop
+    num_frames = protocol.num_frames or sampling.num_frames
+    frames, stride = None, 1.0
+    if protocol.num_clips != "all_frames" and sampling.spacing == "segments":
+        # Each clip spans the whole video, so all clips are identical, as in PySlowFast's ssv2.py.
+        frames = segment_frames(num_frames, video.num_frames)
+        starts = [frames[0]] * protocol.num_clips
+    else:
+        stride = stored_stride(sampling.stride, sampling.fps, video)
+        if protocol.num_clips == "all_frames":
+            num_frames = whole_length(protocol, num_frames, stride, video.num_frames)
+            starts = [0]
+        else:
+            starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames)
+    short_side, resize = eval_resize(sampling, crop)
+    request = ClipRequest(
+        video=video.row,
+        start=starts[0],
+        num_frames=num_frames,
+        stride=stride,
+        crop=crop,
+        short_side=short_side,
+        resize=resize,
+        reverse=protocol.reverse,
+        pad_mode=protocol.pad_mode or sampling.pad_mode,
+        frames=frames,
+    )
+    positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))
+    return [
+        replace(request, start=start, vertical=vertical, horizontal=horizontal)
+        for start in starts
+        for vertical, horizontal in positions
+    ]
+
+
+def first_duplicates(requests: Sequence[ClipRequest], height: int, width: int) -> list[int]:
+    """Map each clip of a video to the index of the first identical clip, so duplicates are computed once.
+
+    Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
+    ``requests`` must differ only in start and crop position. ``height`` and ``width`` are the stored frame size.
+    """
+    seen: dict[tuple[int, tuple[int, int]], int] = {}
+    keys = [(request.start, request.cut(height, width).corner) for request in requests]
+    return [seen.setdefault(key, i) for i, key in enumerate(keys)]
+
+
+def split_evenly(places: Sequence[Place], limit: int) -> list[Sequence[Place]]:
+    """Split into the fewest consecutive chunks of at most ``limit`` items, with sizes differing by at most one."""
+    count = math.ceil(len(places) / limit)
+    ends = [len(places) * part // count for part in range(count + 1)]
+    return [places[start:end] for start, end in itertools.pairwise(ends)]
+
+
+class ProtocolClips(Dataset[Batch]):
+    """Evaluation dataset, indexed by lists of (video row, clip index) that are read together.
+
+    The clips and crops of a video overlap, so each video is read in one go to decode every frame once, even if it takes
+    several forward passes. Only videos with very many clips are read in chunks.
+
+    Args:
+        index: Video index.
+        protocol: Evaluation protocol.
+        sampling: Sampling options of the training recipe, used as defaults for the protocol.
+        modalities: Modalities to read.
+        rows: Videos to evaluate. Defaults to all.
+        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+        decodes: See ``ClipReader``.
+    """
+
+    passes_per_read: ClassVar[int] = 4
+    """Maximum forward passes per read: 32 clips of 64 × 224², or 300 MB."""
+
+    def __init__(
+        self,
+        index: ClipIndex,
+        protocol: EvalConfig,
+        sampling: SamplingConfig,
+        modalities: Sequence[str],
+        rows: Sequence[int] | None = None,
+        clips_per_pass: int = CLIPS_PER_PASS,
+        decodes: bool = True,
+    ) -> None:
+        self.index, self.protocol, self.sampling = index, protocol, sampling
+        self.rows = range(len(index)) if rows is None else rows
+        self.clips_per_pass = clips_per_pass
+        self.num_crops = protocol.num_crops
+        self._reader = ClipReader(index, modalities, decodes)
+        self._last: tuple[int, list[ClipRequest], list[int]] = (-1, [], [])
+
+    def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
+        # Cache the last video, since its clips are requested consecutively.
+        if self._last[0] != row:
+            video = self.index.video(row)
+            requests = video_requests(self.protocol, self.sampling, video)
+            self._last = row, requests, first_duplicates(requests, video.height, video.width)
+        return self._last[1:]
+
+    def of(self, row: int) -> list[ClipRequest]:
+        """Return the clip requests of one video."""
+        return self._of(row)[0]
+
+    def firsts(self, row: int) -> list[int]:
+        """Map each clip of a video to the index of the first identical clip."""
+        return self._of(row)[1]
+
+    def kind(self, request: ClipRequest) -> tuple[int, ...]:
+        """Return the batching key. Only clips of the same length share a batch."""
+        return (request.num_frames,)
+
+    def _limit(self, row: int, clip: int) -> int:
+        """Return the maximum batch size for clips of this shape."""
+        request = self.of(row)[clip]
+        return max(1, min(self.clips_per_pass, PIXELS_PER_PASS // (request.num_frames * math.prod(request.size))))
+
+    def reads(self, is_done: Callable[[int], bool] = lambda _: False) -> Iterator[list[Place]]:
+        """Yield groups of unique clips to read together, with equal length and within the size limits.
+
+        Videos whose clips fit in one forward pass may share it. A group is skipped only if all its videos are done, so
+        a resumed evaluation uses the same batches as an uninterrupted one.
+        """
+        group: list[Place] = []
+        group_key: tuple[int, ...] = ()
+        for row in self.rows:
+            requests, firsts = self._of(row)
+            clips = [(row, clip) for clip in dict.fromkeys(firsts)]
+            if not clips:
+                continue
+            limit, key = self._limit(*clips[0]), self.kind(requests[0])
+            if group and (group_key != key or len(group) + len(clips) > limit):
+                if not all(is_done(video) for video, _ in group):
+                    yield group
+                group = []
+            if len(clips) <= limit:
+                group, group_key = group + clips, key
+            elif not is_done(row):
+                yield from map(list, split_evenly(clips, limit * self.passes_per_read))
+        if group and not all(is_done(video) for video, _ in group):
+            yield group
+
+    def passes(self, places: Sequence[Place], read: Batch) -> Iterator[tuple[Sequence[Place], Batch]]:
+        """Split a group from ``reads`` and its decoded batch into (places, batch) pairs, one per forward pass."""
+        parts, first = split_evenly(places, self._limit(*places[0])), 0
+        if len(parts) == 1:
+            yield places, read
+            return
+        for part in parts:
+            batch_slice = slice(first, first + len(part))
+            # `flow_stored` has no batch dimension.
+            yield part, {name: value if name == "flow_stored" else value[batch_slice] for name, value in read.items()}
+            first += len(part)
+
+    def __getitem__(self, place: Place) -> Batch:
+        return self.__getitems__([place])
+
+    def __getitems__(self, places: Sequence[Place]) -> Batch:
+        """Load all clips at once, which avoids a collation copy."""
+        return self._reader.read([self.of(row)[clip] for row, clip in places])
+
+    def loader(
+        self, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
+    ) -> Iterable[tuple[list[Place], Batch]]:
+        """Return a loader over (places, batch) pairs. With ``num_workers=0`` it decodes in the main process."""
+        if self.index.in_memory:
+            # For a single video, setting up a DataLoader would be a large part of the latency.
+            return ((places, self.__getitems__(places)) for places in self.reads(is_done))
+        return EvalLoader(self, num_workers, device, is_done)
+
+
+class _QueueSampler(Sampler[list[Place]]):
+    """Sampler that queues each group it yields, so the consumer can match it to its batch."""
+
+    def __init__(self, reads: Iterator[list[Place]]) -> None:
+        self.reads = reads
+        self.drawn: deque[list[Place]] = deque()
+
+    def __iter__(self) -> Iterator[list[Place]]:
+        for read in self.reads:
+            self.drawn.append(read)
+            yield read
+
+
+class EvalLoader:
+    """Iterates over (places, batch) pairs."""
+
+    def __init__(
+        self, clips: ProtocolClips, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
+    ) -> None:
+        self._noted = _QueueSampler(clips.reads(is_done))
+        max_batch_bytes = 3 * PIXELS_PER_PASS * clips.passes_per_read
+        self._loader = clip_loader(clips, self._noted, num_workers, device.type == "cuda", max_batch_bytes)
+
+    def __iter__(self) -> Iterator[tuple[list[Place], Batch]]:
+        for batch in self._loader:
+            yield self._noted.drawn.popleft(), batch

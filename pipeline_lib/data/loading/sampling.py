@@ -1,0 +1,358 @@
+"""Temporal and spatial clip sampling as pure functions of seed, epoch and sample index."""
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.training import PadMode, SamplingConfig
+from pipeline_lib.utils.errors import UserError
+
+# RNG stream IDs. Each gives an independent stream for the same seed.
+ORDER, AUGMENTATION, DROPOUT, INITIALIZATION, COLORS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
+RAND_AUGMENT, ERASING, MIXING, BOX_JITTER, ANCHORS = 8, 9, 10, 11, 12
+
+# Attempts before falling back to a center crop, as in torchvision's RandomResizedCrop.
+CROP_ATTEMPTS = 10
+
+# Layout of a sample's AUGMENTATION stream: start, short side, vertical, horizontal, flip, label, then area and aspect
+# ratio per attempt. All are always sampled, so changing one option does not shift the others. Segment sampling appends
+# one value per frame (see ``num_uniform``).
+NUM_UNIFORM = 6 + 2 * CROP_ATTEMPTS
+
+DEFAULT_FPS = 25.0
+"""Frame rate assumed when a video's is unknown."""
+PADDING = -1
+"""Frame index that marks padding past the end of a video (``pad_mode: pad``)."""
+
+
+class StoredVideo(NamedTuple):
+    """Metadata of a video as stored in its shard.
+
+    ``row`` is its row in the index, ``height`` and ``width`` are in pixels, and ``fps`` is 0 if unknown.
+    """
+
+    row: int
+    num_frames: int
+    height: int
+    width: int
+    fps: float = 0.0
+    id: str = ""
+
+
+def generator(seed: int, purpose: int, first: int, second: int = 0) -> np.random.Generator:
+    """Create an RNG that depends only on its arguments.
+
+    Philox is counter-based (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), so the streams of
+    different samples are independent and share no state. A sample gets the same random numbers after resuming or
+    changing the world size.
+
+    Args:
+        seed: Random seed, ≥ 0.
+        purpose: One of this module's stream IDs.
+        first: Counter such as the global sample index, ≥ 0.
+        second: Second counter, ≥ 0.
+    """
+    return np.random.Generator(np.random.Philox(key=[seed, purpose], counter=[0, 0, second, first]))
+
+
+def epoch_order(seed: int, epoch: int, num_videos: int) -> np.ndarray:
+    """Return the permutation of the videos for an epoch, int64 (num_videos,)."""
+    return generator(seed, ORDER, epoch).permutation(num_videos)
+
+
+def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
+    """Convert a stride at ``fps`` to a possibly fractional stride in stored frames.
+
+    If ``fps`` is None, the stride is already in stored frames.
+
+    Raises:
+        UserError: If ``fps`` is set and the video's frame rate is unknown.
+    """
+    if fps is None:
+        return float(stride)
+    if not video.fps > 0:
+        raise UserError(
+            f"video {video.id or video.row}: nothing says how many frames a second it has, and the recipe's "
+            f"`sampling.fps: {fps:g}` counts its stride in seconds. Set it to null, or, "
+            "for a dataset of images, set its `fps`."
+        )
+    return stride * video.fps / fps
+
+
+def frame_offsets(num_frames: int, stride: float) -> np.ndarray:
+    """Return the frame offsets round(k · stride) from a clip's start, with ties rounded up, as int64 (num_frames,).
+
+    This is the stride as the papers state it: 32 frames at a stride of 8/30 s span 208 frames at 25 fps. PySlowFast
+    instead uses a linspace over stride · num_frames frames (``get_start_end_idx`` and ``temporal_sampling`` in
+    slowfast/datasets/decoder.py), which stretches the stride by (T·s − 1) / ((T − 1)·s), or 3% for 32 × 8.
+    """
+    # The epsilon makes ties round up despite floating-point error in frame rates such as 30000 / 1001.
+    offsets: np.ndarray = np.floor(np.arange(num_frames) * stride + (0.5 + 1e-6)).astype(np.int64)
+    return offsets
+
+
+def clip_span(num_frames: int, stride: float) -> int:
+    """Return the number of video frames that a clip spans, first to last inclusive."""
+    return int(frame_offsets(num_frames, stride)[-1]) + 1
+
+
+def frame_indices(
+    start: int, num_frames: int, stride: float, video_frames: int, pad_mode: PadMode = "loop"
+) -> np.ndarray:
+    """Return the frame indices ``start``, ``start + stride``, …, rounded as in ``frame_offsets``.
+
+    Args:
+        start: First frame, in [0, video_frames).
+        num_frames: Clip length.
+        stride: Stride in stored frames.
+        video_frames: Number of frames in the video.
+        pad_mode: Padding mode past the end of the video.
+
+    Returns:
+        int64 (num_frames,) in [0, video_frames), or ``PADDING`` past the end in ``pad`` mode.
+    """
+    indices: np.ndarray = start + frame_offsets(num_frames, stride)
+    if pad_mode == "loop":
+        indices %= video_frames
+    else:
+        indices[indices >= video_frames] = video_frames - 1 if pad_mode == "clamp" else PADDING
+    return indices
+
+
+def whole_length(protocol: EvalConfig, num_frames: int, stride: float, video_frames: int) -> int:
+    """Return the length of the single whole-video clip used by ``num_clips: all_frames``.
+
+    The minimum defaults to ``num_frames``, the training clip length. ``stride`` is in stored frames.
+    """
+    offsets = frame_offsets(math.ceil(video_frames / stride) + 1, stride)
+    length = max(protocol.min_frames or num_frames, int((offsets < video_frames).sum()))
+    return length if protocol.max_frames is None else min(length, protocol.max_frames)
+
+
+def latest_start(num_frames: int, stride: float, video_frames: int) -> int:
+    """Return the last start frame at which the clip fits, or 0 if the video is shorter than the clip."""
+    return max(0, video_frames - clip_span(num_frames, stride))
+
+
+def uniform_starts(num_clips: int, num_frames: int, stride: float, video_frames: int) -> list[int]:
+    """Return the start frames of ``num_clips`` clips spaced uniformly from the beginning to the end of a video.
+
+    A single clip is centered. Follows R(2+1)D (Tran et al. 2018, section 4.1: "10 clips uniformly sampled").
+    """
+    latest = latest_start(num_frames, stride, video_frames)
+    if num_clips == 1:
+        return [latest // 2]
+    return [int(value) for value in np.round(np.linspace(0, latest, num_clips))]
+
+
+def segment_frames(num_frames: int, video_frames: int, uniform: np.ndarray | None = None) -> tuple[int, ...]:
+    """Sample one frame from each of ``num_frames`` equal segments of the video (``spacing: segments``).
+
+    Matches ``get_seq_frames`` in PySlowFast's slowfast/datasets/ssv2.py: segment i spans round(i · s) to round((i + 1)
+    · s) inclusive, with s = (video_frames − 1) / num_frames and ties rounded to even.
+
+    Args:
+        num_frames: Clip length.
+        video_frames: Number of frames in the video. Frames repeat if it is less than ``num_frames``.
+        uniform: One random value in [0, 1) per segment. If None, take each segment's middle frame.
+
+    Returns:
+        Non-decreasing frame indices in [0, video_frames).
+    """
+    bounds = np.round(np.arange(num_frames + 1) * ((video_frames - 1) / num_frames)).astype(np.int64)
+    first, last = bounds[:-1], bounds[1:]
+    indices = (first + last) // 2 if uniform is None else first + (uniform * (last - first + 1)).astype(np.int64)
+    return tuple(indices.tolist())
+
+
+def num_uniform(sampling: SamplingConfig) -> int:
+    """Return how many values a sample consumes from its AUGMENTATION stream. The first ``NUM_UNIFORM`` are fixed."""
+    return NUM_UNIFORM + (sampling.num_frames if sampling.spacing == "segments" else 0)
+
+
+class Cut(NamedTuple):
+    """Spatial transform of a clip: extract a rectangle, resize it, then crop. All values are in pixels.
+
+    Attributes:
+        rectangle: (top, left, height, width) in the stored frame.
+        resized: (height, width) of the rectangle after resizing.
+        corner: (top, left) of the crop in the resized rectangle.
+    """
+
+    rectangle: tuple[int, int, int, int]
+    resized: tuple[int, int]
+    corner: tuple[int, int]
+
+    @property
+    def factors(self) -> tuple[float, float]:
+        """The (x, y) scale factors of the resize."""
+        return self.resized[1] / self.rectangle[3], self.resized[0] / self.rectangle[2]
+
+
+@dataclass(frozen=True)
+class ClipRequest:
+    """Temporal and spatial sampling parameters of one clip, for training or evaluation."""
+
+    video: int
+    """Row in the video index."""
+    start: int
+    """Index of the first frame."""
+    num_frames: int
+    """Clip length."""
+    crop: int
+    """Size of the square crop after resizing, in pixels."""
+    short_side: int | None
+    """Short side to resize to before cropping, in pixels. None if ``resize`` is set."""
+    stride: float = 1.0
+    """Temporal stride in stored frames."""
+    vertical: float = 0.5
+    """Crop position, from 0 (top) to 1 (bottom)."""
+    horizontal: float = 0.5
+    """Crop position, from 0 (left) to 1 (right)."""
+    rectangle: tuple[int, int, int, int] | None = None
+    """Region (top, left, height, width) of the stored frame to resize to the crop size, in pixels.
+
+    Overrides ``short_side``, ``resize``, ``vertical`` and ``horizontal``.
+    """
+    flip: bool = False
+    """Flip horizontally, which also negates u."""
+    reverse: bool = False
+    """Reverse the frame order."""
+    label: int = -1
+    """Class index, or −1 for none."""
+    sample: int = -1
+    """Global sample index in training, or request index in evaluation."""
+    resize: tuple[int, int] | None = None
+    """(height, width) to resize to before cropping, in pixels."""
+    pad_mode: PadMode = "loop"
+    """Padding mode past the end of the video."""
+    frames: tuple[int, ...] | None = None
+    """Explicit frame indices. Overrides ``stride`` and ``pad_mode``."""
+    whole: tuple[int, int] | None = None
+    """(height, width) of a non-square, full-frame clip in pixels. Overrides ``crop``."""
+
+    @property
+    def size(self) -> tuple[int, int]:
+        """The clip's (height, width) in pixels."""
+        return (self.crop, self.crop) if self.whole is None else self.whole
+
+    def indices(self, video_frames: int) -> np.ndarray:
+        """Return the int64 (num_frames,) frame indices before reversal, with ``PADDING`` for padded frames."""
+        if self.frames is not None:
+            return np.array(self.frames, dtype=np.int64)
+        return frame_indices(self.start, self.num_frames, self.stride, video_frames, self.pad_mode)
+
+    def resized(self, height: int, width: int) -> tuple[int, int]:
+        """Return the (height, width) of a stored frame after resizing."""
+        if self.resize is not None:
+            return self.resize
+        assert self.short_side is not None
+        return resized_shape(height, width, self.short_side)
+
+    def cut(self, height: int, width: int) -> Cut:
+        """Return the spatial transform for a stored frame of the given size."""
+        if self.rectangle is not None:
+            return Cut(self.rectangle, self.size, (0, 0))
+        resized = self.resized(height, width)
+        return Cut((0, 0, height, width), resized, crop_corner(*resized, self))
+
+
+def resized_shape(height: int, width: int, short_side: int) -> tuple[int, int]:
+    """Return the rounded (height, width) after resizing the short side, preserving the aspect ratio."""
+    if height <= width:
+        return short_side, max(short_side, round(width * short_side / height))
+    return max(short_side, round(height * short_side / width)), short_side
+
+
+def crop_corner(height: int, width: int, request: ClipRequest) -> tuple[int, int]:
+    """Return the (top, left) of the request's crop in a resized frame, in pixels."""
+    top = round(request.vertical * (height - request.size[0]))
+    left = round(request.horizontal * (width - request.size[1]))
+    return top, left
+
+
+def random_rectangle(
+    height: int, width: int, area: tuple[float, float], aspect: tuple[float, float], uniform: np.ndarray
+) -> tuple[int, int, int, int]:
+    """Sample the region for a random resized crop.
+
+    This is Inception-style augmentation (Szegedy et al., "Going deeper with convolutions", section 6), as in
+    torchvision's RandomResizedCrop and MaCLR's ``get_crop_params`` (slowfast/datasets/transform.py). The area is
+    uniform and the aspect ratio log-uniform. After ten failed attempts, fall back to the largest center crop with an
+    aspect ratio in range.
+
+    Args:
+        height: Frame height in pixels.
+        width: Frame width in pixels.
+        area: Range of the area fraction, in (0, 1].
+        aspect: Range of width / height, > 0.
+        uniform: At least ``NUM_UNIFORM`` values in [0, 1). Elements 2 and 3 set the position, and those from 6 on the
+            attempts.
+
+    Returns:
+        (top, left, height, width) in pixels.
+    """
+    low, high = math.log(aspect[0]), math.log(aspect[1])
+    for u_area, u_aspect in uniform[6:NUM_UNIFORM].reshape(CROP_ATTEMPTS, 2).tolist():
+        target_area = height * width * (area[0] + (area[1] - area[0]) * u_area)
+        ratio = math.exp(low + (high - low) * u_aspect)
+        new_height, new_width = round(math.sqrt(target_area / ratio)), round(math.sqrt(target_area * ratio))
+        if 0 < new_height <= height and 0 < new_width <= width:
+            top = int(uniform[2] * (height - new_height + 1))
+            left = int(uniform[3] * (width - new_width + 1))
+            return top, left, new_height, new_width
+    new_height = min(height, max(1, round(width / aspect[0])))
+    new_width = min(width, max(1, round(height * aspect[1])))
+    return (height - new_height) // 2, (width - new_width) // 2, new_height, new_width
+
+
+def random_request(
+    sampling: SamplingConfig, uniform: np.ndarray, video: StoredVideo, sample: int, label: int, mirrored: bool
+) -> ClipRequest:
+    """Sample a training clip at a random temporal and spatial position.
+
+    Args:
+        sampling: Sampling options. With augmentation disabled, the crop is centered and never flipped.
+        uniform: ``num_uniform(sampling)`` random values in [0, 1).
+        video: Source video.
+        sample: Global sample index.
+        label: Class index, or −1 for none.
+        mirrored: Whether the clip may be flipped.
+
+    Raises:
+        UserError: If ``sampling.fps`` is set and the video's frame rate is unknown.
+    """
+    no_augment = sampling.augmentation == "none"
+    if sampling.spacing == "segments":
+        frames = segment_frames(sampling.num_frames, video.num_frames, uniform[NUM_UNIFORM:])
+        start, stride = frames[0], 1.0
+    else:
+        frames, stride = None, stored_stride(sampling.stride, sampling.fps, video)
+        start = int(uniform[0] * (latest_start(sampling.num_frames, stride, video.num_frames) + 1))
+    short_side = None
+    if sampling.short_side is not None:
+        low, high = sampling.short_side
+        short_side = low + int(uniform[1] * (high - low + 1))
+    rectangle = None
+    if sampling.area is not None:
+        rectangle = random_rectangle(video.height, video.width, sampling.area, sampling.aspect, uniform)
+    return ClipRequest(
+        video=video.row,
+        start=start,
+        num_frames=sampling.num_frames,
+        stride=stride,
+        crop=sampling.crop,
+        short_side=short_side,
+        resize=sampling.resize,
+        vertical=0.5 if no_augment else float(uniform[2]),
+        horizontal=0.5 if no_augment else float(uniform[3]),
+        rectangle=rectangle,
+        flip=mirrored and sampling.flip and not no_augment and bool(uniform[4] < 0.5),
+        label=label,
+        sample=sample,
+        pad_mode=sampling.pad_mode,
+        frames=frames,
+    )

@@ -1,0 +1,466 @@
+"""The manifest stage: from annotations and videos to one table with a status and a reason per video."""
+
+import hashlib
+import json
+import math
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import av
+import pyarrow as pa
+
+from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.layout import GENERATED, MANIFEST, SHARD_LISTS, SUMMARY, Layout, shard_names
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.data.datasets.importers import read_listing
+from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.data.manifest.cache import ProbeCache
+from pipeline_lib.data.manifest.class_checks import one_sided_lines
+from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
+from pipeline_lib.data.manifest.counts import (
+    check_fraction,
+    count_by_subset,
+    counted_reasons,
+    leakage_warnings,
+    leaking_groups,
+    one_sided,
+    skipped_lines,
+)
+from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
+from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.parameters import listed_inputs, manifest_parameters
+from pipeline_lib.data.manifest.probe import Probe, unreadable
+from pipeline_lib.data.manifest.probe_pool import probe_each
+from pipeline_lib.data.manifest.schema import (
+    ACCEPTED,
+    MISSING,
+    REJECTED,
+    ListedVideo,
+    Listing,
+    manifest_schema,
+    reject_unusable,
+    subset_columns,
+)
+from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.manifest.stage_modules import manifest_modules
+from pipeline_lib.tasks.detection.datasets.manifest import write_keyframes
+from pipeline_lib.utils.errors import UserError
+
+# The digest covers everything that decides what is trained on, and nothing that depends on where the files lie.
+_DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps", "height", "width")
+
+
+def _libavcodec() -> str:
+    """Version of the decoders inside PyAV, which are not those of the ffmpeg command."""
+    return ".".join(str(part) for part in av.library_versions["libavcodec"])
+
+
+def shard_index(id: str, num_shards: int) -> int:
+    """The packed shard of a video: SHA-256 of its id modulo the number of shards."""
+    return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
+
+
+def _is_unchanged(path: Path, probe: Probe) -> bool:
+    """Compare a copied or touched file with its probe, which is much faster than decoding it again."""
+    try:
+        return (
+            bool(probe.content_digest)
+            and path.is_file()
+            and digest_as(probe.content_digest, path) == probe.content_digest
+        )
+    except OSError:
+        return False
+
+
+def _probe_all(
+    dataset: DatasetConfig, paths: Sequence[str], cache_file: Path, num_workers: int
+) -> tuple[dict[str, Probe], int]:
+    """Probes by path, and how many of them came from the cache."""
+    decode = dataset.probe == "decode"
+    code = code_identity("manifest", ["pipeline_lib.data.manifest.probe"])
+    origin = digest({"code": code, "decode": decode, "av": av.__version__})
+    result: dict[str, Probe] = {}
+    with ProbeCache(cache_file, origin) as cache:
+        known = cache.load()
+        waiting: list[str] = []
+        identity: dict[str, tuple[int, int]] = {}
+        for path in dict.fromkeys(paths):
+            try:
+                identity[path] = file_identity(Path(path))
+            except OSError as error:
+                result[path] = Probe(problem=unreadable(error), passing=True)
+                continue
+            if path in known and known[path][:2] == identity[path]:
+                result[path] = known[path][2]
+            elif path in known and _is_unchanged(Path(path), known[path][2]):
+                result[path] = known[path][2]
+                cache.store(path, *identity[path], result[path])
+            else:
+                waiting.append(path)
+        num_cached = len(result)
+        if waiting:
+            with Progress("probing", num_cached + len(waiting), "videos", initial=num_cached) as progress:
+                for path, probe in probe_each(waiting, num_workers, decode, dataset.probe_timeout_seconds):
+                    result[path] = probe
+                    # What the machine may have caused is tried again by the next run.
+                    if not probe.passing:
+                        cache.store(path, *identity[path], probe)
+                    progress.advance()
+    return result, num_cached
+
+
+def _judge(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
+    """Status and reason of one video."""
+    if video.reason:
+        return REJECTED, video.reason
+    if not path:
+        return MISSING, f"missing: no file called {printable(video.names[0])} in the video folders"
+    if probe is None:
+        return ACCEPTED, ""
+    if probe.problem and not (probe.usable and dataset.on_decode_error == "keep"):
+        return REJECTED, probe.problem
+    counted = (probe.num_frames, probe.num_flows)
+    if video.num_frames is not None and probe.num_frames is not None and video.num_frames not in counted:
+        flows = f" and {probe.num_flows} flow images" if probe.num_flows else ""
+        return (
+            REJECTED,
+            f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder",
+        )
+    if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
+        plural = "" if probe.num_frames == 1 else "s"
+        return REJECTED, f"too short: {probe.num_frames} frame{plural}, {dataset.min_frames} are needed"
+    if video.trim and not FORMATS[dataset.format].often_pretrimmed:
+        reason = _short_part(video, probe, dataset.min_frames)
+        if reason:
+            return REJECTED, reason
+    short_side = min(probe.height or 0, probe.width or 0)
+    if probe.usable and short_side < dataset.min_short_side:
+        size = f"{probe.width}×{probe.height}"
+        return REJECTED, f"too small: {size}, the short side must be {dataset.min_short_side}"
+    return ACCEPTED, ""
+
+
+def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
+    """The reason if too little of a file lies in the part of it that is the video, else an empty string."""
+    if not probe.fps or video.start is None or video.end is None:
+        return ""
+    end = video.end
+    if probe.num_frames and probe.seconds is not None:
+        if probe.seconds <= video.start:
+            return f"too short: the file ends at {probe.seconds:.1f} s, the video's part begins at {video.start:g} s"
+        end = min(end, probe.seconds)
+    held = round((end - video.start) * probe.fps)
+    if held >= min_frames:
+        return ""
+    plural = "" if held == 1 else "s"
+    return (
+        f"too short: {held} frame{plural} of the file lie in the part from {video.start:g} to {video.end:g} s, "
+        f"{min_frames} are needed"
+    )
+
+
+def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> ListedVideo:
+    """A video whose file has only its source's name: the file is that part already, or it is the whole source."""
+    if video.trim or probe is None or probe.seconds is None or video.start is None or video.end is None:
+        return video
+    is_named_by_source = video.names[1:] == (split_suffix(path.rsplit("/", 1)[-1])[0],)
+    return video._replace(trim=is_named_by_source and probe.seconds >= video.end - video.start + 2)
+
+
+def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVideo:
+    """A video that lasts longer than ``longest`` seconds as the part of that length in its middle."""
+    if probe is None or probe.seconds is None:
+        return video
+    first, last = 0.0, probe.seconds
+    if video.trim:
+        first, last = video.start or 0.0, min(last, last if video.end is None else video.end)
+    if last - first <= longest:
+        return video
+    start = round((first + last - longest) / 2, 3)
+    return video._replace(start=start, end=round(start + longest, 3), trim=True)
+
+
+def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> list[ListedVideo]:
+    """Reject a video whose file already belongs to an earlier one, unless each takes its own interval of the file."""
+    owner: dict[str, str] = {}
+    result = []
+    for video, path in zip(videos, paths, strict=True):
+        if path and not video.reason and not video.trim:
+            if path in owner:
+                video = video._replace(reason=f"duplicate video: its file is already that of {owner[path]}")
+            else:
+                owner[path] = video.id
+        result.append(video)
+    return result
+
+
+def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> tuple[list[ListedVideo], list[str]]:
+    """Reject a video whose path is not UTF-8: neither the table nor a shard's list can hold it."""
+    rejected = [
+        video if is_utf8(path) or video.reason else video._replace(reason="unusable name: it is not UTF-8; rename it")
+        for video, path in zip(videos, paths, strict=True)
+    ]
+    return rejected, [printable(path) for path in paths]
+
+
+def _with_printable_names(video: ListedVideo) -> ListedVideo:
+    """A video whose id, labels and group can be written, its labels in one Unicode form.
+
+    Its file is still looked for under its own name.
+    """
+    texts = (video.id, video.group, *video.labels)
+    if all(map(str.isascii, texts)):
+        return video
+    id, group, *labels = map(printable, texts)
+    return video._replace(id=id, group=group, labels=tuple(map(composed, labels)))
+
+
+def _columns(
+    videos: Sequence[ListedVideo], paths: Sequence[str], probes: dict[str, Probe], dataset: DatasetConfig
+) -> dict[str, list[Any]]:
+    names = shard_names(dataset.shards)
+    nothing = Probe()
+    columns: dict[str, list[Any]] = {field.name: [] for field in manifest_schema(dataset.num_splits)}
+    subsets = subset_columns(dataset.num_splits)
+    for video, path in zip(videos, paths, strict=True):
+        probe = probes.get(path)
+        status, reason = _judge(video, path, probe, dataset)
+        probe = probe or nothing
+        columns["id"].append(video.id)
+        columns["path"].append(path)
+        columns["labels"].append(video.labels)
+        for name, subset in zip(subsets, video.subsets, strict=True):
+            columns[name].append(subset)
+        columns["group"].append(video.group)
+        columns["start"].append(video.start)
+        columns["end"].append(video.end)
+        columns["num_frames"].append(probe.num_frames)
+        columns["fps"].append(probe.fps or dataset.fps)
+        columns["height"].append(probe.height)
+        columns["width"].append(probe.width)
+        columns["content_digest"].append(probe.content_digest)
+        columns["shard"].append(names[shard_index(video.id, dataset.shards)])
+        columns["status"].append(status)
+        columns["reason"].append(reason)
+    return columns
+
+
+def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -> str:
+    """SHA-256 over the rows that decide what is trained on and evaluated, and over the filter.
+
+    Paths, modification times and the number of shards are not part of it, so that the same data has the same digest on
+    every machine.
+    """
+    names = (*_DIGEST_COLUMNS[2:], *subset_columns(num_splits), "content_digest", "status", "reason")
+    hasher = hashlib.sha256(json.dumps(identity, sort_keys=True).encode())
+    rest = zip(*(columns[name] for name in names), strict=True)
+    for id, labels, row in zip(columns["id"], columns["labels"], rest, strict=True):
+        hasher.update(repr((id, list(labels), *row)).encode())
+    return hasher.hexdigest()
+
+
+def _mean_seconds(
+    videos: Sequence[ListedVideo], columns: dict[str, list[Any]], probes: dict[str, Probe]
+) -> float | None:
+    """Duration of an average accepted video, as it will be stored; None if no probe knows one."""
+    found = []
+    for video, path, status in zip(videos, columns["path"], columns["status"], strict=True):
+        seconds = probes[path].seconds if path in probes else None
+        if status == ACCEPTED and seconds is not None:
+            if video.trim and video.start is not None and video.end is not None:
+                # Not counted from the start: a copy may have been cut to this part already.
+                seconds = min(seconds, video.end - video.start)
+            found.append(seconds)
+    return round(math.fsum(found) / len(found), 3) if found else None
+
+
+def _shard_lists(
+    columns: dict[str, list[Any]], listed: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
+) -> Iterable[tuple[str, list[dict[str, Any]]]]:
+    """The list of each shard for the frames stage: accepted videos without labels, sorted by id."""
+    rows: dict[str, list[int]] = defaultdict(list)
+    for index, status in enumerate(columns["status"]):
+        if status == ACCEPTED:
+            rows[columns["shard"][index]].append(index)
+    # One shard's list at a time, because all of them together would need more memory than anything else here.
+    for shard in shard_names(dataset.shards):
+        yield shard, [_shard_video(columns, index, listed[index], probes, dataset) for index in rows.get(shard, [])]
+
+
+def _shard_video(
+    columns: dict[str, list[Any]], index: int, listed: ListedVideo, probes: Mapping[str, Probe], dataset: DatasetConfig
+) -> dict[str, Any]:
+    keys = ("id", "path", "content_digest", "num_frames", "fps", "height", "width")
+    video = {key: columns[key][index] for key in keys}
+    video["digest"] = video.pop("content_digest")
+    images_per_second = dataset.fps or FORMATS[dataset.format].fps
+    if images_per_second:
+        video["images_per_second"] = images_per_second
+    probe = probes.get(video["path"])
+    if probe is not None and probe.stream:
+        video["stream"] = probe.stream
+    if probe is not None and probe.late and not listed.trim:
+        video["late"] = probe.late
+    if "train" not in listed.subsets:
+        video["eval_only"] = True
+    if listed.trim and listed.start is not None and listed.end is not None:
+        if FORMATS[dataset.format].often_pretrimmed:
+            # Nobody can tell from a film that was cut before how long it should be.
+            video["seconds"] = listed.end - listed.start
+        # Copies of AVA's films are often cut to the annotated minutes already.
+        held = math.inf if probe is None or probe.seconds is None else probe.seconds
+        if not FORMATS[dataset.format].often_pretrimmed or held >= listed.end - listed.start + 2:
+            video |= {"start": listed.start, "end": listed.end}
+            if probe is not None and probe.sampled_digest:
+                # A film of hours may have a hundred parts, and each of them is compared with it.
+                video["sampled_digest"] = probe.sampled_digest
+    return video
+
+
+def _check_generated(dataset: DatasetConfig) -> None:
+    """Refuse damage of generated videos, because it would otherwise be counted as bad videos.
+
+    Only those below an output root are checked: what was generated to somewhere else is the user's, who may change it.
+
+    Raises:
+        CorruptFileError: a file is not the one that was generated.
+    """
+    for marker in (Path(folder) / GENERATED for folder in dataset.videos):
+        layout = Layout.above(marker)
+        if marker.is_file() and layout is not None and layout.generated(marker.parent.name) == marker.absolute():
+            for name, expected in read_sealed_json(marker)["files"].items():
+                path = marker.parent / name
+                if not path.is_file() or file_digest(path) != expected:
+                    raise CorruptFileError(path, f"it is not the file that {GENERATED} names")
+
+
+def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
+    """Read the annotations, mark what is unusable, apply the filter; sorted by id.
+
+    Raises:
+        UserError: something is not configured, absent or not in the format.
+    """
+    check_data(f"The manifest of {name}", [name], {name: dataset})
+    _check_generated(dataset)
+    listing = read_listing(dataset)
+    if not listing.videos:
+        raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
+    listed = [_with_printable_names(video) for video in listing.videos]
+    has_keyframes = bool(listing.boxes or listing.keyframes)
+    videos = reject_unusable(listed, dataset.num_splits, listing.classes, needs_label=not has_keyframes)
+    return listing, sorted(apply_filter(videos, dataset.filter), key=lambda video: video.id)
+
+
+def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
+    """Make ``manifest.parquet``, ``summary.json`` and the shard lists of a dataset.
+
+    Args:
+        specification: the dataset.
+        output: folder ``manifests/{dataset}``; probes of earlier runs lie there in ``.probes.sqlite``.
+        num_workers: probing processes.
+
+    Returns:
+        The summary.
+
+    Raises:
+        UserError: annotations or videos are not configured or do not exist, a file is not in its format, or more
+            videos are unusable than ``max_reject_fraction`` allows.
+    """
+    name, dataset = specification.name, specification.dataset
+    with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
+        listing, videos = list_videos(name, dataset)
+        num_files, there = 0, ""
+        if dataset.probe == "none" and not dataset.videos:
+            paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
+        else:
+            index = FileIndex(dataset.videos, folders=FORMATS[dataset.format].folders_of_frames)
+            replacements = None
+            if dataset.replacements:
+                replacements = FileIndex(dataset.replacements, folders=FORMATS[dataset.format].folders_of_frames)
+            num_files, there = index.num_files, index.about()
+            paths = match(videos, index, replacements)
+        videos, paths = _reject_unwritable(videos, paths)
+        probes: dict[str, Probe] = {}
+        num_cached = 0
+        if dataset.probe != "none":
+            wanted = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
+            probes, num_cached = _probe_all(dataset, wanted, output / ".probes.sqlite", num_workers)
+        found = [probes.get(path) for path in paths]
+        # Several videos may be parts of one source, but only one can be a file that was cut already.
+        videos = _reject_same_files([_part_of_source(*row) for row in zip(videos, paths, found, strict=True)], paths)
+        if dataset.max_seconds is not None:
+            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, found, strict=True)]
+        columns = _columns(videos, paths, probes, dataset)
+        check_fraction(name, dataset, columns, there)
+        identity = filter_identity(dataset.filter)
+        classes = sorted({label for video in videos for label in video.labels})
+        if listing.classes and not (dataset.filter.classes or dataset.filter.largest_classes):
+            # Official classes count without a video too, unless the filter is to leave some out.
+            classes = listing.classes
+        inputs = listed_inputs(listing)
+        # A manifest is never taken as finished, because the files in the videos' folders may have changed.
+        record = stage.describe(
+            manifest_parameters(specification),
+            {
+                stage.key(listing.sources[name], name) if name in listing.sources else name: inputs[name]
+                for name in inputs
+            },
+            distribution_versions(["av", "pyarrow"]) | {"libavcodec": _libavcodec()},
+        )
+        stage.begin()
+        late = {id: probe.late for id, probe in zip(columns["id"], found, strict=True) if probe is not None}
+        keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
+        content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
+        status = dict(sorted(Counter(columns["status"]).items()))
+        missing = one_sided(columns, dataset.num_splits)
+        divided = leaking_groups(columns, dataset.num_splits)
+        for line in (*one_sided_lines(missing, 10), *leakage_warnings(divided, 10), *skipped_lines(listing.skipped)):
+            print(f"{name}: {line}", file=sys.stderr)
+        summary = {
+            "dataset": name,
+            "format": dataset.format,
+            "digest": content,
+            "num_listed": len(listing.videos),
+            "num_left_by_filter": len(videos),
+            "status": status,
+            "subsets": count_by_subset(columns, dataset.num_splits),
+            "reasons": counted_reasons(columns),
+            "classes": sorted(classes),
+            "filter": identity,
+            "annotations": inputs if listing.sources else {},
+            "one_sided_classes": missing,
+            "leaking_groups": divided,
+            "skipped_files": listing.skipped,
+            "keyframes": keyframe_counts,
+            "num_boxes": len(listing.boxes),
+            "mean_seconds": _mean_seconds(videos, columns, probes),
+            "provenance": record | {"content": content, "counts": status},
+        }
+        made = [output / MANIFEST, *annotated]
+        for shard, shard_videos in _shard_lists(columns, videos, probes, dataset):
+            made.append(output / SHARD_LISTS / f"{shard}.json")
+            write_shard_list(made[-1], name, shard, shard_videos)
+        write_table(output / MANIFEST, pa.table(columns, schema=manifest_schema(dataset.num_splits)))
+        write_sealed_json(output / SUMMARY, summary)
+        stage.finish(
+            {
+                "listed": len(videos),
+                "files_found": num_files,
+                "probed": len(probes) - num_cached,
+                "cached": num_cached,
+            },
+            made,
+        )
+    return summary

@@ -1,0 +1,206 @@
+"""Matching of annotated videos to files on disk."""
+
+import hashlib
+import os
+import stat
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from os.path import normpath
+from pathlib import Path
+
+from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.data.manifest.content import content_digest
+from pipeline_lib.data.manifest.schema import ListedVideo
+from pipeline_lib.utils.errors import UserError
+
+VIDEO_SUFFIXES = frozenset(
+    {
+        *(".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp"),
+        *(".ts", ".mts", ".m2ts"),
+    }
+)
+YOUTUBE_ID_LENGTH = 11
+_MAX_FILES_READ, _MAX_BYTES_READ = 2000, 256 << 20
+
+
+def is_hidden(name: str) -> bool:
+    """Return whether to skip a name: dotfiles (including macOS's ``._*``) and the root-only ``lost+found``."""
+    return name.startswith(".") or name == "lost+found"
+
+
+def split_suffix(name: str) -> tuple[str, str]:
+    """Split a file name into its stem and lowercase suffix, like ``os.path.splitext`` but faster."""
+    stem, dot, ending = name.rpartition(".")
+    return (stem, dot + ending.lower()) if stem and "/" not in ending else (name, "")
+
+
+def _is_folder(entry: "os.DirEntry[str]") -> bool:
+    """Like ``entry.is_dir()``, but return False for a symlink loop."""
+    try:
+        return entry.is_dir()
+    except OSError:
+        return False
+
+
+def _is_no_frame(entry: "os.DirEntry[str]") -> bool:
+    stem, ending = split_suffix(entry.name)
+    return ending not in (".jpg", ".jpeg", ".png") or not stem[-1].isdecimal()
+
+
+def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
+    """Yield ``(path, is_folder)`` for the videos and folders below ``root``, sorted within each folder.
+
+    Links to folders are followed unless they form a cycle. ``skip_frames`` leaves a subfolder at its first numbered
+    image, so that millions of frames are not listed.
+
+    Raises:
+        UserError: If a folder is unreadable. Skipping it would report its videos as missing.
+    """
+    stack = [root]
+    while stack:
+        folder = stack.pop()
+        subfolders = []
+        try:
+            with os.scandir(folder) as entries:
+                listed = takewhile(_is_no_frame, entries) if skip_frames and folder != root else entries
+                children = sorted(
+                    (entry.name, _is_folder(entry), entry.is_symlink()) for entry in listed if not is_hidden(entry.name)
+                )
+        except OSError as error:
+            raise UserError(f"{folder} cannot be searched for videos: {error.strerror}.") from error
+        for name, is_folder, is_link in children:
+            path = f"{folder}/{name}"
+            if is_folder:
+                if is_link and Path(folder).resolve().is_relative_to(Path(path).resolve()):
+                    continue
+                subfolders.append(path)
+                yield path, True
+            elif split_suffix(name)[1] in VIDEO_SUFFIXES:
+                yield path, False
+        stack.extend(reversed(subfolders))
+
+
+def videos_fingerprint(roots: Sequence[str], folders: bool = False) -> str:
+    """Digest the videos below some folders, fast enough for every plan.
+
+    Up to 2,000 files count by their content (above 256 MiB in total, by size, head and tail). Larger datasets and
+    folders of frames count by size and modification time; a false alarm there only builds the manifest again.
+    """
+    paths = [path for root in roots for path, is_folder in _walk(root, folders) if is_folder == folders]
+    hasher, by_content = hashlib.sha256(), not folders and len(paths) <= _MAX_FILES_READ
+    whole = by_content and sum(Path(path).stat().st_size for path in filter(os.path.isfile, paths)) <= _MAX_BYTES_READ
+    for path in paths:
+        try:
+            status = os.stat(path)  # noqa: PTH116 (a Path would double the time of 500,000 files)
+            identity = f"{status.st_size} {status.st_mtime_ns // 10**9} {status.st_mode}"
+            if by_content and stat.S_ISREG(status.st_mode):
+                identity = content_digest(Path(path), status.st_size, whole)
+        except OSError:
+            identity = "unreadable"
+        hasher.update(os.fsencode(f"{path} {identity}\n"))
+    return hasher.hexdigest()
+
+
+def _spelling(label: str) -> str:
+    """Normalize a class name for comparison with directory names."""
+    return "".join(c for c in composed(label).lower().replace(" ", "_") if c not in "()'\"")
+
+
+class FileIndex:
+    """Index of video files or frame directories, by path and by name.
+
+    Args:
+        roots: Directories to search, in order of precedence.
+        folders: Index directories instead of files, for datasets stored as frames.
+    """
+
+    def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
+        self.roots = [str(Path(root)) for root in roots]
+        self.folders = folders
+        self._paths: dict[str, str] = {}
+        self._by_stem: dict[str, list[str]] = defaultdict(list)
+        self.num_files = 0
+        for root in self.roots:
+            for path, is_folder in _walk(root):
+                if is_folder != folders:
+                    continue
+                self.num_files += 1
+                # Annotations and file systems may use different Unicode normal forms. An exact match wins.
+                self._paths[path] = path
+                self._paths.setdefault(composed(path), path)
+                name = composed(path.rsplit("/", 1)[1])
+                self._by_stem[name if folders else split_suffix(name)[0]].append(path)
+        self._by_prefix: dict[str, list[str]] | None = None
+
+    def about(self) -> str:
+        """Describe the index for error messages: its size and an example path."""
+        noun = "folder" if self.folders else "video"
+        if not self.num_files:
+            return f"no {noun} lies there"
+        return f"{self.num_files:,} {noun}(s) lie there, e.g. {next(iter(self._paths))}"
+
+    def find(self, name: str, labels: Sequence[str] = ()) -> str | None:
+        """Find a video by relative path or bare name, with or without suffix. Return None if there is no match.
+
+        A relative path must match the end of a file's path, and an exact match under a root wins. Among files with the
+        same name, prefer one in a directory named after one of ``labels``, then one with the given suffix, then root
+        order.
+        """
+        for root in self.roots:
+            # Indexed paths keep any `..` or `.` in the root, so try both forms.
+            paths = (
+                [normpath(name)] if name.startswith("/") else [f"{root}/{normpath(name)}", normpath(f"{root}/{name}")]
+            )
+            for path in paths:
+                exact = self._paths.get(path) or self._paths.get(composed(path))
+                if exact is not None:
+                    return exact
+        name = composed(name)
+        stem, suffix = split_suffix(name)
+        if self.folders or suffix not in VIDEO_SUFFIXES:
+            stem = name
+        folder, _, bare = stem.rpartition("/")
+        candidates = self._by_stem.get(bare, [])
+        if folder:
+            tail = "/" + folder.strip("/").removeprefix("./")
+            candidates = [path for path in candidates if composed(path.rsplit("/", 1)[0]).endswith(tail)]
+        if len(candidates) > 1:
+            candidates = sorted(candidates, key=lambda path: split_suffix(path)[1] != suffix)
+            class_names = {_spelling(label) for label in labels}
+            for path in candidates:
+                if _spelling(path.rsplit("/", 2)[-2]) in class_names:
+                    return path
+        return candidates[0] if candidates else None
+
+    def find_by_youtube_id(self, youtube_id: str) -> str | None:
+        """Return the only file whose name starts with the 11-character YouTube ID, or None if not exactly one does."""
+        if self._by_prefix is None:
+            self._by_prefix = defaultdict(list)
+            for stem, paths in self._by_stem.items():
+                self._by_prefix[stem[:YOUTUBE_ID_LENGTH]] += paths
+        matches = self._by_prefix.get(youtube_id[:YOUTUBE_ID_LENGTH], [])
+        return matches[0] if len(matches) == 1 else None
+
+
+def match(listed: Sequence[ListedVideo], files: FileIndex, replacements: FileIndex | None = None) -> list[str]:
+    """Return the path of each video in ``listed``, or "" if it is not found.
+
+    A video's names are tried in order, and a replacement takes precedence over the original. Replacements are matched
+    by the video's first name, or by its first 11 characters if those are unique among both replacements and videos.
+    """
+    prefix_counts: dict[str, int] = defaultdict(int)
+    for video in listed:
+        prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] += 1
+    paths = []
+    for video in listed:
+        path = None
+        if replacements is not None:
+            path = replacements.find(video.names[0], video.labels)
+            if path is None and prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] == 1:
+                path = replacements.find_by_youtube_id(video.names[0])
+        for name in video.names:
+            if path is None:
+                path = files.find(name, video.labels)
+        paths.append(path or "")
+    return paths

@@ -1,0 +1,389 @@
+"""Probing of a video file for its frame count, frame rate and size, or the reason why it is unusable.
+
+This uses PyAV because imageio-ffmpeg ships no ffprobe. Decoding is single-threaded and packet by packet, to catch
+errors that the ffmpeg command ignores.
+"""
+
+import errno
+import io
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, cast
+
+import av
+import av.logging
+import simplejpeg
+from av.stream import Disposition
+
+from pipeline_lib.data.manifest.content import (
+    HEAD_BYTES,
+    JPEG_START,
+    content_digest,
+    frames_digest,
+    not_regular,
+    read_through,
+)
+from pipeline_lib.data.manifest.corruption import (
+    asf_size,
+    avi_repeats,
+    clock_gap,
+    ends_early,
+    is_avi,
+    is_mp4,
+    mp4_boxes,
+)
+from pipeline_lib.data.manifest.frame_folders import read_frame_folder
+from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS
+from pipeline_lib.utils.errors import NO_ANSWER
+
+# Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
+# error message. SVG is excluded because it can reference other files.
+_NO_VIDEO_FORMATS = frozenset({"tty", "srt", "webvtt", "ass", "lrc", "subviewer"}) | {
+    name for name in av.formats_available if name.endswith("_pipe") and name != "svg_pipe"
+}
+_READING = {
+    "protocol_whitelist": PROTOCOLS,
+    "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)]),
+}
+# Containers whose header stores the duration of the complete file.
+_STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm", "wtv"})
+_MACHINE_ERRORS = frozenset(
+    {
+        *NO_ANSWER,
+        *(errno.EACCES, errno.EPERM, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.EBUSY, errno.EINTR),
+        errno.ENOLCK,
+    }
+)
+
+
+MIN_START_OFFSET = 0.5
+"""Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
+next keyframe."""
+
+
+@dataclass(frozen=True)
+class Probe:
+    """Result of probing a video.
+
+    Attributes:
+        num_frames: Number of decodable frames, or None if the video was not fully decoded.
+        fps: Frame rate.
+        height: Display height in pixels.
+        width: Display width in pixels.
+        content_digest: Digest of the content.
+        problem: ``reason: detail``, or empty.
+        usable: Whether any frame was decoded.
+        stream: Index among the file's video streams, excluding cover art.
+        passing: Whether the problem may be transient (caused by the machine), so the file must be probed again.
+        num_flows: Number of flow fields in a frame directory.
+        seconds: Duration of the decoded frames, or the duration in the header.
+        sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
+        late: Offset in seconds of the first frame from the start of the file; 0 if below ``MIN_START_OFFSET``.
+    """
+
+    num_frames: int | None = None
+    fps: float | None = None
+    height: int | None = None
+    width: int | None = None
+    content_digest: str = ""
+    problem: str = ""
+    usable: bool = False
+    stream: int = 0
+    passing: bool = False
+    num_flows: int | None = None
+    seconds: float | None = None
+    sampled_digest: str = ""
+    late: float = 0.0
+
+    def to_json(self) -> dict[str, Any]:
+        """Convert to a JSON-serializable dict."""
+        return asdict(self)
+
+
+def _why_unopened(path: Path, size: int, head: bytes, error: Exception) -> str:
+    """Return the rejection reason for a file that libavformat cannot open."""
+    start = head[:512].lstrip().lower()
+    if start.startswith((b"<!doctype", b"<html", b"<?xml", b"<head", b"<body")):
+        return "not a video: the file is an HTML or XML page"
+    if is_mp4(head):
+        types, truncated = mp4_boxes(path, size)
+        if b"moov" not in types:
+            return "truncated: the file ends before its index (moov atom)"
+        if truncated:
+            return "truncated: the file ends inside a box"
+        return f"undecodable: {_first_line(error)}"
+    if head[:4] in (b"\x1aE\xdf\xa3", b"RIFF", b"FLV\x01", b"\x00\x00\x01\xba", b"OggS"):
+        return f"undecodable: {_first_line(error)}"
+    if b"\0" not in head and not any(byte > 126 for byte in head[:512]):
+        return "not a video: the file is text"
+    return f"not a video: {_first_line(error)}"
+
+
+def unreadable(error: OSError) -> str:
+    """Return the rejection reason for an OS-level read error."""
+    return f"unreadable: {error.strerror or type(error).__name__}"
+
+
+def is_transient(error: BaseException, path: Path) -> bool:
+    """Return whether an error is transient, i.e. caused by the machine (memory, permissions, an unreachable server).
+
+    libavformat also reports EIO for truncated files, so on EIO the file is reread to tell the two apart.
+    """
+    if isinstance(error, MemoryError):
+        return True
+    code = getattr(error, "errno", None)
+    if code == errno.EIO:
+        try:
+            read_through(path)
+        except OSError:
+            return True
+        return False
+    return code in _MACHINE_ERRORS
+
+
+def _first_line(error: Exception) -> str:
+    """Return the first line of the error message, without the machine-specific path."""
+    text = getattr(error, "strerror", None) or str(error)
+    return (text.splitlines() or [type(error).__name__])[0]
+
+
+def _image_size(image: Path) -> tuple[int, int]:
+    """Decode an image and return (height, width). JPEGs use simplejpeg, as libavcodec ignores truncation."""
+    data = image.read_bytes()
+    if data.startswith(JPEG_START):
+        height, width = simplejpeg.decode_jpeg(data, colorspace="GRAY").shape[:2]
+        return height, width
+    # Open from memory, because libavformat treats % in an image path as a pattern.
+    with av.open(io.BytesIO(data), "r", options=_READING) as container:
+        frame = next(container.decode(video=0))
+        return frame.height, frame.width
+
+
+def probe_frames(path: Path, decode: bool) -> Probe:
+    """Probe a directory of numbered images. Its digest covers the file names and sizes.
+
+    If ``decode`` is false, only the first frame and the first image of each flow component are decoded.
+    """
+    folder = read_frame_folder(path)
+    digest = frames_digest(path)
+    if folder.problem:
+        return Probe(content_digest=digest, problem=folder.problem)
+    empty = [image.name for image in folder.images if image.stat().st_size == 0]
+    if empty:
+        return Probe(content_digest=digest, problem=f"damaged packet: {empty[0]} is empty")
+    streams = (folder.frames, folder.flow_x, folder.flow_y)
+    size: tuple[int, int] | None = None
+    for image in (image for images in streams for image in (images if decode else images[:1])):
+        try:
+            height, width = _image_size(image)
+        except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
+            problem = f"undecodable: {image.name}: {_first_line(error)}"
+            return Probe(content_digest=digest, problem=problem, passing=is_transient(error, image))
+        size = size or (height, width)
+        if (height, width) != size:
+            first = folder.frames[0].name
+            problem = f"unequal sizes: {image.name} is {width}×{height}, {first} is {size[1]}×{size[0]}"
+            return Probe(content_digest=digest, problem=problem)
+    assert size is not None
+    num_flows = len(folder.flow_x) or None
+    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=num_flows)
+
+
+def probe_file(path: Path, decode: bool) -> Probe:
+    """Probe a video file or a frame directory.
+
+    Args:
+        path: File or directory.
+        decode: Decode all frames instead of only the first.
+
+    Returns:
+        The probe. A bad file does not raise but sets ``problem`` (``empty``, ``not a video``, ``no video stream``,
+            ``undecodable``, ``damaged packet``, ``truncated`` or ``clock gap``).
+
+    Raises:
+        OSError: If the file cannot be read or no longer exists.
+    """
+    av.logging.set_level(None)
+    if path.is_dir():
+        return probe_frames(path, decode)
+    irregularity = not_regular(path)
+    if irregularity:
+        return Probe(problem=irregularity)
+    size = path.stat().st_size
+    if size == 0:
+        return Probe(problem="empty: the file has 0 bytes")
+    digest = content_digest(path, size, whole=decode)
+    with open(path, "rb") as file:
+        head = file.read(HEAD_BYTES)
+    try:
+        # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
+        container = av.open(f"file:{path}", options=_READING, metadata_errors="replace")
+    except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
+        problem = _why_unopened(path, size, head, error)
+        return Probe(content_digest=digest, problem=problem, passing=is_transient(error, path))
+    with container:
+        if _NO_VIDEO_FORMATS & set(container.format.name.split(",")):
+            return Probe(
+                content_digest=digest, problem=_why_unopened(path, size, head, ValueError(container.format.name))
+            )
+        streams = [s for s in container.streams.video if not s.disposition & Disposition.attached_pic]
+        if not streams:
+            stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
+            return Probe(content_digest=digest, problem=f"no video stream: the file holds {stream_types}")
+        return _decode(container, streams, _film(streams), path, size, head, digest, decode)
+
+
+def _film(streams: Sequence["av.VideoStream"]) -> int:
+    """Select the main video stream as players do: the default one, then the largest, then the first.
+
+    Single-frame streams are treated as cover art even if they are not flagged as such.
+    """
+
+    def rank(number: int) -> tuple[bool, bool, bool, int]:
+        stream = streams[number]
+        context = stream.codec_context
+        area = context.width * context.height if context is not None else 0
+        return context is not None, stream.frames != 1, bool(stream.disposition & Disposition.default), area
+
+    return max(range(len(streams)), key=rank)
+
+
+def _decode(
+    container: "av.container.InputContainer",
+    streams: Sequence["av.VideoStream"],
+    film: int,
+    path: Path,
+    size: int,
+    head: bytes,
+    digest: str,
+    decode: bool,
+) -> Probe:
+    stream = streams[film]
+    if stream.codec_context is None:
+        return Probe(content_digest=digest, problem="undecodable: no decoder for its codec")
+    stream.codec_context.thread_count = 1
+    fps = stream.average_rate or stream.guessed_rate
+    if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
+        # For DV, libavformat reports the clock frequency (60,000 Hz) as the average frame rate.
+        fps = min(fps, stream.guessed_rate)
+    declared = stream.frames
+    if declared and fps and stream.duration and stream.time_base and not is_avi(head):
+        # An edit list may drop frames on purpose, in which case the duration implies fewer frames.
+        declared = min(declared, int(stream.duration * stream.time_base * fps + 0.5))
+    num_frames = num_packets = frame_end = 0
+    height = width = None
+    problem = gap = ""
+    last_end = 0.0
+    first_time = time = None
+    transient = False
+    # ffmpeg removes timestamp discontinuities in these formats (MPEG-TS) instead of filling them with frames.
+    continuous_clock = not container.format.flags & cast("int", av.format.Flags.ts_discont.value)
+    try:
+        for packet in container.demux():
+            if packet.pts is not None and packet.time_base:
+                last_end = max(last_end, float((packet.pts + (packet.duration or 0)) * packet.time_base))
+            if packet.stream.index != stream.index:
+                continue
+            num_packets += packet.size > 0
+            if packet.size and packet.pos is not None:
+                frame_end = packet.pos + packet.size
+            if packet.is_corrupt and not problem:
+                problem = f"damaged packet: a packet is incomplete after {num_frames} frames"
+            try:
+                frames = cast("list[av.VideoFrame]", packet.decode())
+            except av.FFmpegError as error:
+                transient |= is_transient(error, path)
+                problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
+                continue
+            for frame in frames:
+                if frame.is_corrupt and not problem:
+                    problem = f"damaged packet: frame {num_frames} is damaged"
+                if height is None:
+                    height, width = frame.height, frame.width
+                    if round(frame.rotation) % 180:
+                        height, width = width, height
+                if frame.time is not None and continuous_clock:
+                    gap = gap or clock_gap(frame.time - (frame.time if time is None else time), num_frames)
+                    time = frame.time
+                    first_time = time if first_time is None else first_time
+                num_frames += 1
+            if num_frames and not decode:
+                break
+    except av.FFmpegError as error:
+        transient |= is_transient(error, path)
+        problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
+    if not num_frames:
+        detail = problem.partition(": ")[2] or "no frame could be decoded"
+        return Probe(content_digest=digest, problem=f"undecodable: {detail}", passing=transient)
+    if decode:
+        # An AVI header counts chunks, including the empty ones for repeated frames.
+        stored = num_packets + avi_repeats(path, stream.index) if is_avi(head) else num_frames
+        truncation = _truncation(container, size, path, head, num_frames, stored, declared, last_end, float(fps or 0))
+        # Truncation also corrupts the last packet, so report it first as the root cause.
+        if not truncation and ends_early(path, size, container.format.name, frame_end):
+            truncation = f"truncated: the file's end is missing, after {num_frames} frames"
+        problem = truncation or problem or gap
+    seconds = container.duration / av.time_base if container.duration else None
+    span = 0.0 if first_time is None or time is None else time - first_time
+    if decode and fps and not stream.average_rate and num_frames > 1 and (span or seconds):
+        # Browser-recorded WebM has no frame rate, so libavformat guesses the clock frequency (1,000 Hz).
+        measured_fps = (num_frames - 1) / span if span else num_frames / (seconds or 1)
+        fps = fps if fps < 2 * measured_fps else Fraction(measured_fps).limit_denominator(1000)
+    if decode and fps:
+        seconds = num_frames / float(fps)
+        if span > 0:
+            # For variable frame rates, Matroska and FLV declare the maximum, which underestimates the duration.
+            seconds = round(span + 1 / float(fps), 2)
+    return Probe(
+        num_frames=num_frames if decode else None,
+        fps=float(fps) if fps else None,
+        height=height,
+        width=width,
+        content_digest=digest,
+        problem=problem,
+        usable=True,
+        stream=film,
+        passing=transient,
+        seconds=seconds,
+        sampled_digest=content_digest(path, size, whole=False) if decode else "",
+        late=0.0 if first_time is None else _late(first_time - (container.start_time or 0) / av.time_base),
+    )
+
+
+def _late(seconds: float) -> float:
+    return round(seconds, 3) if seconds >= MIN_START_OFFSET else 0.0
+
+
+def _truncation(
+    container: "av.container.InputContainer",
+    size: int,
+    path: Path,
+    head: bytes,
+    num_frames: int,
+    stored: int,
+    declared: int,
+    last_end: float,
+    rate: float,
+) -> str:
+    """Return the rejection reason if much less was decoded than the container declares, otherwise "".
+
+    One missing frame is attributed to rounding or a corrupt packet. Without a frame count, the declared duration is
+    compared with ``last_end``, the end time of the last packet of any stream. The tolerance is tight if the header
+    stores the duration, and loose if libavformat estimates it from the file size or bit rate.
+    """
+    if is_mp4(head) and mp4_boxes(path, size)[1]:
+        return f"truncated: {num_frames} of {declared} frames decode" if declared else "truncated: the file ends early"
+    if declared and stored < declared - max(1, declared // 50):
+        return f"truncated: {num_frames} of {declared} frames decode"
+    if size < asf_size(head) * 49 // 50:
+        return f"truncated: {size} of {asf_size(head)} bytes"
+    if not declared and container.duration:
+        seconds = container.duration / av.time_base
+        tolerance = max(1.0, seconds / 10)
+        if _STATES_DURATION & set(container.format.name.split(",")):
+            tolerance = max(2 / rate if rate else 0.1, 0.1, seconds / 50)
+        if last_end < seconds - tolerance:
+            return f"truncated: ends at {last_end:.1f} s of {seconds:.1f} s"
+    return ""

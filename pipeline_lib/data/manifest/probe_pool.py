@@ -1,0 +1,193 @@
+"""Parallel probing in killable worker processes, since a malicious file can hang or crash a decoder."""
+
+import math
+import multiprocessing
+import os
+import resource
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
+from multiprocessing.connection import Connection
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Lock
+
+from pipeline_lib.data.manifest.content import read_through
+from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
+from pipeline_lib.utils.caches import PACKAGE
+
+# A malicious file can declare gigabyte frames. Even 8K video needs far less than this.
+_MEMORY_BYTES = 6 << 30
+# Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.
+_TIMEOUT_PER_VIDEO_SECOND = 10
+# Upper bound on the timeout, the same as in frame extraction.
+_MAX_TIMEOUT_SECONDS = 3600.0
+TIMED_OUT = "probing timed out"
+# Fork workers from a server that has already imported the decoders, so that starting one takes milliseconds.
+_CONTEXT = multiprocessing.get_context("forkserver")
+_CONTEXT.set_forkserver_preload([__name__])
+# Starting a process also reaps finished ones, so concurrent threads could lose an exit status.
+_LOCK = Lock()
+
+ProbeFunction = Callable[[Path, bool], Probe]
+
+
+class _Worker:
+    """A probing process. Not thread-safe."""
+
+    def __init__(
+        self, decode: bool, seconds: float, probe: ProbeFunction, longest: float = _MAX_TIMEOUT_SECONDS
+    ) -> None:
+        self.decode, self.seconds, self.probe, self.longest = decode, seconds, probe, longest
+        self.pipe, other_end = _CONTEXT.Pipe()
+        arguments = (other_end, decode, seconds, probe)
+        self.process = _CONTEXT.Process(target=_answer_requests, args=arguments, daemon=True)
+        with _LOCK, closing(other_end):
+            self.process.start()
+
+    def ask(self, path: str) -> tuple[Probe, bool]:
+        """Probe a file. Return the result (possibly a timeout or crash) and whether the worker is reusable."""
+        seconds = self.seconds
+        try:
+            self.pipe.send(path)
+            if not self.pipe.poll(seconds):
+                seconds = max(seconds, min(_TIMEOUT_PER_VIDEO_SECOND * self._header_seconds(path), self.longest))
+                if not self.pipe.poll(seconds - self.seconds):
+                    return Probe(problem=f"{TIMED_OUT}: no answer within {seconds:g} s", passing=True), False
+            return self.pipe.recv(), True
+        except (EOFError, OSError):
+            with _LOCK:
+                self.process.join(self.seconds)
+            return _crashed(self.process.exitcode or 0), False
+
+    def _header_seconds(self, path: str) -> float:
+        """Read the duration from the header in a second process while this one decodes. Return 0 if unknown."""
+        if not self.decode or self.longest <= self.seconds:
+            return 0.0
+        header_worker = _Worker(False, self.seconds, self.probe)
+        try:
+            return header_worker.ask(path)[0].seconds or 0.0
+        finally:
+            header_worker.stop()
+
+    def stop(self) -> None:
+        """Kill the process."""
+        with _LOCK:
+            self.process.kill()
+            self.process.join()
+        self.pipe.close()
+
+
+def probe_each(
+    paths: Iterable[str],
+    num_workers: int,
+    decode: bool,
+    seconds: float,
+    probe: ProbeFunction = probe_file,
+    longest: float = _MAX_TIMEOUT_SECONDS,
+) -> Iterator[tuple[str, Probe]]:
+    """Probe files in parallel and yield ``(path, probe)`` in completion order.
+
+    Args:
+        paths: Video files or frame directories.
+        num_workers: Number of worker processes.
+        decode: Decode all frames instead of only the first.
+        seconds: Timeout per file, extended to ten times the video's duration if that is longer. On timeout the worker
+            is replaced and the file is retried once.
+        probe: Probing function. Must be picklable.
+        longest: Upper bound on the extended timeout, in seconds.
+    """
+    num_workers = max(1, num_workers)
+    idle: SimpleQueue[_Worker | None] = SimpleQueue()
+    for _ in range(num_workers):
+        idle.put(None)
+
+    def probe_once(path: str) -> Probe:
+        worker = idle.get() or _Worker(decode, seconds, probe, longest)
+        result, reusable = worker.ask(path)
+        if not reusable:
+            worker.stop()
+        idle.put(worker if reusable else None)
+        return result
+
+    def probe_one(path: str) -> tuple[str, Probe]:
+        result = probe_once(path)
+        if result.problem.startswith(TIMED_OUT):
+            # The file server may have stalled rather than the decoder. The retry reports any read error.
+            with suppress(OSError):
+                read_through(Path(path))
+            result = probe_once(path)
+        return path, result
+
+    try:
+        with ThreadPool(num_workers) as threads:
+            yield from threads.imap_unordered(probe_one, paths)
+    finally:
+        while not idle.empty():
+            worker = idle.get()
+            if worker is not None:
+                worker.stop()
+
+
+def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
+    """Run a Python script in a fresh interpreter with a timeout of ``seconds``.
+
+    Unlike :mod:`multiprocessing`, this does not re-import the caller's main module.
+
+    Raises:
+        subprocess.TimeoutExpired: If the script times out.
+    """
+    python_path = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE.parent), *python_path])}
+    command = [sys.executable, "-c", script, *arguments]
+    return subprocess.run(command, capture_output=True, timeout=seconds, env=environment, check=False)
+
+
+def _crashed(status: int) -> Probe:
+    """Return the probe for a worker that died. It is marked transient because the cause may be the OOM killer."""
+    if status == -signal.SIGALRM:
+        # The worker's own alarm, which also fires if all processes were suspended for an hour.
+        return Probe(problem=f"{TIMED_OUT}: no answer within an hour", passing=True)
+    cause = f"signal {-status}" if status < 0 else f"exit status {status}"
+    return Probe(problem=f"undecodable: the decoder crashed ({cause})", passing=True)
+
+
+def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
+    """Limit the address space of this process and disable core dumps."""
+    # An existing hard limit (ulimit -v, a cluster scheduler) cannot be raised.
+    hard = resource.getrlimit(resource.RLIMIT_AS)[1]
+    soft = memory_bytes if hard == resource.RLIM_INFINITY else min(memory_bytes, hard)
+    resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
+
+def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
+    """Run ``probe``, converting exceptions to failed probes."""
+    try:
+        return probe(Path(path), decode)
+    except FileNotFoundError:
+        return Probe(problem="missing: it vanished while it was probed", passing=True)
+    except OSError as error:
+        return Probe(problem=unreadable(error), passing=True)
+    except (MemoryError, ValueError, ArithmeticError) as error:
+        # Omit the message: libavformat includes the path, which differs between machines.
+        return Probe(problem=f"undecodable: {type(error).__name__}", passing=isinstance(error, MemoryError))
+
+
+def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:
+    """Run the worker loop: receive paths and send probes until the pipe closes."""
+    limit_resources()
+    # The alarm kills this worker if a decoder hangs after the parent has died.
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    while True:
+        try:
+            path = pipe.recv()
+        except EOFError:
+            return
+        signal.alarm(math.ceil(max(seconds, _MAX_TIMEOUT_SECONDS)) + 5)
+        result = guarded_probe(probe, path, decode)
+        signal.alarm(0)
+        pipe.send(result)

@@ -1,0 +1,74 @@
+"""The list of a shard: the accepted videos that it holds, as the manifest writes it and the frames stage reads it."""
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.sealing import CHECKSUM, read_sealed_json, sealed
+from pipeline_lib.artifacts.tables import read_table
+
+
+def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
+    """Digest of everything in a shard's list that decides its frames.
+
+    A video enters by the digest of its bytes and not by its path, so that moved files keep their frames. A manifest
+    without probing has no digests; there the path is used.
+    """
+    return digest(
+        [
+            [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
+            + ([video["stream"]] if "stream" in video else [])
+            + [{name: video[name]} for name in ("fps", "images_per_second", "late") if name in video]
+            for video in videos
+        ]
+    )
+
+
+def eval_only(videos: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Sorted ids of the videos of a shard's list that are on no training list."""
+    return sorted(video["id"] for video in videos if video.get("eval_only"))
+
+
+def manifest_digests(folder: Path) -> dict[str, str]:
+    """Digest the parts of a manifest that jobs depend on: the videos of each shard, and those of each subset."""
+    summary = read_summary(folder / SUMMARY)
+    digests = {}
+    for path in (folder / SHARD_LISTS).glob("*.json"):
+        videos = read_shard_list(path)
+        digests[f"videos of {path.stem}"] = videos_digest(videos)
+        digests[f"training videos of {path.stem}"] = digest([videos_digest(videos), eval_only(videos)])
+    for column, subsets in summary.subsets.items():
+        table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
+        rows = list(zip(table["id"], table["labels"], table["status"], table[column], strict=True))
+        for subset in subsets:
+            # Boxes lie in tables of their own, which only the digest of the whole manifest covers.
+            content = summary.digest if summary.keyframes else [row for row in rows if row[-1] == subset]
+            digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest([summary.classes, content])
+    return digests
+
+
+def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapping[str, Any]]) -> None:
+    """Write a shard list, one video per line."""
+    lines = ",\n".join(json.dumps(video, sort_keys=True, ensure_ascii=False) for video in videos)
+    about = {"dataset": dataset, "shard": shard, "content": videos_digest(videos)}
+    seal = sealed(about | {"videos": list(videos)})[CHECKSUM]
+    head = json.dumps(about | {CHECKSUM: seal}, ensure_ascii=False)
+    text = f'{head[:-1]}, "videos": [\n{lines}\n]}}\n'
+    write_bytes(path, text.encode())
+
+
+def read_shard_list(path: Path) -> list[dict[str, Any]]:
+    """The videos of ``shards/{shard}.json``.
+
+    Raises:
+        UserError: the file is missing.
+        CorruptFileError: it is not as it was written.
+    """
+    content = read_sealed_json(path, "`manifest build` makes it")
+    videos: list[dict[str, Any]] = content["videos"]
+    return videos

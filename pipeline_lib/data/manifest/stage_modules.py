@@ -1,0 +1,14 @@
+"""Which modules build a manifest: those of other formats are not among them."""
+
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.formats import FORMATS
+
+# Only names: the fingerprint of a manifest covers the importer that it uses.
+SHAPES_NO_ARTIFACT = True
+
+
+def manifest_modules(dataset: DatasetConfig) -> list[str]:
+    """The stage, and the importer of the dataset's format; a part of another dataset needs none."""
+    if dataset.subset_of is not None:
+        return ["pipeline_lib.data.manifest.subsets"]
+    return ["pipeline_lib.data.manifest.build", FORMATS[dataset.format].module]

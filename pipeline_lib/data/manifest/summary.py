@@ -1,0 +1,80 @@
+"""Text report of a manifest: how many videos are usable and why the others are not."""
+
+from pathlib import Path
+
+import pyarrow.compute as pc
+
+from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.data.manifest.class_checks import one_sided_lines
+from pipeline_lib.data.manifest.counts import leakage_warnings, reason_code, skipped_lines
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.text import text_table
+
+
+def _one_line(text: str) -> str:
+    r"""Escape line breaks and control characters, e.g. as ``\n`` or ``\x1b``."""
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
+    """Format a manifest's counts by subset and status, its warnings and its rejection reasons as text.
+
+    Args:
+        folder: ``manifests/{dataset}``, or the manifest.parquet in it.
+        reason: If given, list all videos with this rejection reason instead.
+        limit: Number of examples per reason.
+
+    Raises:
+        UserError: If there is no manifest, or no video has the given reason.
+    """
+    folder = folder.parent if folder.name == MANIFEST else folder
+    if not (folder / SUMMARY).is_file():
+        nested = sorted(
+            str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}")
+        )
+        if nested:
+            raise UserError(f"{folder} is no manifest's folder, but there are manifests below it: {', '.join(nested)}.")
+    summary = read_summary(folder / SUMMARY)
+    table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
+    unusable = table.filter(pc.not_equal(table["reason"], "")).to_pylist()
+    if reason is not None:
+        matching = [row for row in unusable if reason_code(row["reason"]) == reason]
+        if not matching:
+            known = ", ".join(sorted(summary.reasons)) or "none"
+            raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
+        return "\n".join("\t".join(map(_one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
+    lines = [
+        f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes",
+        f"digest {summary.digest}",
+        "",
+    ]
+    statuses = ["accepted", "rejected", "missing"]
+    rows = []
+    for split, subsets in summary.subsets.items():
+        for subset, counts in subsets.items():
+            rows.append([f"{split} {subset}", *(str(counts[status]) for status in statuses)])
+    lines.append(text_table(["list", *statuses], rows))
+    if summary.keyframes:
+        breakdown = ", ".join(
+            f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count
+        )
+        lines += ["", f"keyframes: {breakdown}; {summary.num_boxes} boxes"]
+    warnings = [
+        *one_sided_lines(summary.one_sided_classes, 10),
+        *leakage_warnings(summary.leaking_groups, 10),
+        *skipped_lines(summary.skipped_files),
+    ]
+    if warnings:
+        lines += ["", *map(_one_line, warnings)]
+    if unusable:
+        reasons = [[code, str(count)] for code, count in summary.reasons.items()]
+        lines += ["", text_table(["reason", "videos"], reasons), ""]
+        num_examples: dict[str, int] = {}
+        for row in unusable:
+            code = reason_code(row["reason"])
+            num_examples[code] = num_examples.get(code, 0) + 1
+            if num_examples[code] <= limit:
+                lines.append(_one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
+    return "\n".join(lines)

@@ -1,0 +1,232 @@
+"""Synthetic videos whose classes differ only in motion, with ground-truth optical flow.
+
+Each video shows one or more bright, saturated objects on a dark textured background, with varying lighting and slight
+camera shake. All appearance factors (texture, color, shape, size, position, lighting, resolution) are sampled
+independently of the class. See ``motion_classes`` for why the pose does not leak the class either.
+"""
+
+from dataclasses import dataclass
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+
+from pipeline_lib.config.data import Generated
+from pipeline_lib.data.synthetic.motion_classes import CLASSES, SPEEDS, pose
+from pipeline_lib.data.synthetic.objects import MovingObject, centers, layer, sample_objects, sample_sprite
+from pipeline_lib.data.synthetic.textures import PATTERNS, Floats, colorize, pattern
+
+SUBSETS = ("train", "validation")
+FRAME_RATES = (12, 15, 24, 25, 30)
+ASPECTS = (1.0, 1.125, 1.25)
+"""Ratios of long side to short side."""
+ENLARGEMENTS = (1.0, 1.25, 1.5)
+"""Multipliers for the configured short side."""
+ROTATED_FRACTION = 0.1
+"""Fraction of videos stored rotated by 90°, with rotation metadata."""
+MULTI_OBJECT_SCALE = 0.6
+"""Object scale in multi-object scenes, relative to single-object scenes."""
+ABSENT_FRACTION = 0.25
+"""Fraction of multi-object videos whose objects are present for only two thirds of the frames."""
+_MARGIN = 8
+"""Background margin in pixels on each side, revealed by camera shake."""
+_SHAKE = 0.12
+"""Standard deviation of the per-frame camera shake, in pixels at a short side of 64."""
+
+
+@dataclass(frozen=True)
+class Scene:
+    """All parameters needed to render a video and its flow."""
+
+    objects: tuple[MovingObject, ...]
+    """Objects in back-to-front order."""
+    present: npt.NDArray[np.bool_]
+    """(T,) whether the objects are present in each frame."""
+    height: int
+    width: int
+    fps: int
+    rotated: bool
+    background: Floats
+    """(H + 2·margin, W + 2·margin, 3) RGB in [0, 1]."""
+    camera: npt.NDArray[np.float64]
+    """(T, 2) camera offset as (x, y), in pixels."""
+    light: Floats
+    """(H, W) spatial brightness multiplier."""
+    gain: npt.NDArray[np.float64]
+    """(T,) per-frame brightness multiplier."""
+
+    @property
+    def num_frames(self) -> int:
+        """The number of frames T."""
+        return len(self.gain)
+
+    @property
+    def label(self) -> str:
+        """The first object's class, which is the video label in single-object scenes."""
+        return self.objects[0].labels[0]
+
+
+def _even(value: float) -> int:
+    """Round to the nearest even integer, as H.264 with 4:2:0 chroma requires."""
+    return 2 * round(value / 2)
+
+
+def label_index(generated: Generated, index: int) -> int:
+    """Return a video's label. Labels are assigned round-robin to keep each subset balanced."""
+    return index % len(CLASSES[generated.family])
+
+
+def sample_scene(generated: Generated, subset: str, index: int) -> Scene:
+    """Sample the scene of one video, deterministically from the dataset seed, subset and index.
+
+    Raises:
+        ValueError: If ``subset`` is not ``train`` or ``validation``.
+    """
+    classes = CLASSES[generated.family]
+    generator = np.random.default_rng(
+        [generated.seed, list(CLASSES).index(generated.family), SUBSETS.index(subset), index, 20]
+    )
+    label = label_index(generated, index)
+    short = _even(generated.short_side * ENLARGEMENTS[generator.integers(len(ENLARGEMENTS))])
+    long = _even(short * ASPECTS[generator.integers(len(ASPECTS))])
+    height, width = (short, long) if generator.integers(2) else (long, short)
+    fps = FRAME_RATES[generator.integers(len(FRAME_RATES))]
+    rotated = bool(generator.random() < ROTATED_FRACTION)
+
+    patterns = PATTERNS[generated.family]
+    hue, saturation = generator.random(), generator.uniform(0.2, 0.4)
+    has_spurious_cue = generator.random() < generated.misleading_fraction and subset == "train"
+    cue = (label + 0.15 * generator.standard_normal()) / len(classes)
+    values = (generator.uniform(0.04, 0.1), generator.uniform(0.16, 0.26))
+    kind = patterns[generator.integers(len(patterns))]
+    gray = pattern(kind, height + 2 * _MARGIN, width + 2 * _MARGIN, short * generator.uniform(0.12, 0.25), generator)
+    background = colorize(gray, cue if has_spurious_cue else hue, saturation, values)
+
+    single_object = generated.num_objects == 1
+    size = float(short) if single_object else MULTI_OBJECT_SCALE * short
+    sprite, sprite_radius = sample_sprite(generated.family, size, generator)
+
+    unit = short / 64
+    # Camera shake is a stationary AR(1) process, so it reverts to the center and rarely reaches the margin.
+    steps = generator.standard_normal((generated.num_frames, 2))
+    camera = np.empty_like(steps)
+    camera[0] = steps[0] * _SHAKE / np.sqrt(1 - 0.8**2)
+    for frame in range(1, generated.num_frames):
+        camera[frame] = 0.8 * camera[frame - 1] + _SHAKE * steps[frame]
+    camera = np.clip(camera * unit, 1 - _MARGIN, _MARGIN - 1)
+    slope = generator.uniform(-0.15, 0.15, size=2)
+    light = 1 + slope[0] * np.linspace(-1, 1, height)[:, None] + slope[1] * np.linspace(-1, 1, width)
+    gain = generator.uniform(0.8, 1.05) * (1 + 0.01 * generator.standard_normal(generated.num_frames))
+    speed = SPEEDS[generated.family]
+    trajectory = pose(classes[label], generated.num_frames, height, width, speed, generator, size)
+    objects: tuple[MovingObject, ...] = (MovingObject((classes[label],), sprite, sprite_radius, trajectory),)
+    present = np.ones(generated.num_frames, np.bool_)
+    if not single_object:
+        objects = sample_objects(generated.family, objects[0], generated.num_objects, size, height, width, generator)
+        if generator.random() < ABSENT_FRACTION:
+            # The objects appear late or disappear early.
+            third = generated.num_frames // 3
+            present[slice(third) if generator.integers(2) else slice(-third, None)] = False
+    return Scene(
+        objects=objects,
+        present=present,
+        height=height,
+        width=width,
+        fps=fps,
+        rotated=rotated,
+        background=background,
+        camera=camera,
+        light=light.astype(np.float32),
+        gain=gain,
+    )
+
+
+def copies(scene: Scene, frame: int) -> list[list[tuple[float, float]]]:
+    """Return, for each object, the centers in pixels of its wrapped copies that overlap the frame."""
+    shift, present = scene.camera[frame], bool(scene.present[frame])
+    return [centers(obj, frame, shift, scene.height, scene.width) if present else [] for obj in scene.objects]
+
+
+def opacities(scene: Scene, frame: int) -> list[Floats]:
+    """Return each object's (H, W) alpha mask in a frame, ignoring occlusion."""
+    alphas = []
+    for obj, obj_centers in zip(scene.objects, copies(scene, frame), strict=True):
+        layers = [layer(obj, frame, center, scene.height, scene.width)[..., 3] for center in obj_centers]
+        alphas.append(np.max(layers, axis=0) if layers else np.zeros((scene.height, scene.width), np.float32))
+    return alphas
+
+
+def render_frame(scene: Scene, frame: int) -> npt.NDArray[np.uint8]:
+    """Render one frame as uint8 (H, W, 3) RGB in display orientation."""
+    dx, dy = scene.camera[frame] - _MARGIN
+    matrix = np.array([[1, 0, dx], [0, 1, dy]])
+    image = cv2.warpAffine(
+        scene.background, matrix, (scene.width, scene.height), flags=cv2.INTER_CUBIC, borderMode=cv2.BORDER_REFLECT
+    )
+    for obj, obj_centers in zip(scene.objects, copies(scene, frame), strict=True):
+        for center in obj_centers:
+            rgba = layer(obj, frame, center, scene.height, scene.width)
+            image = image * (1 - rgba[..., 3:]) + rgba[..., :3]
+    image = image * (scene.light * np.float32(255 * scene.gain[frame]))[..., None]
+    rounded: npt.NDArray[np.uint8] = np.clip(np.rint(image), 0, 255).astype(np.uint8)
+    return rounded
+
+
+def render(scene: Scene) -> npt.NDArray[np.uint8]:
+    """Render all frames as uint8 (T, H, W, 3) RGB in display orientation."""
+    return np.stack([render_frame(scene, frame) for frame in range(scene.num_frames)])
+
+
+def displacement(scene: Scene, frame: int) -> tuple[npt.NDArray[np.float64], npt.NDArray[np.int64]]:
+    """Compute the flow from one frame to the next, including pixels that become occluded.
+
+    Returns:
+        The (H, W, 2) flow as u (right) and v (down) in pixels, in display orientation, and an (H, W) instance map with
+        1-based object IDs and 0 for the background.
+    """
+    flow = np.empty((scene.height, scene.width, 2))
+    flow[:] = scene.camera[frame + 1] - scene.camera[frame]
+    instance_ids = np.zeros(flow.shape[:2], np.int64)
+    for object_id, (obj, obj_centers) in enumerate(zip(scene.objects, copies(scene, frame), strict=True), 1):
+        trajectory = obj.pose
+        growth = trajectory.radius[frame + 1] / trajectory.radius[frame]
+        turn = trajectory.angle[frame + 1] - trajectory.angle[frame]
+        cos, sin = growth * np.cos(turn), growth * np.sin(turn)
+        track = np.stack([trajectory.x, trajectory.y], axis=1)[frame : frame + 2] + scene.camera[frame : frame + 2]
+        step = track[1] - track[0]
+        for center in obj_centers:
+            rows, columns = np.nonzero(layer(obj, frame, center, scene.height, scene.width)[..., 3] >= 0.5)
+            x, y = columns - center[0], rows - center[1]
+            flow[rows, columns, 0] = step[0] + cos * x - sin * y - x
+            flow[rows, columns, 1] = step[1] + sin * x + cos * y - y
+            instance_ids[rows, columns] = object_id
+    return flow, instance_ids
+
+
+def true_flow(scene: Scene) -> tuple[Floats, npt.NDArray[np.bool_]]:
+    """Compute the ground-truth forward flow of a video.
+
+    Returns:
+        float32 (T − 1, H, W, 2) flow as u (right) and v (down) in pixels, in display orientation, and a bool (T − 1, H,
+        W) mask of the points that are visible in both frames.
+    """
+    rows, columns = np.mgrid[0 : scene.height, 0 : scene.width].astype(np.float64)
+    flow = np.empty((scene.num_frames - 1, scene.height, scene.width, 2), dtype=np.float32)
+    valid = np.empty(flow.shape[:3], dtype=np.bool_)
+    alphas = [opacities(scene, frame) for frame in range(scene.num_frames)]
+    zeros = np.zeros((scene.height, scene.width), np.float32)
+    for frame in range(scene.num_frames - 1):
+        frame_flow, instance_ids = displacement(scene, frame)
+        target_x, target_y = columns + frame_flow[..., 0], rows + frame_flow[..., 1]
+        valid[frame] = (
+            (target_x >= 0) & (target_x <= scene.width - 1) & (target_y >= 0) & (target_y <= scene.height - 1)
+        )
+        if scene.present[frame] != scene.present[frame + 1]:
+            valid[frame] &= instance_ids == 0
+        target_xy = target_x.astype(np.float32), target_y.astype(np.float32)
+        for object_id in range(len(scene.objects) + 1):
+            occluder_alpha = np.max([zeros, *alphas[frame + 1][object_id:]], axis=0)
+            occluded = cv2.remap(occluder_alpha, *target_xy, cv2.INTER_LINEAR) >= 0.5
+            valid[frame] &= (instance_ids != object_id) | ~occluded
+        flow[frame] = frame_flow
+    return flow, valid

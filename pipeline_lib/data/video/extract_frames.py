@@ -1,0 +1,345 @@
+"""The frames stage: decodes the videos of a shard once and stores their frames as JPEGs in a packed shard."""
+
+import itertools
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import simplejpeg
+
+from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.config.job_specs import FramesSpec
+from pipeline_lib.data.manifest.content import JPEG_START, digest_as, not_regular, read_through
+from pipeline_lib.data.manifest.frame_folders import FrameFolder, read_frame_folder
+from pipeline_lib.data.manifest.shard_lists import read_shard_list, videos_digest
+from pipeline_lib.data.video.decode import (
+    DecodingError,
+    DecodingOptions,
+    FFmpegFailedError,
+    RawFrames,
+    check_timestamps,
+    decode_video,
+)
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.utils.errors import UserError
+
+MODULES = ("pipeline_lib.data.video.extract_frames",)
+
+# The bounds of one video: nine hours at 30 frames a second, 4 GiB of JPEGs in memory, JPEG's largest side.
+_MAX_FRAMES = 1_000_000
+_MAX_BYTES = 4 << 30
+_MAX_SIDE = 65_500
+# 25,000 frames with a short side of 256 pixels.
+_WAITING_BYTES = 1 << 29
+# Readers decode any of these to RGB.
+_STORED_COLORS = frozenset({"YCbCr", "Gray"})
+
+
+@dataclass(frozen=True)
+class EncodedVideo:
+    """One video's frames as JPEGs; ``height`` and ``width`` are theirs, pixels."""
+
+    frames: list[bytes]
+    height: int
+    width: int
+    fps: float
+
+
+def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threads: int = 1) -> EncodedVideo:
+    """Decode one video and encode its frames.
+
+    Args:
+        video: an entry of a shard list: ``path``, optionally ``digest``, ``start`` and ``end`` (seconds), ``stream``
+            and ``fps``; of a folder of images ``images_per_second``; of a part of a file
+            ``sampled_digest``, which is compared in place of ``digest``; of a film whose picture begins late ``late``.
+        specification: size, rate and quality.
+        num_threads: of ffmpeg's decoder; the frames do not depend on it.
+
+    Raises:
+        DecodingError: the video cannot be used, or is no longer the one of the digest; the message is the reason.
+        UserError: the machine does not let it be read, which says nothing about the video.
+        FileNotFoundError: something else than the video is gone.
+    """
+    options = DecodingOptions(
+        specification.frames.short_side,
+        specification.frames.fps,
+        specification.on_decode_error == "keep",
+        video.get("start"),
+        video.get("end"),
+        num_threads,
+        stream=video.get("stream", 0),
+        images_per_second=video.get("images_per_second"),
+        late=video.get("late", 0.0),
+    )
+    path = Path(video["path"])
+    try:
+        found = _identity(path)
+        unusual = not_regular(path)
+        if unusual:
+            raise DecodingError(unusual)
+        recorded = video.get("sampled_digest") or video.get("digest")
+        if recorded and digest_as(recorded, path) != recorded:
+            raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
+        if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
+            # The manifest has counted no frames, so it has not seen the video's clock.
+            check_timestamps(path, options)
+        encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
+        if encoded is None:
+            try:
+                encoded = _decoded(video, options, specification)
+            except FFmpegFailedError:
+                # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
+                read_through(path)
+                encoded = _decoded(video, options, specification)
+        if _identity(path) != found:
+            raise DecodingError("changed: the file was written while it was decoded; build the manifest again")
+    except FileNotFoundError as error:
+        if not Path(os.fsdecode(error.filename or "")).is_relative_to(path):
+            # ffmpeg's program is gone, or the folder that this process works in.
+            raise
+        if _is_away(path.parent):
+            raise UserError(
+                f"{path} cannot be read: its folder is gone or empty. Run the same command again when its disk is "
+                "mounted, or build the manifest again, which leaves the video out."
+            ) from None
+        raise DecodingError("missing: the file is gone since the manifest was made") from None
+    except OSError as error:
+        # Not a verdict on the video, so it must not become a row of the shard.
+        raise UserError(
+            f"{path} cannot be read: {error.strerror}. Run the same command again when the file system answers, or "
+            "build the manifest again, which rejects the video."
+        ) from error
+    if not encoded.frames:
+        if video.get("start") is None:
+            raise DecodingError("undecodable: ffmpeg gives no frame")
+        # A manifest that was made without decoding does not know where the file ends.
+        part = f"{video['start']:g} to {video['end']:g} s"
+        raise DecodingError(f"too short: no frame of the file lies in the part from {part}")
+    return encoded
+
+
+def _decoded(video: Mapping[str, Any], options: DecodingOptions, specification: FramesSpec) -> EncodedVideo:
+    with decode_video(Path(video["path"]), options) as raw:
+        frames = _encode(raw, specification)
+    return EncodedVideo(frames, raw.height, raw.width, _rate(raw, video, options))
+
+
+def _is_away(folder: Path) -> bool:
+    """Whether a folder is gone or empty, as that of a disk that is not mounted: no verdict on the videos in it."""
+    try:
+        with os.scandir(folder) as entries:
+            return next(entries, None) is None
+    except OSError:
+        return True
+
+
+def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) -> float:
+    """Frames a second of a decoded video; 0 if nobody knows it."""
+    if Path(video["path"]).is_dir() and options.fps is None:
+        return options.images_per_second or 0.0
+    known = float(video.get("fps") or 0.0)
+    # At the native rate the manifest's: it places annotations that count frames by it, and it has measured the rate of
+    # films that name none, of which ffmpeg gives the ticks of their clock.
+    return known if known and options.fps is None else raw.fps or known
+
+
+def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
+    """The bytes of a folder's images where they are what the stage would store: JPEGs, small enough, at the rate.
+
+    Another compression would only lose. Otherwise None: ffmpeg decodes, scales and encodes them.
+
+    Raises:
+        DecodingError: the folder cannot be used, a JPEG is damaged, or sizes differ.
+    """
+    if folder.problem:
+        raise DecodingError(folder.problem)
+    if options.fps is not None and options.images_per_second is None:
+        raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
+    if options.fps not in (None, options.images_per_second):
+        return None
+    if len(folder.frames) > _MAX_FRAMES:
+        raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
+    if sum(image.stat().st_size for image in folder.frames) > _MAX_BYTES:
+        raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
+    frames: list[bytes] = []
+    first: tuple[int, int] | None = None
+    for image in folder.frames:
+        data = image.read_bytes()
+        if not data.startswith(JPEG_START):
+            return None
+        try:
+            height, width, colors, _ = simplejpeg.decode_jpeg_header(data)
+            if min(height, width) > options.short_side or colors not in _STORED_COLORS:
+                return None
+            # Luma alone takes half the time of colors, and all of a JPEG has to be there for it.
+            simplejpeg.decode_jpeg(data, colorspace="GRAY")
+        except ValueError as error:
+            if options.keep_corrupt:
+                return None
+            raise DecodingError(f"damaged packet: {image.name}: {error}") from None
+        first = first or (height, width)
+        if (height, width) != first:
+            raise DecodingError(f"unequal sizes: {image.name} is {width}×{height}, the first is {first[1]}×{first[0]}")
+        frames.append(data)
+    assert first is not None
+    return EncodedVideo(frames, *first, options.images_per_second or 0.0)
+
+
+def _identity(path: Path) -> tuple[int, int, int]:
+    """Inode, size and time of the last change: another file, or other bytes, have others."""
+    status = path.stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
+    """The frames as JPEGs; a frame that is equal to the one before takes no memory of its own.
+
+    Raises:
+        DecodingError: the video is larger or longer than any real one.
+    """
+    if max(raw.height, raw.width) > _MAX_SIDE:
+        raise DecodingError(f"too large: {raw.width}×{raw.height}, a JPEG holds at most {_MAX_SIDE} pixels a side")
+    frames: list[bytes] = []
+    num_bytes = 0
+    for planes in raw:
+        jpeg = simplejpeg.encode_jpeg_yuv_planes(*planes, specification.frames.jpeg_quality)
+        if frames and jpeg == frames[-1]:
+            jpeg = frames[-1]
+        else:
+            num_bytes += len(jpeg)
+        frames.append(jpeg)
+        if len(frames) > _MAX_FRAMES:
+            raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
+        if num_bytes > _MAX_BYTES:
+            raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
+    return frames
+
+
+def _results(
+    videos: Sequence[Mapping[str, Any]], specification: FramesSpec, num_workers: int
+) -> Iterator[tuple[str, EncodedVideo | DecodingError]]:
+    """Extract videos in parallel; yields them in their order, so that the shard needs no copy to have it.
+
+    A video that takes much longer than the others does not keep the workers idle: once half a gigabyte waits behind it,
+    that is yielded before it.
+    """
+    # If there are fewer videos than threads, the decoders share the threads.
+    num_threads = max(1, num_workers // max(1, len(videos)))
+    left = iter(videos)
+    with ThreadPoolExecutor(num_workers) as executor:
+        extracted: dict[str, Future[EncodedVideo]] = {}
+        try:
+            while True:
+                running = [future for future in extracted.values() if not future.done()]
+                for video in itertools.islice(left, num_workers + 1 - len(running)):
+                    future = executor.submit(extract_video, video, specification, num_threads)
+                    extracted[video["id"]] = future
+                    running.append(future)
+                if not extracted:
+                    return
+                finished = [id for id, future in extracted.items() if future.done()]
+                encoded = [extracted[id].result() for id in finished if not extracted[id].exception()]
+                waiting = sum(len(frame) for video in encoded for frame in video.frames)
+                if not finished or (finished[0] != next(iter(extracted)) and waiting < _WAITING_BYTES):
+                    wait(running, return_when=FIRST_COMPLETED)
+                    continue
+                future = extracted.pop(finished[0])
+                try:
+                    yield finished[0], future.result()
+                except DecodingError as error:
+                    yield finished[0], error
+        finally:
+            executor.shutdown(cancel_futures=True)
+
+
+def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | None) -> str:
+    """What is wrong with the number of frames of a video whose length the list gives; empty if nothing is.
+
+    AVA's films have 27,030 frames at 30 a second. With fewer, their keyframes would lie elsewhere: a film was converted
+    at another rate, or ends before its time.
+
+    Args:
+        video: an entry of a shard list, perhaps with ``seconds``.
+        encoded: its frames.
+        fps: of the frame format; with None the frames are those of the file.
+    """
+    if fps is None or "seconds" not in video:
+        return ""
+    expected = round(video["seconds"] * fps)
+    return "" if abs(len(encoded.frames) - expected) <= 1 else f"{len(encoded.frames)} frames, {expected} are expected"
+
+
+def extract_frames(
+    specification: FramesSpec,
+    shard_list: Path,
+    output: Path,
+    num_workers: int,
+    max_failed_fraction: float = 1.0,
+) -> None:
+    """Make a frames shard; continues after the videos that an interrupted run had finished.
+
+    The record names a video by the digest of its bytes and not by its path, so that moved files keep their frames. A
+    manifest without probing has no digests; there the path is used.
+
+    Args:
+        specification: the frame format and what becomes of damaged videos.
+        shard_list: ``shards/{shard}.json`` of the manifest.
+        output: the ``.h5`` file.
+        num_workers: videos decoded at a time.
+        max_failed_fraction: share of the shard's videos that may be unusable, in [0, 1]. It is not part of the
+            specification, because it changes no frame.
+
+    Raises:
+        UserError: too many videos are unusable, the shard list or a video cannot be read, another process is making
+            the shard, or the disk is full.
+    """
+    videos = read_shard_list(shard_list)
+    with Stage("extract_frames", MODULES, output) as stage:
+        if stage.reuse(
+            specification.model_dump(mode="json"),
+            {shard_list: videos_digest(videos)},
+            {"ffmpeg": ffmpeg_version()}
+            | distribution_versions(["opencv-contrib-python-headless", "simplejpeg", "h5py"]),
+        ):
+            return
+        num_frames = num_odd = 0
+        by_id = {video["id"]: video for video in videos}
+        tell(f"frames {output.stem}: decoded by ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
+        with ShardPart(output, stage.record["digest"]) as part:
+            done, resumed = part.done, part.resumed
+            left = [video for video in videos if video["id"] not in done]
+            with Progress(f"frames {output.stem}", len(videos), "videos", initial=resumed) as progress:
+                for id, result in _results(left, specification, max(1, num_workers)):
+                    if isinstance(result, EncodedVideo):
+                        num_frames += len(result.frames)
+                        odd = odd_length(by_id[id], result, specification.frames.fps)
+                        num_odd += bool(odd)
+                        if odd:
+                            tell(f"{id}: {odd}; keyframes behind the end are left out")
+                        part.append(id, result.frames, result.height, result.width, result.fps)
+                    else:
+                        part.reject(id, str(result))
+                        tell(f"{id}: {result}")
+                    progress.advance()
+            part.check_rejects(
+                len(videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
+            )
+            num_rejected = len(part.rejected)
+            part.finish(stage.record, [video["id"] for video in videos])
+        stage.finish(
+            {
+                "videos": len(videos),
+                "videos_resumed": resumed,
+                "videos_rejected": num_rejected,
+                "videos_of_odd_length": num_odd,
+                "frames": num_frames,
+                "bytes": output.stat().st_size,
+                "workers": num_workers,
+            }
+        )

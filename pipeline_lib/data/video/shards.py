@@ -1,0 +1,409 @@
+"""HDF5 shards that pack the JPEG frames of many videos, so that a clip is one contiguous read.
+
+Layout of ``{shard}.h5``:
+
+- ``blob``: uint8, all encoded frames concatenated video by video.
+- ``offsets``: int64 (num_frames + 1,) offsets into ``blob``.
+- ``checksums``: uint32 (num_frames,) CRC-32 of each frame.
+- ``videos``: table of id, first_frame, num_frames, height, width, fps and the sha256 of the frames.
+- ``rejected``: table of id and reason.
+- ``provenance``: JSON attribute.
+
+Shards use no HDF5 compression and contain no timestamps, so they are byte-for-byte reproducible. All reads are
+verified. Frames have individual checksums because training reads only a few per video, and the tables are checked
+against the content digest in the provenance.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import h5py
+import numpy as np
+
+from pipeline_lib.artifacts.atomic import named_faults, publish
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.hdf5 import FIRST_BLOCK_BYTES, new_hdf5
+from pipeline_lib.artifacts.journal import Entry, Part
+from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
+from pipeline_lib.utils.errors import UserError
+
+_COPY_BYTES = 1 << 24
+_FRAMES_AT_A_TIME = 64
+_MAKER = "the rules extract_frames and extract_motion make it"
+# Columns of the video table other than ``id``, in ``ShardVideo`` field order.
+_COLUMNS = ("first_frame", "num_frames", "height", "width", "fps")
+
+
+@dataclass(frozen=True)
+class ShardVideo:
+    """A row of a shard's video table.
+
+    ``height``, ``width`` (pixels) and ``fps`` describe the stored frames. ``first_frame`` is relative to the shard.
+    """
+
+    id: str
+    first_frame: int
+    num_frames: int
+    height: int
+    width: int
+    fps: float
+
+
+def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
+    """Allocate the uninitialized ``blob`` dataset right after HDF5's first block. Must be created first."""
+    creation = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
+    creation.set_alloc_time(h5py.h5d.ALLOC_TIME_EARLY)
+    creation.set_fill_time(h5py.h5d.FILL_TIME_NEVER)
+    creation.set_obj_track_times(False)
+    space = h5py.h5s.create_simple((num_bytes,))
+    dataset = h5py.h5d.create(file.id, b"blob", h5py.h5t.STD_U8LE, space, creation)
+    if num_bytes and dataset.get_offset() != FIRST_BLOCK_BYTES:
+        raise RuntimeError(f"HDF5 placed the frames at byte {dataset.get_offset()}, not at {FIRST_BLOCK_BYTES}")
+
+
+def _copy(source: int, source_offset: int, target: int, target_offset: int, length: int) -> None:
+    """Copy a byte range between files, in the kernel if possible, since blobs are gigabytes in size."""
+    while length:
+        try:
+            count = os.copy_file_range(source, target, length, source_offset, target_offset)
+        except (AttributeError, OSError):
+            # conda-forge's Python lacks copy_file_range, and some file systems reject it (EXDEV, EINVAL, ENOSYS).
+            chunk = os.pread(source, min(length, _COPY_BYTES), source_offset)
+            count = os.pwrite(target, chunk, target_offset)
+        if count == 0:
+            raise OSError("the part ended before its journal says")
+        source_offset += count
+        target_offset += count
+        length -= count
+
+
+def _write_text(group: h5py.Group, name: str, values: Sequence[str]) -> None:
+    group.create_dataset(name, data=np.array(values, dtype=object), dtype=h5py.string_dtype())
+
+
+def _content(
+    ids: Sequence[str], digests: Sequence[str], columns: Sequence[list[Any]], rejected: Sequence[Any], record: Record
+) -> str:
+    """Hash a shard's tables, per-video digests and quantization parameters."""
+    quantization = record.get("parameters", {}).get("quantization")
+    return digest([ids, digests, columns, rejected, quantization])
+
+
+class ShardPart(Part):
+    """Resumable shard writer. See ``Part``.
+
+    The journal's blob becomes the shard: HDF5 metadata is written around the frames in place. The frames are copied
+    only if videos were appended out of order.
+    """
+
+    num_reserved = FIRST_BLOCK_BYTES
+
+    @property
+    def rejected(self) -> dict[str, str]:
+        """Rejection reasons by video ID."""
+        items = [entry.item for entry in self.journal.entries]
+        return {item["id"]: item["reason"] for item in items if "reason" in item}
+
+    def append(self, id: str, frames: Sequence[bytes], height: int, width: int, fps: float) -> None:
+        """Append a video's encoded frames. Once this returns, they survive the process being killed."""
+        if not frames:
+            raise ValueError(f"{id}: no frames; reject it instead")
+        item = {"id": id, "height": height, "width": width, "fps": fps}
+        item |= {"lengths": [len(frame) for frame in frames], "checksums": [checksum([frame]) for frame in frames]}
+        self.journal.append(item, frames)
+
+    def reject(self, id: str, reason: str) -> None:
+        """Mark a video as unusable."""
+        self.journal.append({"id": id, "reason": reason})
+
+    def check_rejects(self, num_listed: int, max_fraction: float, key: str) -> None:
+        """Raise if too many videos were rejected, keeping those already stored.
+
+        A single rejection never fails a shard. On failure the rejections are cleared so that the next run retries them,
+        since their disk may have been unavailable.
+
+        Args:
+            num_listed: Number of videos assigned to the shard.
+            max_fraction: Maximum fraction of rejected videos, in [0, 1].
+            key: Config key of ``max_fraction``, for the error message.
+
+        Raises:
+            UserError: If too many videos were rejected.
+        """
+        rejected = self.rejected
+        if len(rejected) <= 1 or len(rejected) <= max_fraction * num_listed:
+            return
+        examples = [f"  - {id}: {reason}" for id, reason in list(rejected.items())[:5]]
+        self.journal.forget(lambda entry: "reason" in entry.item)
+        raise UserError(
+            f"{self.final}: {len(rejected)} of {num_listed} videos cannot be used ({len(rejected) / num_listed:.0%}; "
+            f"{key} allows {max_fraction:.0%}), e.g.\n" + "\n".join(examples) + "\nNothing that was done is lost: "
+            "the same command tries those videos again. Raise the share if they are to be left out."
+        )
+
+    def finish(self, record: Record, order: Sequence[str]) -> None:
+        """Atomically write the final ``.h5`` file and remove the partial one.
+
+        Args:
+            record: Provenance, stored together with the content digest. The digest includes the quantization
+                parameters, which are needed to interpret the bytes.
+            order: All video IDs in output order, so that the file does not depend on interruptions or scheduling.
+        """
+        rank = {id: index for index, id in enumerate(order)}
+        entries = [entry for entry in self.journal.entries if "lengths" in entry.item]
+        entries.sort(key=lambda entry: rank[entry.item["id"]])
+        items = [entry.item for entry in entries]
+        counts = [len(item["lengths"]) for item in items]
+        first_frames = np.concatenate([[0], np.cumsum(counts, dtype=np.int64)]).astype(np.int64)
+        offsets = np.zeros(first_frames[-1] + 1, dtype=np.int64)
+        np.cumsum([length for item in items for length in item["lengths"]], dtype=np.int64, out=offsets[1:])
+        rejected = sorted(self.rejected.items(), key=lambda pair: rank[pair[0]])
+        table = {
+            "first_frame": first_frames[:-1],
+            "num_frames": np.array(counts, dtype="i8"),
+            "height": np.array([item["height"] for item in items], dtype="i4"),
+            "width": np.array([item["width"] for item in items], dtype="i4"),
+            "fps": np.array([item["fps"] for item in items], dtype="f8"),
+        }
+        ids, checksums = [item["id"] for item in items], [entry.sha256 for entry in entries]
+        summary = {
+            "content": _content(ids, checksums, [column.tolist() for column in table.values()], rejected, record),
+            "counts": {"videos": len(ids), "rejected": len(rejected)},
+        }
+        # Estimate the metadata size. A row has six numbers and two strings, each with an offset and a length.
+        text_bytes = sum(len(id) for id in ids) + 2 * sum(len(id) + len(reason) for id, reason in rejected)
+        num_bytes = offsets.nbytes + 200 * (len(ids) + len(rejected)) + 2 * text_bytes + 2 * len(json.dumps(record))
+        with named_faults(self.final):
+            tables = self.journal.folder / "tables"
+            with new_hdf5(tables, num_bytes, self.journal.num_bytes) as file:
+                _allocate_blob(file, self.journal.num_bytes)
+                file.create_dataset("offsets", data=offsets)
+                frame_checksums = [value for item in items for value in item["checksums"]]
+                file.create_dataset("checksums", data=np.array(frame_checksums, dtype="u4"))
+                group = file.create_group("videos")
+                _write_text(group, "id", ids)
+                for name, column in table.items():
+                    group.create_dataset(name, data=column)
+                _write_text(group, "sha256", checksums)
+                group = file.create_group("rejected")
+                _write_text(group, "id", [id for id, _ in rejected])
+                _write_text(group, "reason", [reason for _, reason in rejected])
+                file.attrs["provenance"] = json.dumps(sealed(record | summary), sort_keys=True)
+            # Windows shares do not allow renaming an open file.
+            self.journal.close()
+            publish(self._around(tables, self._ordered(entries)), self.final)
+        self.journal.remove()
+
+    def _ordered(self, entries: Sequence[Entry]) -> Path:
+        """Return a file with the frames in the given order: the blob itself, or a reordered copy."""
+        stored = [entry for entry in self.journal.entries if entry.num_bytes]
+        if stored == list(entries):
+            return self.journal.blob
+        extents, path = self.places(), self.journal.folder / "ordered"
+        with open(self.journal.blob, "rb") as blob, open(path, "wb") as file:
+            position = self.num_reserved
+            for entry in entries:
+                _copy(blob.fileno(), extents[entry.item["id"]][0], file.fileno(), position, entry.num_bytes)
+                position += entry.num_bytes
+        return path
+
+    def _around(self, tables: Path, frames: Path) -> Path:
+        """Write the HDF5 metadata before and after the frames. The journal stays intact if this is interrupted."""
+        end = self.num_reserved + self.journal.num_bytes
+        with open(tables, "rb") as source, open(frames, "r+b") as target:
+            os.ftruncate(target.fileno(), end)
+            trailer_bytes = os.fstat(source.fileno()).st_size - end
+            for start, length in ((0, self.num_reserved), (end, trailer_bytes)):
+                _copy(source.fileno(), start, target.fileno(), start, length)
+        return frames
+
+
+class _Extents(NamedTuple):
+    """Byte offsets and sizes of the frame datasets.
+
+    The datasets are contiguous, so frames are read without HDF5. An HDF5 handle costs 0.5 MB, which adds up over
+    thousands of shards in every worker.
+    """
+
+    offsets: int
+    checksums: int
+    blob: int
+    num_frames: int
+    num_bytes: int
+
+
+class _Tables(NamedTuple):
+    """A shard's metadata tables."""
+
+    videos: list[ShardVideo]
+    digests: list[str]
+    rejected: dict[str, str]
+
+
+class Shard:
+    """Reader for a finished ``.h5`` shard. Holds a single file descriptor, which is fork-safe.
+
+    All returned data is verified against its checksums.
+
+    Raises:
+        UserError: If the file is missing or an I/O error occurs.
+        CorruptFileError: If the file is not a shard or is corrupt. The message names the shard and video, and explains
+            how to rebuild it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = Path(path)
+        self._descriptor: int | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"path": self.path, "_descriptor": None}
+
+    @contextmanager
+    def _hdf5(self) -> Iterator[h5py.File]:
+        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+            yield file
+
+    @cached_property
+    def _places(self) -> _Extents:
+        with self._hdf5() as file:
+            if "checksums" not in file and "offsets" in file:
+                raise CorruptFileError(self.path, "its frames have no checksums; an earlier version made it")
+            offsets, checksums, blob = (file[name] for name in ("offsets", "checksums", "blob"))
+            # Empty datasets have no offset.
+            offsets_start, checksums_start, blob_start = (
+                int(data.id.get_offset() or 0) for data in (offsets, checksums, blob)
+            )
+            return _Extents(offsets_start, checksums_start, blob_start, len(checksums), len(blob))
+
+    @cached_property
+    def _tables(self) -> _Tables:
+        provenance = self.record
+        with self._hdf5() as file:
+            table, rejected = file["videos"], file["rejected"]
+            ids, digests = table["id"].asstr()[:].tolist(), table["sha256"].asstr()[:].tolist()
+            columns = [table[name][:].tolist() for name in _COLUMNS]
+            rejects = list(zip(rejected["id"].asstr()[:], rejected["reason"].asstr()[:], strict=True))
+            rows = [ShardVideo(*row) for row in zip(ids, *columns, strict=True)]
+        if _content(ids, digests, columns, rejects, provenance) != provenance.get("content"):
+            raise CorruptFileError(self.path, "its tables do not agree with the digest of its content")
+        return _Tables(rows, digests, dict(rejects))
+
+    @property
+    def videos(self) -> list[ShardVideo]:
+        """The video table, in storage order."""
+        return self._tables.videos
+
+    def video_digest(self, id: str) -> str:
+        """Return the SHA-256 of one video's frames."""
+        return self._tables.digests[self.index[id]]
+
+    @cached_property
+    def index(self) -> dict[str, int]:
+        """Mapping from video ID to index in ``videos``."""
+        return {video.id: position for position, video in enumerate(self.videos)}
+
+    @property
+    def rejected(self) -> dict[str, str]:
+        """Rejection reasons by video ID."""
+        return self._tables.rejected
+
+    @cached_property
+    def record(self) -> Record:
+        """The shard's provenance, including its content digest."""
+        with self._hdf5() as file:
+            stored = json.loads(file.attrs["provenance"])
+        return unsealed(stored, self.path, "its record")
+
+    def read(self, video: int, start: int, stop: int) -> list[memoryview]:
+        """Read the encoded frames [start, stop) of ``videos[video]`` in one contiguous read.
+
+        Raises:
+            IndexError: If the range is outside the video.
+            CorruptFileError: If a frame is corrupt.
+        """
+        entry = self.videos[video]
+        if not 0 <= start < stop <= entry.num_frames:
+            raise IndexError(f"frames {start}:{stop} of {entry.id}, which has {entry.num_frames}")
+        return self.read_frames(range(entry.first_frame + start, entry.first_frame + stop))
+
+    def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
+        """Read encoded frames by shard-level index in one contiguous read, verifying only the requested ones.
+
+        This loads neither the video table nor the full offset array (8 bytes per frame, 0.5 GB for Kinetics).
+
+        Args:
+            positions: Non-empty ascending frame indices, relative to the shard.
+
+        Raises:
+            CorruptFileError: If a frame is corrupt.
+        """
+        layout, first, count = self._places, positions[0], positions[-1] + 1 - positions[0]
+        if first < 0 or first + count > layout.num_frames:
+            raise self._damaged(first, f"the shard has {layout.num_frames} frames")
+        bounds = np.frombuffer(self._bytes(layout.offsets + 8 * first, 8 * (count + 1)), dtype="<i8")
+        # Validate first, since a corrupt offset could request the entire blob.
+        if bounds[0] < 0 or bounds[-1] > layout.num_bytes or np.any(np.diff(bounds) < 0):
+            raise self._damaged(first, "their offsets are not those that were written")
+        expected = np.frombuffer(self._bytes(layout.checksums + 4 * first, 4 * count), dtype="<u4").tolist()
+        buffer = memoryview(self._bytes(layout.blob + int(bounds[0]), int(bounds[-1] - bounds[0])))
+        offsets = (bounds - bounds[0]).tolist()
+        frames = []
+        for position in positions:
+            frame = buffer[offsets[position - first] : offsets[position - first + 1]]
+            if checksum([frame]) != expected[position - first]:
+                raise self._damaged(position, "its bytes do not agree with their checksum")
+            frames.append(frame)
+        return frames
+
+    def _bytes(self, place: int, length: int) -> bytes:
+        """Read ``length`` bytes at a file offset."""
+        with corruption_named(self.path, _MAKER):
+            if self._descriptor is None:
+                self._descriptor = os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+            data = os.pread(self._descriptor, length, place)
+        if len(data) != length:
+            raise CorruptFileError(self.path, "it ends before its frames do")
+        return data
+
+    def _damaged(self, position: int, what: str) -> CorruptFileError:
+        """Build the error for a corrupt frame, naming its video if the table is still readable."""
+        try:
+            matches = (video for video in self.videos if 0 <= position - video.first_frame < video.num_frames)
+            video = next(matches)
+            location = f"video {video.id}, frame {position - video.first_frame}"
+        except (UserError, StopIteration):
+            location = f"frame {position} of the shard"
+        return CorruptFileError(self.path, f"{location}: {what}")
+
+    def verify(self) -> None:
+        """Verify the whole shard, reading it in chunks.
+
+        Raises:
+            UserError: If the file is missing or an I/O error occurs.
+            CorruptFileError: If any data is corrupt.
+        """
+        for video, expected in zip(self.videos, self._tables.digests, strict=True):
+            hasher = hashlib.sha256()
+            for start in range(video.first_frame, video.first_frame + video.num_frames, _FRAMES_AT_A_TIME):
+                stop = min(start + _FRAMES_AT_A_TIME, video.first_frame + video.num_frames)
+                for frame in self.read_frames(range(start, stop)):
+                    hasher.update(frame)
+            if hasher.hexdigest() != expected:
+                raise CorruptFileError(self.path, f"video {video.id}: its bytes do not agree with their digest")
+
+    def close(self) -> None:
+        """Close the file. The next read reopens it."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+        self._descriptor = None
+
+    def __del__(self) -> None:
+        self.close()

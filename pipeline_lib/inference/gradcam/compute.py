@@ -1,0 +1,211 @@
+"""Grad-CAM for video classifiers.
+
+Selvaraju et al., "Grad-CAM: Visual Explanations from Deep Networks via Gradient-based Localization" (ICCV 2017),
+equations 1 and 2: the map is the ReLU of the sum of a layer's channels, each weighted by the mean gradient of the class
+logit. By default gradients are averaged over space only, giving each time step its own weights, as in MoDist (section
+4.6, Figure 3) and PySlowFast's ``slowfast/visualization/gradcam_utils.py``. ``over="space_time"`` also averages over
+time, as Captum and pytorch-grad-cam do. The two are equal if the layer is followed only by global average pooling and a
+linear classifier.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from pipeline_lib.config.errors import nearest
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
+from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.inference.gradcam.maps import GradCam, Over
+from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, VideoNetwork
+from pipeline_lib.models.two_stream import TwoStreams
+from pipeline_lib.tasks.classification.metrics import softmax
+from pipeline_lib.tasks.classification.task import TASK
+from pipeline_lib.tasks.outputs import video_outputs
+from pipeline_lib.utils.errors import UserError
+
+MIN_MAP_SIZE = 4
+"""Minimum feature map height and width of the default layer, if any layer is that large."""
+
+
+def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, label: int, over: Over) -> Tensor | None:
+    """Compute the Grad-CAM map of a class at the resolution of a layer.
+
+    Args:
+        network: Model in eval mode. Its weights may be frozen, and backpropagation stops at ``endpoint``.
+        clip_BCTHW: Float clips of shape (B, C, T, H, W).
+        endpoint: Name of a layer with a spatiotemporal output.
+        label: Class index.
+        over: Dimensions over which gradients are averaged.
+
+    Returns:
+        Non-negative float32 maps of shape (B, T', H', W'), or None if the logit does not depend on the layer.
+    """
+    leaves: list[Tensor] = []
+
+    def start_here(_module: nn.Module, _inputs: Any, output: Any) -> Any:
+        # MViT blocks return (tokens, grid shape).
+        value, *extras = output if isinstance(output, tuple) else (output,)
+        leaves.append(value.detach().requires_grad_())
+        # Pass on a clone, because a later layer may modify its input in place.
+        copied = leaves[-1].clone()
+        return (copied, *extras) if isinstance(output, tuple) else copied
+
+    handle = _module_of(network, endpoint).register_forward_hook(start_here)
+    try:
+        with torch.enable_grad():
+            features = network.forward_features(clip_BCTHW, [endpoint, LOGITS])
+            (leaf,), activation = leaves, features[endpoint]
+            # Clips in a batch are independent, so the gradient of the sum gives the per-clip gradients.
+            (gradient,) = torch.autograd.grad(
+                features[LOGITS][:, label].sum(), leaf, retain_graph=True, allow_unused=True
+            )
+            if gradient is None:
+                return None
+            # An endpoint may rearrange its module's output (tokens to a grid) and drop the class token. Apply the same
+            # linear map to the gradient, as a Jacobian-vector product computed by double backward.
+            direction = torch.zeros_like(activation, requires_grad=True)
+            (transposed,) = torch.autograd.grad(activation, leaf, direction, create_graph=True)
+            (gradient,) = torch.autograd.grad(transposed, direction, gradient)
+    finally:
+        handle.remove()
+    if not bool(gradient.any()):
+        return None
+    weights = gradient.float().mean((3, 4) if over == "space" else (2, 3, 4), keepdim=True)
+    return F.relu((weights * activation.detach().float()).sum(1))
+
+
+def _module_of(network: VideoNetwork, endpoint: str) -> nn.Module:
+    """Return the module that produces ``endpoint``."""
+    if isinstance(network, StagedNetwork):
+        return network.stages[endpoint]
+    assert isinstance(network, HookedNetwork)
+    return network.body.get_submodule(endpoint)
+
+
+def spatial_layers(network: VideoNetwork, num_frames: int, side: int) -> dict[str, tuple[int, int]]:
+    """Return the (height, width) of each layer whose feature map exceeds 1×1 for this clip size, shallowest first."""
+    shapes = network.endpoint_shapes(None, num_frames, side)
+    return {name: shape[2:] for name, shape in shapes.items() if len(shape) == 4 and max(shape[2:]) > 1}  # type: ignore[misc]
+
+
+def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side: int) -> list[str]:
+    """Return the layers to try in order: ``wanted`` if given and valid, otherwise the deepest first."""
+    spatial = spatial_layers(network, num_frames, side)
+    if not spatial:
+        raise UserError(f"no endpoint of this network has an extent in space for clips of {side}×{side} pixels.")
+    if wanted is None:
+        deepest_first = list(spatial)[::-1]
+        return [name for name in deepest_first if min(spatial[name]) >= MIN_MAP_SIZE] or deepest_first
+    network.check_names([wanted])
+    if wanted not in spatial:
+        reason = "is one number per class" if wanted == LOGITS else "has one position"
+        raise UserError(
+            f"endpoint {wanted} {reason} for clips of {side}×{side} pixels, so that it cannot say where the network "
+            f"looks; take one of {', '.join(spatial)}."
+        )
+    return [wanted]
+
+
+def _label(trained: TrainedNetwork, class_name: str | None, probabilities: np.ndarray) -> int:
+    """Return the index of ``class_name``, or of the top-1 class if it is None."""
+    if class_name is None:
+        return int(np.argmax(probabilities))
+    if class_name not in trained.classes:
+        raise UserError(f"{trained.name} knows no class `{class_name}`. {nearest(class_name, trained.classes)}")
+    return trained.classes.index(class_name)
+
+
+def grad_cam(
+    trained: TrainedNetwork,
+    index: ClipIndex,
+    protocol: EvalConfig,
+    class_name: str | None = None,
+    endpoint: str | None = None,
+    over: Over = "space",
+    row: int = 0,
+) -> GradCam:
+    """Compute Grad-CAM for one video, in float32.
+
+    Args:
+        trained: A trained classifier.
+        index: Clip index with the video's frames, and its flow if the model takes flow.
+        protocol: Evaluation protocol that defines the clips.
+        class_name: Class to explain. Defaults to the top-1 prediction.
+        endpoint: Target layer. Defaults to the deepest layer that affects the logit and whose feature map has a height
+            and width of at least ``MIN_MAP_SIZE``.
+        over: Dimensions over which gradients are averaged.
+        row: Position of the video in ``index``.
+
+    Raises:
+        UserError: If the model is not a single-stream classifier, the class or layer is unknown, or the layer has no
+            spatial extent or no effect on the logit.
+    """
+    if trained.config.task != TASK.name:
+        raise UserError(
+            f"{trained.name} was not trained to tell classes, "
+            "so that there is no class to explain: take an experiment that fine-tunes it or trains a classifier on it."
+        )
+    network = trained.network
+    if isinstance(network, TwoStreams):
+        raise UserError(
+            f"{trained.name} is two networks that look at different things: take the experiments that it starts from."
+        )
+    modality = trained.config.modality
+    # One clip per pass: activations saved for backward need much more memory than plain evaluation.
+    clips = ProtocolClips(index, protocol, trained.sampling, [modality], [row], clips_per_pass=1)
+    requests = clips.of(row)
+    first = requests[0]
+    candidates = _candidates(network, endpoint, first.num_frames, first.crop)
+    (video,) = video_outputs(clips, trained.computed(TASK.forward(network, modality)), trained.device)
+    probabilities = softmax(torch.stack(list(video.outputs)).numpy()).mean(axis=0)
+    label = _label(trained, class_name, probabilities)
+
+    def maps_at(name: str) -> Sequence[Tensor | None]:
+        def forward(batch: dict[str, Tensor]) -> list[Tensor | None]:
+            clip_BCTHW = batch[modality]
+            cams = class_activation(network, clip_BCTHW, name, label, over)
+            if cams is None:
+                return [None] * len(clip_BCTHW)
+            # Trilinear, as in PySlowFast.
+            upsampled = F.interpolate(cams[:, None], tuple(clip_BCTHW.shape[2:]), mode="trilinear", align_corners=False)
+            return list(upsampled[:, 0].cpu())
+
+        (cams,) = video_outputs(clips, forward, trained.device)
+        return cams.outputs
+
+    for name in candidates:
+        maps = maps_at(name)
+        if any(cam is not None for cam in maps):
+            break
+    else:
+        raise UserError(
+            f"the logit of `{trained.classes[label]}` does not depend on {', '.join(candidates)} of "
+            f"{trained.name}. A transformer that classifies by its class token does not read the other "
+            "tokens of its last block: take an endpoint before it."
+        )
+    reader = ClipReader(index, ["rgb"])
+    frames = np.concatenate([reader.read([request])["rgb"].numpy() for request in requests])
+    stored = index.video(row)
+    fps = stored.fps or DEFAULT_FPS
+    frame_indices = np.stack([request.indices(stored.num_frames) for request in requests])
+    if protocol.reverse:
+        frame_indices = frame_indices[:, ::-1]
+    return GradCam(
+        experiment=trained.name,
+        endpoint=name,
+        class_name=trained.classes[label],
+        probability=float(probabilities[label]),
+        maps=np.stack([np.zeros(frames.shape[1:4], np.float32) if cam is None else cam.numpy() for cam in maps]),
+        frames=frames,
+        seconds=np.where(frame_indices == PADDING, np.nan, frame_indices / fps),
+        fps=fps,
+        over=over,
+    )

@@ -1,0 +1,71 @@
+"""Where a trained network looks in a few videos of its validation list, for the report."""
+
+from collections import Counter
+from pathlib import Path
+
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.config.job_specs import EvaluationSpec
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.evaluation.evaluate import load_evaluator
+from pipeline_lib.evaluation.stage_modules import gradcam_modules
+from pipeline_lib.inference.gradcam.compute import grad_cam
+from pipeline_lib.inference.gradcam.maps import GradCamVideo, read_gradcams, write_gradcams
+
+NUM_VIDEOS = 4
+"""As many as a report shows the motion of, and the same ones."""
+NUM_MOMENTS = 4
+
+
+def one_of_each_class(index: ClipIndex, count: int) -> list[int]:
+    """Rows of at most ``count`` videos: the first of each class, by the classes' names, then the second of each."""
+    turns: Counter[str] = Counter()
+    order = []
+    for row, labels in enumerate(index.labels):
+        name = ", ".join(index.classes[label] for label in labels)
+        order.append((turns[name], name, row))
+        turns[name] += 1
+    return [row for _, _, row in sorted(order)[:count]]
+
+
+def explain(
+    specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None
+) -> list[GradCamVideo]:
+    """Write ``gradcam.json`` of one run: the class that its network predicts, in the middle clip of each video.
+
+    The videos follow from the list alone, so that two networks are seen on the same ones, and none is chosen for what a
+    network makes of it.
+
+    Args:
+        specification: the run, and the protocol whose crop and length of clips are taken.
+        root: output root, where manifest, shards and weights lie.
+        output: the file to write.
+        num_workers: decoding processes; None chooses. The result does not depend on it.
+
+    Raises:
+        UserError: an input is missing or unreadable, or the network has no classifier.
+    """
+    training = specification.training
+    modules = gradcam_modules(training.model.name, specification.task)
+    with Stage("explain", modules, output, root=root) as stage:
+        run = load_evaluator(specification, root, num_workers)
+        index = run.index(specification.protocol.subset)
+        parameters = run.parameters(videos=index) | {"count": NUM_VIDEOS, "moments": NUM_MOMENTS}
+        if stage.reuse(parameters, run.inputs(index), run.versions()):
+            return read_gradcams(output)
+        middle = specification.protocol.model_copy(
+            update={"num_clips": 1, "num_crops": 1, "min_frames": None, "max_frames": None}
+        )
+        found = []
+        rows = one_of_each_class(index, NUM_VIDEOS)
+        with Progress(f"explain {training.experiment}", len(rows), "videos") as progress:
+            for row in rows:
+                cam = grad_cam(run.trained, index, middle, row=row).only(NUM_MOMENTS)
+                labels = tuple(index.classes[label] for label in index.labels[row])
+                found.append(GradCamVideo(index.ids[row], labels, cam))
+                progress.advance()
+        record = run.names() | {"manifest": content_digest(run.summary), "provenance": stage.record}
+        write_gradcams(output, found, record)
+        stage.finish({"videos": len(found)})
+    return found

@@ -1,0 +1,378 @@
+"""Base classes and heads for video models, with feature extraction at named layers (endpoints)."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Mapping
+from copy import deepcopy
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from pipeline_lib.utils.errors import UserError
+
+LOGITS = "logits"
+
+
+@dataclass(frozen=True)
+class ClipInput:
+    """Input requirements of a model. Clips are float tensors (B, channels, T, H, W) in [-1, 1].
+
+    Attributes:
+        channels: 3 for RGB, 2 for flow.
+        num_frames: Required T, or None for any.
+        side: Required H and W in pixels, or None for any.
+        min_side: Minimum H and W in pixels.
+    """
+
+    channels: int
+    num_frames: int | None = None
+    side: int | None = None
+    min_side: int = 16
+
+    def check(self, shape: tuple[int, ...]) -> None:
+        """Raise ``UserError`` if the model does not accept this input shape."""
+        if len(shape) != 5:
+            raise UserError(
+                f"a clip has five axes (batch, channels, frames, height, width); this one has shape {shape}"
+            )
+        if shape[1] != self.channels:
+            raise UserError(
+                f"the network was built for {self.channels} input channels and got a clip with {shape[1]}: "
+                "3 is RGB, 2 is flow; set the experiment's modality to what the network was built for"
+            )
+        if self.num_frames is not None and shape[2] != self.num_frames:
+            raise UserError(
+                f"the network takes clips of exactly {self.num_frames} frames and got {shape[2]}; "
+                f"set its option num_frames to {shape[2]} or sample {self.num_frames} frames"
+            )
+        if self.side is not None and (shape[3], shape[4]) != (self.side, self.side):
+            raise UserError(
+                f"the network takes clips of exactly {self.side}×{self.side} pixels and got {shape[3]}×{shape[4]}; "
+                f"set its option side to the crop or crop {self.side} pixels"
+            )
+        if shape[2] < 1 or min(shape[3:]) < self.min_side:
+            raise UserError(
+                f"a clip needs at least one frame of {self.min_side}×{self.min_side} pixels; got {shape[2]} of "
+                f"{shape[3]}×{shape[4]}"
+            )
+
+
+class VideoNetwork(nn.Module, ABC):
+    """Base class for models that map clips to logits and expose intermediate features by name.
+
+    Args:
+        endpoints: Feature names in execution order. ``logits`` is appended.
+        input: Input requirements.
+        num_classes: Number of logits.
+
+    Attributes:
+        head: Maps backbone features to logits. Objectives without a classifier replace it. Subclasses must assign it
+            after the backbone, because random initialization follows module order.
+        input_scale, input_shift: Buffers of shape (C,), applied as clip · scale + shift. They are the identity unless
+            pretrained weights expect a normalization other than [-1, 1], and are saved in the state dict.
+        ending: Optional task head attached to an endpoint (``ObjectiveSettings.ending``). It is dropped when another
+            run is initialized from these weights.
+        added_parts: Key prefixes that may be missing from the initial weights. Those tensors keep their random init.
+    """
+
+    head: nn.Module
+    ending: nn.Module
+
+    def __init__(self, endpoints: Iterable[str], input: ClipInput, num_classes: int) -> None:
+        super().__init__()
+        self.endpoints: tuple[str, ...] = (*endpoints, LOGITS)
+        self.input = input
+        self.num_classes = num_classes
+        self.input_scale: Tensor
+        self.input_shift: Tensor
+        self.register_buffer("input_scale", torch.ones(input.channels))
+        self.register_buffer("input_shift", torch.zeros(input.channels))
+        self.added_parts: tuple[str, ...] = ()
+        self._rescales = False
+
+    def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
+        # A state dict without these buffers expects inputs in [-1, 1].
+        buffers = dict(self.named_buffers(recurse=False))
+        for name, identity in (("input_scale", torch.ones), ("input_shift", torch.zeros)):
+            state_dict.setdefault(prefix + name, identity(self.input.channels, dtype=buffers[name].dtype))
+        super()._load_from_state_dict(state_dict, prefix, *others)
+        scale, shift = state_dict[prefix + "input_scale"], state_dict[prefix + "input_shift"]
+        self._rescales = not scale.is_meta and bool((scale != 1).any() or (shift != 0).any())
+
+    @abstractmethod
+    def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
+        """Compute the named endpoints of a validated, normalized clip, stopping at the deepest one."""
+
+    @abstractmethod
+    def blocks(self) -> list[nn.Module]:
+        """Return the backbone's sequential building blocks (e.g. residual blocks) in execution order."""
+
+    def remove_classifier(self) -> None:
+        """Replace the classifier head with global average pooling."""
+        self.head = FeatureHead()
+
+    def _prepare(self, clip_BCTHW: Tensor) -> Tensor:
+        self.input.check(tuple(clip_BCTHW.shape))
+        if self._rescales:
+            return clip_BCTHW * self.input_scale.view(-1, 1, 1, 1) + self.input_shift.view(-1, 1, 1, 1)
+        return clip_BCTHW
+
+    def forward(self, clip_BCTHW: Tensor) -> Tensor:
+        """Map float clips (B, C, T, H, W) to logits (B, num_classes).
+
+        Raises:
+            UserError: If the model does not accept this input shape.
+        """
+        return self.compute(self._prepare(clip_BCTHW), (LOGITS,))[LOGITS]
+
+    def check_names(self, names: Iterable[str]) -> list[str]:
+        """Return ``names`` as a list, raising ``UserError`` if any is not an endpoint."""
+        requested = list(names)
+        unknown = sorted(set(requested) - set(self.endpoints))
+        if unknown:
+            raise UserError(f"no endpoint {', '.join(unknown)}; this network has {', '.join(self.endpoints)}")
+        return requested
+
+    def forward_features(self, clip_BCTHW: Tensor, names: Iterable[str]) -> dict[str, Tensor]:
+        """Extract features at the named endpoints, skipping all layers after the deepest one.
+
+        Args:
+            clip_BCTHW: Float clips in [-1, 1].
+            names: Endpoint names, which may include ``logits``.
+
+        Returns:
+            Features (B, C', T', H', W') by name, in execution order. ``logits`` has shape (B, num_classes).
+
+        Raises:
+            UserError: If an endpoint is unknown or the input shape is invalid.
+        """
+        requested = self.check_names(names)
+        return self.compute(self._prepare(clip_BCTHW), requested)
+
+    def endpoint_shapes(
+        self, names: Iterable[str] | None = None, num_frames: int | None = None, side: int | None = None
+    ) -> dict[str, tuple[int, ...]]:
+        """Infer endpoint shapes, without the batch dimension, on the meta device.
+
+        Args:
+            names: Endpoint names. Defaults to all.
+            num_frames: Clip length. Defaults to the model's required length, or 16.
+            side: Input height and width in pixels. Defaults to the model's required size, or max(min_side, 32).
+
+        Returns:
+            Shapes (C', T', H', W') by name. ``logits`` has shape (num_classes,).
+
+        Raises:
+            UserError: If an endpoint is unknown or the input shape is invalid.
+        """
+        num_frames = num_frames or self.input.num_frames or 16
+        side = side or self.input.side or max(self.input.min_side, 32)
+        meta_model = deepcopy(self).to("meta").eval()
+        clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
+        with torch.no_grad():
+            features = meta_model.forward_features(clip, self.endpoints if names is None else names)
+        return {name: tuple(activation.shape[1:]) for name, activation in features.items()}
+
+    def parameters_before(self, endpoint: str) -> set[str]:
+        """Return the names of the parameters that an endpoint depends on, traced on the meta device.
+
+        Raises:
+            UserError: If the endpoint is unknown.
+        """
+        meta_model = deepcopy(self).to("meta").eval().requires_grad_(True)
+        num_frames, side = self.input.num_frames or 16, self.input.side or max(self.input.min_side, 32)
+        clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
+        with torch.enable_grad():
+            activation = meta_model.forward_features(clip, [endpoint])[endpoint]
+            names, parameters = zip(*meta_model.named_parameters(), strict=True)
+            gradients = torch.autograd.grad(activation.sum(), parameters, allow_unused=True)
+        return {name for name, gradient in zip(names, gradients, strict=True) if gradient is not None}
+
+
+class StagedNetwork(VideoNetwork):
+    """A sequence of named stages followed by a head. Every stage is an endpoint.
+
+    The head maps the last stage's (B, C, T, H, W) output to logits. With ``folds_time``, frames are stacked along the
+    channel dimension before the first stage.
+    """
+
+    def __init__(
+        self,
+        stages: Mapping[str, nn.Module],
+        head: nn.Module,
+        input: ClipInput,
+        num_classes: int,
+        *,
+        folds_time: bool = False,
+    ) -> None:
+        super().__init__(stages, input, num_classes)
+        self.folds_time = folds_time
+        self.stages = nn.ModuleDict(stages)
+        self.head = head
+
+    def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
+        """See ``VideoNetwork.compute``."""
+        # R(2+1)D, section 3.1: stack the frames as channels, 3L × H × W.
+        x = clip_BCTHW.flatten(1, 2).unsqueeze(2) if self.folds_time else clip_BCTHW
+        remaining = set(names)
+        features: dict[str, Tensor] = {}
+        for name, stage in self.stages.items():
+            if not remaining:
+                return features
+            x = stage(x)
+            if name in remaining:
+                features[name] = x
+                remaining.remove(name)
+        if LOGITS in remaining:
+            features[LOGITS] = self.head(x)
+        return features
+
+    def blocks(self) -> list[nn.Module]:
+        """See ``VideoNetwork.blocks``."""
+        return [block for stage in self.stages.values() for block in _links(stage)]
+
+
+def _links(module: nn.Module) -> list[nn.Module]:
+    """Return the children of an ``nn.Sequential``, or the module itself."""
+    return list(module) if isinstance(module, nn.Sequential) else [module]
+
+
+class _StopForward(Exception):  # noqa: N818
+    """Raised by a hook to end the forward pass once all requested features are computed."""
+
+
+class HookedNetwork(VideoNetwork):
+    """Wrapper that extracts features from an arbitrary backbone with forward hooks.
+
+    Args:
+        body: Backbone without a classifier. Must return pooled features (B, C).
+        head: Maps (B, C) to logits.
+        endpoints: Maps submodule names of ``body`` to functions that convert their output to (B, C', T', H', W'). The
+            submodules must run in this order, once each.
+        input: Input requirements.
+        num_classes: Number of logits.
+    """
+
+    def __init__(
+        self,
+        body: nn.Module,
+        head: nn.Module,
+        endpoints: Mapping[str, Callable[[Any], Tensor]],
+        input: ClipInput,
+        num_classes: int,
+    ) -> None:
+        super().__init__(endpoints, input, num_classes)
+        self.body = body
+        self.head = head
+        self._as_activation = dict(endpoints)
+
+    def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
+        """See ``VideoNetwork.compute``."""
+        hooked = [name for name in self.endpoints if name in names and name != LOGITS]
+        if not hooked:
+            return {LOGITS: self.head(self.body(clip_BCTHW))} if names else {}
+        features: dict[str, Tensor] = {}
+
+        def keep(name: str) -> Callable[[nn.Module, Any, Any], None]:
+            def hook(_module: nn.Module, _inputs: Any, output: Any) -> None:
+                features[name] = self._as_activation[name](output)
+                if name == hooked[-1] and LOGITS not in names:
+                    raise _StopForward
+
+            return hook
+
+        # Register hooks for this call only, so that copied, saved or exported models have none.
+        handles = [self.body.get_submodule(name).register_forward_hook(keep(name)) for name in hooked]
+        try:
+            features[LOGITS] = self.head(self.body(clip_BCTHW))
+        except _StopForward:
+            pass
+        finally:
+            for handle in handles:
+                handle.remove()
+        return features
+
+    def blocks(self) -> list[nn.Module]:
+        """See ``VideoNetwork.blocks``."""
+        return [block for name in self._as_activation for block in _links(self.body.get_submodule(name))]
+
+
+def pooled(x: Tensor) -> Tensor:
+    """Average (B, C, T, H, W) over time and space to (B, C). Pass 2D inputs through."""
+    return x if x.dim() == 2 else F.adaptive_avg_pool3d(x, 1).flatten(1)
+
+
+class FeatureHead(nn.Module):
+    """Head without a classifier: global average pooling only."""
+
+    def forward(self, x_BCTHW: Tensor) -> Tensor:
+        """Pool features (B, C, T, H, W) to (B, C). Already pooled features pass through."""
+        return pooled(x_BCTHW)
+
+
+class ProjectionHead(nn.Module):
+    """MLP that projects pooled features to an embedding (128-d in MoDist, section 4.1).
+
+    Args:
+        in_features: Input dimension.
+        num_outputs: Embedding dimension.
+        num_hidden: Number of hidden layers.
+        hidden_width: Hidden dimension. Defaults to ``in_features``.
+        normalized: Add BatchNorm after every layer, the last one non-affine, as in SimCLR (Chen et al. 2020). This
+            centers the embeddings, so the two pathways do not stay in separate cones.
+    """
+
+    def __init__(
+        self,
+        in_features: int,
+        num_outputs: int,
+        num_hidden: int,
+        hidden_width: int | None = None,
+        normalized: bool = False,
+    ) -> None:
+        super().__init__()
+        widths = [in_features, *[hidden_width or in_features] * num_hidden, num_outputs]
+        self.layers = nn.ModuleList(nn.Linear(a, b) for a, b in zip(widths[:-1], widths[1:], strict=True))
+        # Use BatchNorm3d on 1×1×1 maps because only that class is converted to SyncBatchNorm.
+        norms = [nn.BatchNorm3d(c, affine=i < num_hidden) for i, c in enumerate(widths[1:])] if normalized else []
+        self.norms = nn.ModuleList(norms)
+
+    def forward(self, features_BC: Tensor) -> Tensor:
+        """Map features (B, C) to embeddings (B, num_outputs), without L2 normalization."""
+        x = features_BC
+        for i, layer in enumerate(self.layers):
+            x = layer(F.relu(x) if i else x)
+            if self.norms:
+                x = self.norms[i](x[..., None, None, None]).flatten(1)
+        return x
+
+
+class PooledHead(nn.Module):
+    """Global average pooling, dropout and a linear layer or MLP.
+
+    With ``num_hidden=0`` this is the classifier of R(2+1)D (Table 1) and SlowFast. With hidden layers, each
+    ``in_features`` wide, it is a projection head for contrastive learning. MoDist (section 4.1) projects both pathways
+    to 128-d but does not report the depth; CVRL uses three hidden layers (Qian et al., "Spatiotemporal Contrastive
+    Video Representation Learning", section 3.2). Weights are initialized from N(0, ``std``²).
+    """
+
+    def __init__(
+        self, in_features: int, num_outputs: int, dropout: float, num_hidden: int = 0, *, std: float = 0.01
+    ) -> None:
+        super().__init__()
+        self.dropout = nn.Dropout(dropout)
+        self.hidden = nn.ModuleList(nn.Linear(in_features, in_features) for _ in range(num_hidden))
+        self.fc = nn.Linear(in_features, num_outputs)
+        for layer in (*self.hidden, self.fc):
+            nn.init.normal_(layer.weight, std=std)
+            nn.init.zeros_(layer.bias)
+
+    def forward(self, x_BCTHW: Tensor) -> Tensor:
+        """Map features (B, C, T, H, W), or pooled features (B, C), to logits (B, num_outputs)."""
+        x = self.dropout(pooled(x_BCTHW))
+        for layer in self.hidden:
+            x = F.relu(layer(x))
+        logits: Tensor = self.fc(x)
+        return logits

@@ -1,0 +1,59 @@
+"""Weight files: safetensors whose bytes depend only on their content."""
+
+import hashlib
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import safetensors.torch
+import torch
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.digest import digest as value_digest
+from pipeline_lib.artifacts.records import FORMAT_VERSION, SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
+from pipeline_lib.artifacts.sealing import corruption_named, sealed
+from pipeline_lib.utils.safe_load import parse_json
+
+
+def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, Any]) -> None:
+    """Write tensors and metadata atomically; equal content gives equal bytes.
+
+    Args:
+        path: the ``.safetensors`` file. Its header and its data get a checksum each.
+        tensors: name → tensor, stored contiguous on the CPU.
+        metadata: name → plain data, stored as JSON text each (safetensors keeps text only). A record under
+            ``provenance`` gets the digest of the tensors and ``config``. ``format_version`` is added.
+    """
+    plain = {name: tensors[name].detach().cpu().contiguous() for name in sorted(tensors)}
+    content = safetensors.torch.save(plain)
+    # The library writes metadata in an order that differs between processes, so the header is written here.
+    length = int.from_bytes(content[:8], "little")
+    header, data = parse_json(content[8 : 8 + length]), memoryview(content)[8 + length :]
+    stored = {**metadata, "format_version": FORMAT_VERSION}
+    if "provenance" in stored:
+        # Downstream jobs rerun when this digest changes, so it must not cover the training specification.
+        digest = ContentDigest()
+        digest.add("header", canonical_json([header, stored.get("config")]).encode())
+        digest.add("tensors", data)
+        stored["provenance"] = sealed(stored["provenance"] | {"content": digest.hexdigest()})
+    header["__metadata__"] = {name: json.dumps(stored[name], sort_keys=True) for name in sorted(stored)}
+    seal = {"data": hashlib.sha256(data).hexdigest()}
+    seal["header"] = value_digest([header, seal["data"]])
+    header["__metadata__"][SEAL] = json.dumps(seal, sort_keys=True)
+    text = json.dumps(header, sort_keys=True, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    write_bytes(path, b"".join((len(text).to_bytes(8, "little"), text, data)))
+
+
+def load_weights(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
+    """Read tensors and metadata; the file is read once.
+
+    Raises:
+        UserError: the file is missing.
+        CorruptFileError: it is not as it was written.
+    """
+    content, metadata = read_weights_file(path)
+    with corruption_named(path, WEIGHTS_MAKER):
+        return safetensors.torch.load(content), metadata

@@ -1,0 +1,140 @@
+"""Starts from imported weights, checked before anything runs: does the file fit, and can it be fetched?
+
+Frames are extracted for days before a training reads its first weights. What is known of them is known before: from the
+header of the file, or from the table of public sources where the file is not there yet.
+"""
+
+import functools
+import sys
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.config.errors import combine_errors, parsed
+from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.models import Start, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.models.pretrained.download import unfetchable
+from pipeline_lib.models.pretrained.sources import SOURCES, Source
+from pipeline_lib.models.registry import NETWORKS
+from pipeline_lib.orchestration.run import Run
+
+
+def check_starts(runs: Iterable[Run]) -> None:
+    """Refuse runs whose imported first weights are of a network that theirs cannot start from.
+
+    Raises:
+        UserError: one message with every problem: the key, what differs, and what to do.
+    """
+    problems = [
+        f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(found)}. Set `model` and its "
+        "options to what the file holds, or start from other weights (docs/models.md)."
+        for run in _first_of_each(runs)
+        if _starts_imported(run) and (found := _misfits(run))
+    ]
+    if problems:
+        raise combine_errors(problems)
+
+
+def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
+    """Refuse to begin a run whose imported first weights are absent and cannot be fetched; a dry run only warns.
+
+    Raises:
+        UserError: one message with every problem: the key, the file, and the ways out.
+    """
+    readers: dict[str, list[tuple[str, Run]]] = {}
+    for run in _first_of_each(runs):
+        if _starts_imported(run):
+            readers.setdefault(run.first_weights, []).append((_key(run), run))
+        for name in run.objective.first_weights.values():
+            readers.setdefault(name, []).append((f"experiments.{run.experiment}.objective", run))
+    problems = [
+        f"{_some([key for key, _ in of_one])}: the weights `{name}` are not there, and {problem}"
+        for name, of_one in readers.items()
+        if (problem := _unfetchable(name, of_one[0][1])) is not None
+    ]
+    if problems and not is_dry:
+        raise combine_errors(problems)
+    for problem in problems:
+        _warn(problem)
+
+
+@functools.cache
+def _warn(problem: str) -> None:
+    print(f"warning: {problem}", file=sys.stderr)
+
+
+def _first_of_each(runs: Iterable[Run]) -> Iterator[Run]:
+    """The first run of each experiment."""
+    seen = set()
+    for run in runs:
+        if run.experiment not in seen and isinstance(run.entry, Experiment):
+            seen.add(run.experiment)
+            yield run
+
+
+def _starts_imported(run: Run) -> bool:
+    """Whether a run reads imported first weights itself."""
+    return run.first_weights.startswith(IMPORTED) and run.init_from is None
+
+
+def _key(run: Run) -> str:
+    """The key that says what a run starts from."""
+    by_switch = run.trained.init_from == IMAGENET and run.configuration.init_from != IMAGENET
+    return "init_from" if by_switch else f"experiments.{run.experiment}.init_from"
+
+
+def _some(keys: list[str], most: int = 3) -> str:
+    """Several keys, the first few by name."""
+    keys = list(dict.fromkeys(keys))
+    return ", ".join(keys[:most]) + (f" and {len(keys) - most} more" if len(keys) > most else "")
+
+
+def _misfits(run: Run) -> list[str]:
+    path, source = run.layout.start(run.first_weights), _source(run.first_weights)
+    if path.is_file():
+        metadata = read_metadata(path)
+        # Without a config, the training compares the tensors themselves.
+        if "config" not in metadata:
+            return []
+        config = InferenceConfig.from_metadata(metadata, path)
+        there, is_image = _start(config.model.name, config.model.options, config.modality), config.two_dimensional
+    elif source is not None and (source.url or source.hub):
+        there, is_image = _start(source.model, dict(source.options or {}), "rgb"), source.two_dimensional
+    else:
+        # What is still to be made by hand may have other options.
+        return []
+    here = _start(run.model.name, run.model.options, streams(run.trained.modality)[0])
+    return inflation_incompatibilities(here, there) if is_image else incompatibilities(here, there)
+
+
+def _start(name: str, options: dict[str, Any], modality: str) -> Start:
+    kind = NETWORKS[name]
+    return Start(name, parsed(kind.options_model, kind.options | dict(options), "model.options"), modality)
+
+
+def _source(name: str) -> Source | None:
+    """The public source of imported weights, if it is one."""
+    return SOURCES.get(name.removeprefix(IMPORTED))
+
+
+def _unfetchable(name: str, run: Run) -> str | None:
+    """Why imported weights that a run reads, if they are not there, cannot be fetched, and what to do; or None."""
+    path, source = run.layout.start(name), _source(name)
+    if path.is_file():
+        return None
+    if source is None:
+        return f"{path} is to be made: python -m pipeline_lib weights import SOURCE FILE --out {path}"
+    problem = unfetchable(name.removeprefix(IMPORTED), source, run.layout)
+    if problem is None:
+        return None
+    if name in run.objective.first_weights.values():
+        settings = ", ".join(f"{key}: {value}" for key, value in run.objective.random_start.items())
+        return problem.with_workarounds(f"put a file of your own at {path}", f"set `{settings}` in the objective")
+    if run.trained.init_from == IMAGENET:
+        own, random = "--config init_from=imported/NAME", "--config init_from=random"
+    else:
+        own, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
+    other = f"start from random weights, {random}" if run.recipe.steps else "leave out the experiment"
+    return problem.with_workarounds(f"name a file of your own, {own}", other)

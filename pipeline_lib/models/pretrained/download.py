@@ -1,0 +1,103 @@
+"""Locate and download pretrained checkpoints.
+
+Does not import torch or torchvision, because it is used when planning a run.
+"""
+
+import http.client
+import sys
+import urllib.error
+import urllib.parse
+import urllib.request
+from dataclasses import dataclass
+from pathlib import Path
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.data.download.reachability import unreachable
+from pipeline_lib.models.pretrained import hub
+from pipeline_lib.models.pretrained.sources import Source
+from pipeline_lib.utils.errors import UserError
+
+BLOCK_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class DownloadProblem:
+    """The reason a checkpoint cannot be downloaded, with instructions for getting it manually."""
+
+    reason: str
+    fetch: str
+
+    def with_workarounds(self, own: str, other: str) -> str:
+        """Format the reason with three workarounds: a manual download, ``own`` and ``other``."""
+        return f"{self.reason}. There are three ways out: {self.fetch}; {own}; or {other}."
+
+
+def download_path(source: Source, layout: Layout) -> Path | None:
+    """Return the local download path of a checkpoint, or None if the source has no URL or Hub ID."""
+    if source.hub is not None:
+        return layout.public_checkpoints() / f"{source.hub.replace('/', '_')}.safetensors"
+    return None if source.url is None else layout.public_checkpoints() / source.url.rpartition("/")[2]
+
+
+def _address(source: Source) -> tuple[str, str]:
+    """Return the host and a description of the remote file."""
+    if source.hub is not None:
+        return hub.host(), f"{hub.WEIGHTS} of {source.hub} on Hugging Face's hub"
+    url = source.url or ""
+    return urllib.parse.urlsplit(url).hostname or "", url
+
+
+def unfetchable(name: str, source: Source, layout: Layout) -> DownloadProblem | None:
+    """Return why a checkpoint cannot be downloaded, or None if it is cached or its host is reachable."""
+    import_command = f"python -m pipeline_lib weights import {name} FILE --root {layout.root}"
+    path = download_path(source, layout)
+    if path is None:
+        return DownloadProblem("only a web page leads to them", f"get {source.about}, and run `{import_command}`")
+    if path.is_file() or (source.hub is not None and hub.cached(source.hub)):
+        return None
+    host, file = _address(source)
+    failure = unreachable(host)
+    if failure is None:
+        return None
+    return DownloadProblem(
+        f"{host} cannot be reached ({failure})", f"fetch {file} where there is a network, and run `{import_command}`"
+    )
+
+
+def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool = False) -> Path:
+    """Return the local path of a checkpoint, downloading it if it is not cached.
+
+    ``out`` is the path of the converted weights and is only used in error messages.
+
+    Raises:
+        UserError: If the file is not cached and ``offline`` is set or the download fails. The message explains how to
+            download it manually.
+    """
+    path = download_path(source, layout)
+    if path is None:
+        raise UserError(f"{name} cannot be fetched: get {source.about}, and give the file as FILE")
+    if path.is_file():
+        return path
+    instructions = (
+        f"Fetch {_address(source)[1]}\nput it at {path}\nand run again: python -m pipeline_lib weights import {name} "
+        f"{path} --out {out}"
+    )
+    if source.hub is not None and (hub.cached(source.hub) or not offline):
+        return hub.fetch(source.hub) / hub.WEIGHTS
+    if offline:
+        raise UserError(f"{path.name} is not here, and --offline forbids fetching it. {instructions}")
+    assert source.url is not None
+    print(f"fetching {source.url}", file=sys.stderr)
+    try:
+        with atomic_path(path) as temporary:
+            with urllib.request.urlopen(source.url, timeout=60) as response, temporary.open("wb") as file:
+                while block := response.read(BLOCK_BYTES):
+                    file.write(block)
+                # urllib treats a dropped connection as EOF.
+                size, content_length = file.tell(), response.headers.get("Content-Length")
+            if content_length is not None and size != int(content_length):
+                raise OSError(f"the connection dropped after {size} of {content_length} bytes")
+    except (urllib.error.URLError, http.client.HTTPException, OSError) as error:
+        raise UserError(f"{path.name} could not be fetched ({error}). {instructions}") from error
+    return path

@@ -1,0 +1,160 @@
+"""Registry of pretrained checkpoints, with their URLs and preprocessing.
+
+Does not import torch or torchvision, because it is used when planning a run.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from pipeline_lib.models.pretrained import key_maps as names
+from pipeline_lib.utils.errors import UserError
+
+# (mean, std) for inputs in [0, 1]: torchvision's VideoClassification preset, PySlowFast's DATA.MEAN/STD, and ImageNet.
+TORCHVISION_VIDEO = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
+PYSLOWFAST = ((0.45, 0.45, 0.45), (0.225, 0.225, 0.225))
+IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
+# Maps [0, 1] to [-1, 1]. torchvision's googlenet converts ImageNet-normalized input to this range (transform_input).
+SYMMETRIC = ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
+Normalization = tuple[tuple[float, float, float], tuple[float, float, float]]
+
+
+@dataclass(frozen=True)
+class Source:
+    """Description of a pretrained checkpoint.
+
+    Attributes:
+        model: Default target model. For image weights, the corresponding 2D model.
+        name_map: Maps checkpoint keys to the model's keys.
+        normalization: (mean, std) for inputs in [0, 1].
+        about: Human-readable origin of the file.
+        url: Direct download URL, if there is one.
+        hub: Hugging Face Hub model ID, used instead of ``url``.
+        torchvision: Name of the torchvision weights, which provide the class names.
+        classes_as: Name of torchvision weights with the same classes in the same order. Used only if the number of
+            classes matches.
+        two_dimensional: True for image weights, which any model of the family can inflate at the start of training.
+        options: Model options that these weights require.
+        clip: The publisher's evaluation preprocessing, as keys of a recipe's ``sampling``. If None, it is unknown and
+            the weights cannot be used directly for inference.
+    """
+
+    model: str
+    name_map: names.NameMap
+    normalization: Normalization
+    about: str
+    url: str | None = None
+    hub: str | None = None
+    torchvision: str | None = None
+    classes_as: str | None = None
+    two_dimensional: bool = False
+    options: Mapping[str, Any] | None = None
+    clip: Mapping[str, Any] | None = None
+
+
+# torchvision's VideoClassification preset resizes before cropping. The fps and clip lengths are those documented for
+# the reported accuracies.
+_RESNET_CLIP = {"num_frames": 16, "fps": 15.0, "resize": (128, 171), "crop": 112}
+_S3D_CLIP = {"num_frames": 128, "fps": 15.0, "resize": (256, 256), "crop": 224}
+_MVIT_CLIP = {"num_frames": 16, "fps": 7.5, "short_side": (256, 256), "crop": 224}
+_SWIN_CLIP = {"num_frames": 32, "fps": 15.0, "short_side": (256, 256), "crop": 224}
+# As in the notebook released with the D3D weights: 64 consecutive frames, center square crop, resized.
+_D3D_CLIP = {"num_frames": 64, "short_side": (224, 224), "crop": 224}
+
+
+def _torchvision(model: str, name_map: names.NameMap, normalization: Normalization, file: str, **more: Any) -> Source:
+    """Describe torchvision's default weights from their file name, NAME-HASH.pth."""
+    about = f"{more.pop('about', 'Kinetics-400')}, torchvision"
+    url = f"https://download.pytorch.org/models/{file}"
+    return Source(model, name_map, normalization, about, url, torchvision=file.partition("-")[0], **more)
+
+
+SOURCES: dict[str, Source] = {
+    f"torchvision/{file.partition('-')[0]}": _torchvision(
+        f"torchvision/{file.partition('-')[0]}", name_map, norm, file, clip=clip
+    )
+    for name_map, norm, file, clip in (
+        (names.torchvision_s3d, TORCHVISION_VIDEO, "s3d-d76dad2f.pth", _S3D_CLIP),
+        (names.torchvision_video_resnet, TORCHVISION_VIDEO, "r3d_18-b3b3357e.pth", _RESNET_CLIP),
+        (names.torchvision_video_resnet, TORCHVISION_VIDEO, "mc3_18-a90a0ba3.pth", _RESNET_CLIP),
+        (names.torchvision_video_resnet, TORCHVISION_VIDEO, "r2plus1d_18-91a641e6.pth", _RESNET_CLIP),
+        (names.torchvision_transformer, PYSLOWFAST, "mvit_v2_s-ae3be167.pth", _MVIT_CLIP),
+        (names.torchvision_transformer, IMAGENET, "swin3d_t-7615ae03.pth", _SWIN_CLIP),
+    )
+}
+SOURCES |= {
+    "kylemin/s3d": Source(
+        "torchvision/s3d",
+        names.kylemin_s3d,
+        SYMMETRIC,
+        "S3D_kinetics400.pt of github.com/kylemin/S3D",
+        classes_as="s3d",
+    ),
+    "slim/s3dg": Source(
+        "s3dg_slim",
+        names.slim,
+        SYMMETRIC,
+        "S3D-G or D3D in TF-slim's names, exported to npz (github.com/princeton-vl/d3dhelper)",
+        classes_as="s3d",
+        clip=_D3D_CLIP,
+    ),
+    "slim/i3d": Source(
+        "i3d", names.slim, SYMMETRIC, "I3D in TF-slim's names, exported to npz", classes_as="s3d", clip=_D3D_CLIP
+    ),
+    "pyslowfast/slow_r50": Source(
+        "slow_r50", names.pyslowfast, PYSLOWFAST, "SlowOnly-R50 of PySlowFast's model zoo (.pkl or .pyth)"
+    ),
+    "maclr/slow_r50": Source(
+        "modist_r50",
+        names.pyslowfast,
+        PYSLOWFAST,
+        "maclr.pyth of github.com/amazon-science/self-supervised-maclr",
+        "https://aws-cv-sci-motion-public.s3.us-west-2.amazonaws.com/MaCLR/model_zoos/maclr.pyth",
+    ),
+    # Image models.
+    "slim/inception_v1": Source(
+        "i2d",
+        names.slim,
+        SYMMETRIC,
+        "Inception v1, ImageNet, TF-slim (inception_v1_2016_08_28), exported to npz",
+        two_dimensional=True,
+    ),
+    "torchvision/googlenet": _torchvision(
+        "i2d",
+        names.torchvision_googlenet,
+        SYMMETRIC,
+        "googlenet-1378be20.pth",
+        about="Inception v1, ImageNet",
+        two_dimensional=True,
+        options={"norm_scale": True},
+    ),
+}
+SOURCES |= {
+    f"torchvision/resnet{depth}": _torchvision(
+        f"resnet_{depth}",
+        names.torchvision_resnet,
+        IMAGENET,
+        f"resnet{depth}-{digits}.pth",
+        about=f"ResNet-{depth}, ImageNet",
+        two_dimensional=True,
+    )
+    for depth, digits in ((18, "f37072fd"), (34, "b627a593"), (50, "0676ba61"))
+}
+SOURCES |= {
+    f"timm/resnet{depth}": Source(
+        f"resnet_{depth}",
+        names.torchvision_resnet,
+        IMAGENET,
+        f"ResNet-{depth}, ImageNet, timm (resnet{depth}.a1_in1k of Hugging Face's hub)",
+        hub=f"timm/resnet{depth}.a1_in1k",
+        two_dimensional=True,
+    )
+    for depth in (18, 34, 50)
+}
+
+
+def find_source(name: str) -> Source:
+    """Look up a pretrained source by name, raising ``UserError`` if it is unknown."""
+    if name not in SOURCES:
+        raise UserError(f"no source of weights is called {name!r}; known are {', '.join(SOURCES)}")
+    return SOURCES[name]

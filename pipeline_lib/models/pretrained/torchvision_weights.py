@@ -1,0 +1,43 @@
+"""Weights that torchvision knows by name, for networks that are used as they are: RAFT and detectors of people."""
+
+import sys
+from pathlib import Path
+from urllib.error import URLError
+
+import torch
+import torchvision
+
+from pipeline_lib.utils.errors import UserError
+
+# What is computed with the file has its digest in its record.
+SHAPES_NO_ARTIFACT = True
+
+
+def fetch(model: str, name: str) -> Path:
+    """The file of a network's weights: from torch's hub cache, or downloaded into it.
+
+    Args:
+        model: torchvision's name of the network, such as ``raft_large``.
+        name: of its weights, such as ``C_T_V2``.
+
+    Raises:
+        UserError: torchvision has no weights of this name, or they are not there and cannot be downloaded.
+    """
+    known = torchvision.models.get_model_weights(model)
+    names = known.__members__
+    if name not in names:
+        valid = ", ".join(names)
+        raise UserError(f"`weights` is {name!r}: no file of that name, and torchvision's {model} has {valid}.")
+    url: str = known[name].url
+    cached = Path(torch.hub.get_dir()) / "checkpoints" / url.rpartition("/")[2]
+    if not cached.is_file():
+        print(f"fetching {url}", file=sys.stderr, flush=True)
+    try:
+        # Loading is what checks a file that was there before.
+        known[name].get_state_dict(progress=False, check_hash=True)
+    except (URLError, OSError, RuntimeError) as error:
+        raise UserError(
+            f"The weights {name} of {model} are not in {cached} and cannot be downloaded from {url} ({error}). "
+            "Put the file there, or give its path as `weights`."
+        ) from error
+    return cached

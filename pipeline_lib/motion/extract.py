@@ -1,0 +1,417 @@
+"""The motion stage: makes from a shard of frames a shard of motion with the same ids, order and rows.
+
+Kinds with the same flow, such as flow and its edges, can be made in one pass: the job of one leaves the others' videos
+beside their shards as if their own jobs had been interrupted at the end, and those jobs find nothing left to compute.
+
+Threads decode frames and encode JPEGs while the device computes. If the other frame of a row lies outside the video,
+the row repeats its nearest neighbor; the record's parameters say which rows do (``boundary``).
+"""
+
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence, Set
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from queue import Queue
+from threading import Event, Thread
+from typing import Any
+
+import numpy as np
+import simplejpeg
+import torch
+
+from pipeline_lib.artifacts.digest import digest, file_digest
+from pipeline_lib.artifacts.journal import part_folder
+from pipeline_lib.artifacts.locking import artifact_lock
+from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.job_specs import MotionSpec
+from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
+from pipeline_lib.motion.base import MotionMethod, all_motion, create_method, with_flow_of
+from pipeline_lib.motion.quantize import encode_image, stack_channels
+from pipeline_lib.motion.stage_modules import motion_modules
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError, gpu_is_full
+
+# Decoded chunks that wait for the device, and videos whose JPEGs may still be encoding.
+_CHUNKS_AHEAD = 2
+_VIDEOS_BEHIND = 4
+# Seconds to wait for device memory that another process holds, before the job fails.
+_WAITS = (15, 30, 60, 120)
+
+
+@dataclass
+class _Chunk:
+    """Consecutive decoded frames of one video, and whether they are its last."""
+
+    video: ShardVideo
+    frames: np.ndarray
+    last: bool
+    error: str | None = None
+
+
+@dataclass
+class _Made:
+    """A motion kind that this job makes, and the part that gets its videos."""
+
+    kind: Motion
+    method: MotionMethod
+    part: ShardPart
+    done: Set[str]
+    """Ids of the videos that an interrupted run had finished, or that it is not made of."""
+
+
+@dataclass
+class _Pending:
+    """A video whose rows are being encoded, those of each kind apart."""
+
+    video: ShardVideo
+    rows: list[list[Future[bytes]]]
+    error: str | None = None
+
+
+@dataclass
+class StageFigures:
+    """How the time of the thread that feeds the device was spent, seconds."""
+
+    pairs: int = 0
+    seconds: float = 0.0
+    waiting_for_frames: float = 0.0
+    device: float = 0.0
+    waiting_for_jpegs: float = 0.0
+
+    def summary(self) -> dict[str, Any]:
+        """Plain data for the sidecar: pairs/s and what bound the job."""
+        shares = {
+            "decode": self.waiting_for_frames,
+            "device": self.device,
+            "encode": self.waiting_for_jpegs,
+        }
+        return {
+            "pairs": self.pairs,
+            "pairs_per_second": round(self.pairs / self.seconds, 2) if self.seconds else 0.0,
+            "bound_by": max(shares, key=lambda name: shares[name]),
+            "seconds": {name: round(value, 3) for name, value in shares.items()} | {"total": round(self.seconds, 3)},
+        }
+
+
+def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
+    """One stored frame: uint8 (H, W, 3) RGB, or (H, W) luma."""
+    if color:
+        rgb: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="RGB", fastdct=False, fastupsample=False)
+        return rgb
+    gray: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="GRAY", fastdct=False)[..., 0]
+    return gray
+
+
+def _chunks(
+    shard: Shard, positions: list[int], method: MotionMethod, frame_offset: int, pool: ThreadPoolExecutor
+) -> Iterator[_Chunk]:
+    """Decode the videos at ``positions`` of a shard, in pieces that overlap by the gap."""
+    reach = abs(frame_offset)
+    for position in positions:
+        video = shard.videos[position]
+        empty = np.empty((0, video.height, video.width), np.uint8)
+        num_pairs = video.num_frames - reach
+        if num_pairs < 1:
+            reason = f"{video.num_frames} frames; a gap of {frame_offset} needs {reach + 1}"
+            yield _Chunk(video, empty, last=True, error=reason)
+            continue
+        size = method.pairs_per_call(video.height, video.width)
+        for start in range(0, num_pairs, size):
+            stop = min(start + size, num_pairs)
+            jpegs = shard.read(position, start, stop + reach)
+            try:
+                frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.color), jpegs)))
+            except ValueError as error:
+                # Damage of the shard says nothing about the video, so the video is not rejected.
+                raise CorruptFileError(shard.path, f"video {video.id}: a frame cannot be decoded ({error})") from error
+            yield _Chunk(video, frames, last=stop == num_pairs)
+
+
+def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
+    """Run a generator of chunks in another thread, a few chunks ahead of its consumer."""
+    queue: Queue[_Chunk | BaseException | None] = Queue(_CHUNKS_AHEAD)
+
+    def produce() -> None:
+        try:
+            for chunk in chunks:
+                queue.put(chunk)
+                if stop.is_set():
+                    return
+            queue.put(None)
+        except BaseException as error:  # the consumer raises it
+            queue.put(error)
+
+    Thread(target=produce, daemon=True).start()
+    while (item := queue.get()) is not None:
+        if isinstance(item, BaseException):
+            raise item
+        yield item
+
+
+def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int) -> list[np.ndarray]:
+    """Quantized motion of consecutive frames as gray images; if device memory runs out, the call is halved.
+
+    Args:
+        methods: compute the motion; they have the same flow.
+        frames: uint8 (N, H, W) or (N, H, W, 3).
+        frame_offset: from frame t to t + gap.
+
+    Returns:
+        uint8 (N − abs(gap), C · padded(H), W) of each method.
+
+    Raises:
+        ValueError: the frames cannot be used, or the motion is not finite.
+        RuntimeError: not even one pair fits the device (``gpu_is_full``), or it fails.
+    """
+    try:
+        motion = all_motion(methods, frames, frame_offset)
+        return [
+            stack_channels(method.quantization.quantize(values)).cpu().numpy()
+            for method, values in zip(methods, motion, strict=True)
+        ]
+    except RuntimeError as error:
+        num_pairs = len(frames) - abs(frame_offset)
+        if num_pairs == 1 or not gpu_is_full(error):
+            raise
+    # This is outside the handler, because the exception's frames keep the failed call's tensors alive.
+    torch.cuda.empty_cache()
+    half = num_pairs // 2
+    tell(f"out of device memory with {num_pairs} pairs: going on with {half}")
+    halves = (
+        motion_images(methods, frames[: half + abs(frame_offset)], frame_offset),
+        motion_images(methods, frames[half:], frame_offset),
+    )
+    return [np.concatenate(pair) for pair in zip(*halves, strict=True)]
+
+
+def _when_there_is_room(
+    methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int
+) -> list[np.ndarray]:
+    """``motion_images``; waits if not even one pair finds room, because another process may hold the card.
+
+    Raises:
+        UserError: there still is no room. No video is rejected for that: the job fails, and continues when retried.
+    """
+    for seconds in (*_WAITS, None):
+        try:
+            return motion_images(methods, frames, frame_offset)
+        except RuntimeError as error:
+            if not gpu_is_full(error):
+                raise
+            reason = str(error).split("\n")[0]
+        torch.cuda.empty_cache()
+        if seconds is not None:
+            tell(f"no room on the device for one pair: waiting {seconds} s")
+            time.sleep(seconds)
+    height, width = frames.shape[1:3]
+    raise UserError(
+        f"{name}: the device has no room for one pair of {width}×{height} px ({reason}). Another process may "
+        "hold its memory (nvidia-smi shows which). The finished videos are kept, and the same command goes on."
+    )
+
+
+def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) -> None:
+    """Store a video, with its boundary rows repeated, or reject it."""
+    video = pending.video
+    for one, futures in zip(made, pending.rows, strict=True):
+        rows, frame_offset = [row.result() for row in futures], one.kind.frame_offset
+        if video.id in one.done:
+            continue
+        if pending.error is not None:
+            one.part.reject(video.id, pending.error)
+        else:
+            repeated = [rows[-1] if frame_offset > 0 else rows[0]] * abs(frame_offset)
+            rows = rows + repeated if frame_offset > 0 else repeated + rows
+            one.part.append(video.id, rows, video.height, video.width, video.fps)
+    progress.advance()
+
+
+def _estimate(figures: StageFigures, total_pairs: int, wanted: str, method: str) -> None:
+    """Say once, after the first pairs on a CPU, how long the job will take."""
+    left = (total_pairs - figures.pairs) * figures.device / max(figures.pairs, 1)
+    if wanted == "cuda" or left > 600:
+        tell(
+            f"{method} on the CPU: {figures.pairs / max(figures.device, 1e-9):.2f} pairs/s, about {left / 60:.0f} min "
+            f"for the {total_pairs - figures.pairs} pairs left in this shard (a GPU is many times faster)"
+        )
+
+
+def _described(
+    stage: Stage, kind: Motion, method: MotionMethod, frames: Path, device: torch.device, left_out: Sequence[str]
+) -> tuple[dict[str, Any], dict[Path | str, str], dict[str, str]]:
+    """What determines the bytes of a shard: parameters, inputs and versions."""
+    frame_offset, weights = kind.frame_offset, kind.parsed_parameters.weights_file
+    inputs: dict[Path | str, str] = {frames: content_digest(frames)}
+    if weights is not None:
+        inputs[stage.key(weights, "weights")] = file_digest(weights)
+    parameters = {
+        "motion": kind.model_dump(),
+        "method_parameters": method.parameters,
+        "quantization": method.quantization.attributes(),
+        "frame_offset": frame_offset,
+        "boundary": {
+            "rows": abs(frame_offset),
+            "side": "end" if frame_offset > 0 else "start",
+            "rule": "nearest row repeated",
+        },
+    }
+    if kind.training_videos_only:
+        parameters["eval_only"] = digest(left_out)
+    return parameters, inputs, torch_versions(device.type) | distribution_versions(["simplejpeg", *method.versions])
+
+
+def _unwanted(kind: Motion, left_out: Sequence[str]) -> set[str]:
+    """Ids of the videos that a kind is not made of."""
+    return set(left_out) if kind.training_videos_only else set()
+
+
+def _begun(output: Path) -> bool:
+    """Whether a kind's shard exists, or its own job has begun."""
+    return output.exists() or part_folder(output).exists()
+
+
+def _hand_over(part: ShardPart, output: Path) -> None:
+    """Put the part of another kind beside its shard, unless that kind's own job has begun."""
+    part.journal.close()
+    # Nobody waits: whoever holds the lock makes the same. A folder that cannot be written is that job's matter.
+    with suppress(UserError, OSError), artifact_lock(output, wait_seconds=0):
+        if not _begun(output):
+            part.journal.folder.rename(part_folder(output))
+
+
+def extract_motion(
+    specification: MotionSpec,
+    frames: Path,
+    output: Path,
+    num_threads: int,
+    max_failed_fraction: float = 1.0,
+    beside: Sequence[MotionSpec] = (),
+    eval_only: Sequence[str] | None = None,
+) -> dict[str, Any]:
+    """Make the motion shard of a frames shard; continues after the videos that an interrupted run had finished.
+
+    Args:
+        specification: the motion kind and the device.
+        frames: the frames shard.
+        output: path of the motion shard.
+        num_threads: threads for computing on the CPU, and for decoding and encoding.
+        max_failed_fraction: share of the shard's videos that may fail, in [0, 1]. It is not part of the specification,
+            because it changes no flow.
+        beside: other kinds with the same flow, whose shards somebody wants too. What does not exist yet is computed in
+            the same pass, and the jobs of those kinds find all videos done.
+        eval_only: ids of the videos that are on no training list, for kinds that are made of the others only; None if
+            nobody knows them.
+
+    Returns:
+        Figures of this run: pairs, pairs per second, what bound it; none if the shard was finished before.
+
+    Raises:
+        UserError: too many videos fail, wrong parameters, missing weights or a missing frames shard.
+        CorruptFileError: the frames shard is damaged.
+    """
+    kind = specification.motion_kind
+    # A job that needs no GPU reserves none: the cards are other jobs'.
+    device = choose_device(specification.device if kind.uses_gpu else "cpu", without_gpu="warn")
+    left_out = eval_only or ()
+    with Stage("extract_motion", motion_modules(kind), output) as stage:
+        method = create_method(kind, device, num_threads)
+        shard = Shard(frames)
+        if stage.reuse(*_described(stage, kind, method, frames, device, left_out)):
+            return {}
+        with ShardPart(output, stage.record["digest"]) as part, ExitStack() as parts:
+            made = [_Made(kind, method, part, part.done | _unwanted(kind, left_out))]
+            places = []
+            for other in beside:
+                place = output.parent.with_name(other.motion) / output.name
+                if _begun(place) or (other.motion_kind.training_videos_only and eval_only is None):
+                    continue
+                places.append(place)
+                same = with_flow_of(method, other.motion_kind)
+                its = Stage("extract_motion", motion_modules(other.motion_kind), place)
+                record = its.describe(*_described(its, other.motion_kind, same, frames, device, left_out))
+                # Until it is finished it lies within the job's own, so that nobody waits for a lock.
+                found = parts.enter_context(ShardPart(part.journal.folder / other.motion, record["digest"]))
+                made.append(_Made(other.motion_kind, same, found, found.done | _unwanted(other.motion_kind, left_out)))
+            figures = _run(shard, made, specification, device, num_threads)
+            figures["videos_resumed"] = part.resumed
+            part.check_rejects(
+                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
+            )
+            for one, place in zip(made[1:], places, strict=True):
+                _hand_over(one.part, place)
+            part.finish(stage.record, [video.id for video in shard.videos])
+        stage.finish(figures)
+        return figures
+
+
+def _run(
+    shard: Shard,
+    made: Sequence[_Made],
+    specification: MotionSpec,
+    device: torch.device,
+    num_threads: int,
+) -> dict[str, Any]:
+    """Compute and store the videos that a part does not hold yet; the first kind is the job's own."""
+    kind, method, part = made[0].kind, made[0].method, made[0].part
+    frame_offset = kind.frame_offset
+    methods = [one.method for one in made]
+    positions = [index for index, video in enumerate(shard.videos) if any(video.id not in one.done for one in made)]
+    total_pairs = sum(max(shard.videos[index].num_frames - abs(frame_offset), 0) for index in positions)
+    figures = StageFigures()
+    waiting: deque[_Pending] = deque()
+    current: _Pending | None = None
+    stop = Event()
+    start = clock = time.perf_counter()
+    label = f"{specification.motion} {specification.dataset}"
+    with (
+        ThreadPoolExecutor(num_threads) as decoders,
+        ThreadPoolExecutor(num_threads) as encoders,
+        Progress(label, part.resumed + len(positions), "videos", part.resumed) as progress,
+    ):
+        try:
+            for chunk in _ahead(_chunks(shard, positions, method, frame_offset, decoders), stop):
+                now = time.perf_counter()
+                figures.waiting_for_frames += now - clock
+                if current is None:
+                    current = _Pending(chunk.video, [[] for _ in made])
+                current.error = current.error or chunk.error
+                if current.error is None:
+                    try:
+                        images = _when_there_is_room(methods, kind.method, chunk.frames, frame_offset)
+                    except ValueError as error:
+                        current.error = str(error)
+                    else:
+                        first = figures.pairs == 0
+                        figures.pairs += len(images[0])
+                        figures.device += time.perf_counter() - now
+                        for rows, one, pictures in zip(current.rows, made, images, strict=True):
+                            rows += [encoders.submit(encode_image, row, one.kind.jpeg_quality) for row in pictures]
+                        if first and device.type == "cpu" and kind.uses_gpu:
+                            _estimate(figures, total_pairs, specification.device, kind.method)
+                if chunk.last:
+                    waiting.append(current)
+                    current = None
+                clock = time.perf_counter()
+                while waiting and (
+                    len(waiting) > _VIDEOS_BEHIND or all(row.done() for rows in waiting[0].rows for row in rows)
+                ):
+                    _finish_video(made, waiting.popleft(), progress)
+                now = time.perf_counter()
+                figures.waiting_for_jpegs += now - clock
+                clock = now
+            while waiting:
+                _finish_video(made, waiting.popleft(), progress)
+            figures.waiting_for_jpegs += time.perf_counter() - clock
+        finally:
+            stop.set()
+    figures.seconds = time.perf_counter() - start
+    summary = figures.summary()
+    tell(f"{label}: {summary['pairs']} pairs, {summary['pairs_per_second']} pairs/s, bound by {summary['bound_by']}")
+    return summary

@@ -1,0 +1,68 @@
+"""Farneback optical flow via OpenCV, with the parameters used by R(2+1)D.
+
+G. Farneback, "Two-frame motion estimation based on polynomial expansion", SCIA 2003. R(2+1)D (section 4.4) uses it for
+speed. The official code (facebookresearch/VMZ) uses a 5-level pyramid with scale √2/2, a Gaussian window of 10, 2
+iterations, and a 7 px polynomial neighborhood with σ = 1.5.
+"""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import cv2
+import numpy as np
+import torch
+
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.motions import FarnebackParameters
+from pipeline_lib.motion.base import pair_indices
+from pipeline_lib.motion.quantize import Quantization
+
+MIN_SIDE = 16
+
+
+class Farneback:
+    """Farneback flow on grayscale frames, computed in a thread pool."""
+
+    color = False
+    versions = ("opencv-contrib-python-headless",)
+
+    def __init__(self, kind: Motion, num_threads: int) -> None:
+        self._values = parsed(FarnebackParameters, kind.parameters, f"motion method {kind.method}: parameters")
+        self.parameters: dict[str, object] = self._values.model_dump()
+        self.quantization = Quantization(kind.channels, kind.bound)
+        self._pool = ThreadPoolExecutor(num_threads)
+
+    def pairs_per_call(self, height: int, width: int) -> int:
+        """Return 64 regardless of frame size, since pairs are processed independently."""
+        del height, width
+        return 64
+
+    def _pair(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
+        params = self._values
+        flow: np.ndarray = cv2.calcOpticalFlowFarneback(
+            first,
+            second,
+            np.zeros((*first.shape, 2), dtype=np.float32),
+            params.pyramid_scale,
+            params.num_levels,
+            params.window,
+            params.num_iterations,
+            params.polynomial_size,
+            params.polynomial_sigma,
+            cv2.OPTFLOW_FARNEBACK_GAUSSIAN if params.gaussian_window else 0,
+        )
+        return flow.transpose(2, 0, 1)
+
+    def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
+        """See ``methods.MotionMethod``."""
+        if min(frames.shape[1:3]) < MIN_SIDE:
+            raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; Farneback needs {MIN_SIDE} px")
+        pairs = pair_indices(len(frames), frame_offset)
+        fields = list(self._pool.map(lambda pair: self._pair(frames[pair[0]], frames[pair[1]]), pairs))
+        return torch.from_numpy(np.stack(fields))
+
+
+def create(kind: Motion, device: torch.device, num_threads: int) -> Farneback:
+    """Create the Farneback method, which always runs on the CPU."""
+    del device
+    return Farneback(kind, num_threads)

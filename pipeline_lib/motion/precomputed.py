@@ -1,0 +1,208 @@
+"""Import precomputed optical flow, stored as 8-bit images in a dataset's frame folders.
+
+denseflow, MMAction2 and TSN's dense_flow write u and v as separate images with byte = 255 · (value + bound) / (2 ·
+bound), rounded or truncated, so both 127 and 128 mean zero. We requantize the center of each bin as in
+``pipeline_lib.motion.quantize``. If size and bound are unchanged, values from 128 up are kept and lower values are
+incremented, so zero is exactly 128 and negation is q → 256 − q.
+"""
+
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NoReturn
+
+import cv2
+import numpy as np
+import torch
+
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.job_specs import MotionSpec
+from pipeline_lib.config.motions import PrecomputedParameters
+from pipeline_lib.data.manifest.content import digest_as
+from pipeline_lib.data.manifest.frame_folders import read_frame_folder
+from pipeline_lib.data.manifest.shard_lists import eval_only, read_shard_list, videos_digest
+from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
+from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
+from pipeline_lib.motion.stage_modules import motion_modules
+from pipeline_lib.utils.errors import UserError
+
+
+def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
+    """Raise ``UserError``, since precomputed flow cannot be computed from frames."""
+    del kind, device, num_threads
+    raise UserError(
+        "The network sees flow that was read from files (motion method `precomputed`); no video gives it. "
+        "Train it on a motion kind such as `tvl1` to use it on videos, or use the student that it teaches."
+    )
+
+
+class _UnusableError(Exception):
+    """A video's flow is unusable. The message is stored in the shard as the rejection reason."""
+
+
+def _flow_files(
+    video: ShardVideo, listed: Mapping[str, Any] | None, kind: Motion, count: str
+) -> list[tuple[Path, Path]]:
+    """Return the (u, v) image paths of a video, checking their count against its frames."""
+    path = Path("" if listed is None else listed["path"])
+    if listed is None or not path.is_dir():
+        raise _UnusableError("missing: it is no folder of images")
+    if listed.get("digest") and digest_as(listed["digest"], path) != listed["digest"]:
+        raise _UnusableError("changed: its files are not those that the manifest found; build the manifest again")
+    folder = read_frame_folder(path)
+    if folder.problem:
+        raise _UnusableError(folder.problem)
+    if not folder.flow_x:
+        raise _UnusableError(
+            "missing flow: the folder holds no flow_x_ and flow_y_ images (nor x_ and y_, nor u and v)"
+        )
+    num_expected = video.num_frames - (abs(kind.frame_offset) if count == "pairs" else 0)
+    if len(folder.flow_x) != num_expected:
+        raise _UnusableError(
+            f"counts disagree: {len(folder.flow_x)} flow images for {video.num_frames} frames; `count: {count}` at gap "
+            f"{kind.frame_offset} means {num_expected}"
+        )
+    return list(zip(folder.flow_x, folder.flow_y, strict=True))
+
+
+def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
+    """Read a pair of u and v images, written with the given bound, as float32 (2, H, W) flow in pixels.
+
+    Raises:
+        _UnusableError: If an image cannot be decoded or the two differ in size.
+    """
+    planes = []
+    for file in files:
+        plane = cv2.imdecode(np.frombuffer(file.read_bytes(), dtype=np.uint8), cv2.IMREAD_GRAYSCALE)
+        if plane is None:
+            raise _UnusableError(f"undecodable: {file.name}")
+        planes.append(plane)
+    if planes[0].shape != planes[1].shape:
+        raise _UnusableError(f"unequal sizes: {files[0].name} and {files[1].name}")
+    values: np.ndarray = (np.stack(planes).astype(np.float32) * 2 - 255) / 255 * np.float32(bound)
+    return values
+
+
+def resized_flow(flow: np.ndarray, height: int, width: int) -> np.ndarray:
+    """Downscale float32 (2, H, W) flow to the stored frame size by area averaging, and rescale its vectors.
+
+    Raises:
+        _UnusableError: If the flow is smaller than the frames or has a different aspect ratio.
+    """
+    flow_height, flow_width = flow.shape[1:]
+    if (flow_height, flow_width) == (height, width):
+        return flow
+    # Allow for one side having been rounded to whole pixels.
+    aspect_error = abs(flow_width * height - flow_height * width)
+    if flow_height < height or flow_width < width or aspect_error > max(flow_height, flow_width):
+        raise _UnusableError(f"unequal sizes: flow of {flow_width}×{flow_height} for frames of {width}×{height}")
+    planes = [cv2.resize(plane, (width, height), interpolation=cv2.INTER_AREA) for plane in flow]
+    factors = np.array([width / flow_width, height / flow_height], dtype=np.float32)
+    scaled: np.ndarray = np.stack(planes) * factors[:, None, None]
+    return scaled
+
+
+def pack_motion(
+    specification: MotionSpec,
+    frames: Path,
+    videos: Path,
+    output: Path,
+    num_threads: int,
+    max_failed_fraction: float = 1.0,
+) -> dict[str, Any]:
+    """Build a motion shard from precomputed flow images, resuming a partial shard if there is one.
+
+    If there is one flow image per frame pair, frames without a pair repeat the nearest field, as for computed flow. The
+    u and v images are re-encoded as one grayscale JPEG at the configured ``jpeg_quality``.
+
+    Args:
+        specification: Job spec whose motion method is ``precomputed``.
+        frames: Frame shard that the motion is aligned with.
+        videos: The manifest's ``shards/{shard}.json``, which lists the image folders.
+        output: Path of the motion shard.
+        num_threads: Number of threads for reading and encoding.
+        max_failed_fraction: Maximum fraction of videos that may fail, in [0, 1].
+
+    Returns:
+        Throughput metrics, or an empty dict if the shard is up to date.
+
+    Raises:
+        UserError: If too many videos fail or the bound of the images is not configured.
+    """
+    kind = specification.motion_kind
+    params = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
+    quantization = Quantization(kind.channels, kind.bound)
+    entries = read_shard_list(videos)
+    skipped = eval_only(entries) if kind.training_videos_only else []
+    num_repeated = abs(kind.frame_offset) if params.count == "pairs" else 0
+    side = "end" if kind.frame_offset > 0 else "start"
+    with Stage("extract_motion", motion_modules(kind), output) as stage:
+        shard = Shard(frames)
+        if stage.reuse(
+            {
+                "motion": kind.model_dump(),
+                "method_parameters": params.model_dump(),
+                "quantization": quantization.attributes(),
+                "frame_offset": kind.frame_offset,
+                "boundary": {"rows": num_repeated, "side": side, "rule": "nearest row repeated"},
+            }
+            | ({"eval_only": digest(skipped)} if kind.training_videos_only else {}),
+            {frames: content_digest(frames), videos: videos_digest(entries)},
+            distribution_versions(["torch", "simplejpeg", "opencv-contrib-python-headless"]),
+        ):
+            return {}
+        start, num_rows = time.perf_counter(), 0
+        by_id = {video["id"]: video for video in entries}
+
+        def row(files: tuple[Path, Path], video: ShardVideo) -> bytes:
+            flow = resized_flow(read_flow(files, params.written_bound), video.height, video.width)
+            image = stack_channels(quantization.quantize(torch.from_numpy(flow[None])))[0].numpy()
+            return encode_image(image, kind.jpeg_quality)
+
+        with ShardPart(output, stage.record["digest"]) as part:
+            resumed, done = part.resumed, part.done | set(skipped)
+            label = f"{specification.motion} {specification.dataset}"
+            with (
+                ThreadPoolExecutor(num_threads) as pool,
+                Progress(label, len(shard.videos), "videos", resumed) as progress,
+            ):
+                for video in shard.videos:
+                    if video.id in done:
+                        continue
+                    try:
+                        files = _flow_files(video, by_id.get(video.id), kind, params.count)
+                        rows = list(pool.map(row, files, [video] * len(files)))
+                    except _UnusableError as reason:
+                        part.reject(video.id, str(reason))
+                        print(f"{video.id}: {reason}", file=sys.stderr)
+                    except OSError as error:
+                        raise UserError(
+                            f"{by_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again "
+                            "when the file system answers."
+                        ) from error
+                    else:
+                        num_rows += len(rows)
+                        rows = (
+                            rows + rows[-1:] * num_repeated if kind.frame_offset > 0 else rows[:1] * num_repeated + rows
+                        )
+                        part.append(video.id, rows, video.height, video.width, video.fps)
+                    progress.advance()
+            part.check_rejects(
+                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
+            )
+            part.finish(stage.record, [video.id for video in shard.videos])
+        seconds = time.perf_counter() - start
+        metrics = {
+            "pairs": num_rows,
+            "pairs_per_second": round(num_rows / seconds, 2) if seconds else 0.0,
+            "videos_resumed": resumed,
+        }
+        stage.finish(metrics)
+        return metrics

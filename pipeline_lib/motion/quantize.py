@@ -1,0 +1,116 @@
+"""Quantize motion to 8 bits and store it as grayscale JPEGs, with u stacked above v.
+
+The Kinetics convention clips flow to ±20 px and stores 8 bits (I3D preprocessing in deepmind/kinetics-i3d; S3D-G paper,
+section 5.1). Tools disagree on the zero point: rounding gives 128 and truncation 127. We use q = round(127 · clip(value
+/ bound, −1, 1)) + 128, so zero is exactly 128, negation is q → 256 − q, and a static frame is a constant image that
+survives JPEG compression exactly.
+
+torch is imported lazily because it takes seconds to import and reports only read stored flow.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Self
+
+import numpy as np
+import simplejpeg
+
+from pipeline_lib.data.video.motion_frames import padded, unstack_channels
+
+if TYPE_CHECKING:
+    import torch
+
+
+@dataclass(frozen=True)
+class Quantization:
+    """Quantization parameters, stored in each motion shard under ``provenance["parameters"]["quantization"]``.
+
+    Attributes:
+        channels: Channel names from top to bottom: ``("u", "v")`` or a single name.
+        bound: Clipping magnitude, in ``unit``.
+        zero: Zero point.
+        scale: Number of levels between the zero point and ``bound``.
+        unit: ``px`` for displacements, ``px/px`` for flow edges, ``gray`` for frame differences.
+    """
+
+    channels: tuple[str, ...]
+    bound: float
+    zero: int = 128
+    scale: int = 127
+    unit: str = "px"
+
+    def attributes(self) -> dict[str, Any]:
+        """Return the parameters as a JSON-serializable dict."""
+        return {
+            "channels": list(self.channels),
+            "bound": self.bound,
+            "zero": self.zero,
+            "scale": self.scale,
+            "unit": self.unit,
+            "rule": "byte = round(scale * clip(value / bound)) + zero; channels stacked, each padded to 8 rows",
+        }
+
+    @classmethod
+    def from_record(cls, record: Mapping[str, Any]) -> Self:
+        """Load the parameters from a motion shard's provenance (``Shard.record``)."""
+        stored = record["parameters"]["quantization"]
+        return cls(tuple(stored["channels"]), stored["bound"], stored["zero"], stored["scale"], stored["unit"])
+
+    def quantize(self, values: "torch.Tensor") -> "torch.Tensor":
+        """Quantize float (…, C, H, W) values in ``unit`` to uint8 on the same device.
+
+        Signed values map to [1, 255], so that q → 256 − q negates them.
+
+        Raises:
+            ValueError: If a value is NaN or infinite.
+        """
+        import torch
+
+        if not bool(torch.isfinite(values).all()):
+            raise ValueError("the motion holds values that are not finite")
+        lowest = -1.0 if self.zero else 0.0
+        scaled = (values.float() / self.bound).clamp_(lowest, 1.0).mul_(self.scale).round_().add_(self.zero)
+        return scaled.to(torch.uint8)
+
+    def dequantize(self, quantized: np.ndarray) -> np.ndarray:
+        """Convert uint8 to float32 in ``unit``, clipped to ±bound because JPEG artifacts can exceed the range."""
+        return self.normalize(quantized) * np.float32(self.bound)
+
+    def normalize(self, quantized: np.ndarray) -> np.ndarray:
+        """Convert uint8 to the model input value / bound, as float32 in [−1, 1] ([0, 1] for unsigned motion)."""
+        values = (quantized.astype(np.float32) - np.float32(self.zero)) / np.float32(self.scale)
+        clipped: np.ndarray = np.clip(values, -1.0 if self.zero else 0.0, 1.0)
+        return clipped
+
+
+def stack_channels(quantized: "torch.Tensor") -> "torch.Tensor":
+    """Stack the channels of uint8 (N, C, H, W) vertically into (N, C · padded(H), W) images.
+
+    Padding repeats the last row, since a sharp edge inside a JPEG block would cause ringing.
+    """
+    import torch
+
+    height, width = quantized.shape[-2:]
+    extra = padded(height) - height
+    if extra:
+        last = quantized[..., -1:, :].expand(*quantized.shape[:-2], extra, width)
+        quantized = torch.cat([quantized, last], dim=-2)
+    return quantized.reshape(quantized.shape[0], -1, width)
+
+
+def encode_image(image: np.ndarray, quality: int) -> bytes:
+    """Encode a uint8 (rows, W) grayscale image as JPEG."""
+    jpeg: bytes = simplejpeg.encode_jpeg(
+        np.ascontiguousarray(image)[..., None],
+        quality=quality,
+        colorspace="GRAY",
+        colorsubsampling="Gray",
+        fastdct=False,
+    )
+    return jpeg
+
+
+def decode_image(jpeg: bytes | memoryview, height: int) -> np.ndarray:
+    """Decode a motion JPEG to uint8 (C, H, W)."""
+    image = simplejpeg.decode_jpeg(jpeg, colorspace="GRAY", fastdct=False)[..., 0]
+    return unstack_channels(image, height)

@@ -1,0 +1,170 @@
+"""TV-L1 optical flow as a motion method, with Numba (CPU), Triton (GPU) and OpenCV backends."""
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from subprocess import CalledProcessError
+
+import cv2
+import numpy as np
+import torch
+
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.motions import TVL1Parameters
+from pipeline_lib.motion.base import pair_indices
+from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.motion.tvl1.cpu import TVL1
+from pipeline_lib.motion.tvl1.parameters import MIN_SIDE, level_sizes
+from pipeline_lib.motion.tvl1.torch_solver import pyramid, tvl1_from_pyramids
+from pipeline_lib.utils.errors import UserError
+
+
+def opencv_object(parameters: TVL1Parameters) -> "cv2.optflow.DualTVL1OpticalFlow":  # type: ignore[name-defined]
+    """Create OpenCV's TV-L1 solver. Each image size needs its own instance."""
+    return cv2.optflow.DualTVL1OpticalFlow_create(  # type: ignore[attr-defined,no-any-return]
+        tau=parameters.tau,
+        lambda_=parameters.lambda_,
+        theta=parameters.theta,
+        nscales=parameters.num_scales,
+        warps=parameters.num_warps,
+        epsilon=parameters.epsilon,
+        innnerIterations=parameters.inner_iterations,
+        outerIterations=parameters.outer_iterations,
+        scaleStep=parameters.scale_step,
+        medianFiltering=parameters.median_size,
+    )
+
+
+class TVL1OnCPU:
+    """TV-L1 on the CPU. Each thread handles consecutive pairs so that it can reuse their pyramids."""
+
+    color = False
+    versions = ("numba", "numpy", "opencv-contrib-python-headless")
+
+    def __init__(self, kind: Motion, num_threads: int) -> None:
+        self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
+        self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
+        self.quantization = Quantization(kind.channels, kind.bound)
+        self._num_threads = num_threads
+        self._pool = ThreadPoolExecutor(num_threads)
+        self._local = threading.local()
+        # Trigger JIT compilation now. It costs as much as thousands of small pairs and would skew the ETA.
+        self.motion(np.zeros((2, MIN_SIDE, MIN_SIDE), np.uint8), frame_offset=1)
+
+    def pairs_per_call(self, height: int, width: int) -> int:
+        """Return 64 regardless of frame size, since pairs are processed independently."""
+        del height, width
+        return 64
+
+    def _solver(self, shape: tuple[int, int]) -> TVL1:
+        """Return the thread-local solver for a frame size."""
+        if getattr(self._local, "shape", None) != shape:
+            self._local.solver = TVL1(*shape, self._values)
+            self._local.shape = shape
+        solver: TVL1 = self._local.solver
+        return solver
+
+    def _run(self, frames: np.ndarray, pairs: list[tuple[int, int]], target: np.ndarray) -> None:
+        """Write the flow of consecutive pairs to ``target`` (len(pairs), 2, H, W)."""
+        if self._values.mode == "library":
+            solver = opencv_object(self._values)
+            for index, (first, second) in enumerate(pairs):
+                target[index] = solver.calc(frames[first], frames[second], None).transpose(2, 0, 1)  # type: ignore[call-overload]
+            return
+        numba_solver = self._solver((frames.shape[1], frames.shape[2]))
+        pyramids: dict[int, list[np.ndarray]] = {}
+        for index, (first, second) in enumerate(pairs):
+            for frame in (first, second):
+                if frame not in pyramids:
+                    pyramids[frame] = numba_solver.pyramid(frames[frame])
+            target[index] = numba_solver.flow(pyramids[first], pyramids[second])
+            pyramids.pop(min(first, second), None)
+
+    def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
+        """See ``methods.MotionMethod``."""
+        height, width = frames.shape[1:3]
+        level_sizes(height, width, self._values)
+        pairs = pair_indices(len(frames), frame_offset)
+        fields = np.empty((len(pairs), 2, height, width), np.float32)
+        bounds = np.linspace(0, len(pairs), min(self._num_threads, len(pairs)) + 1).astype(int).tolist()
+        chunks = [(pairs[a:b], fields[a:b]) for a, b in zip(bounds[:-1], bounds[1:], strict=True)]
+        list(self._pool.map(lambda chunk: self._run(frames, *chunk), chunks))
+        return torch.from_numpy(fields)
+
+
+class TVL1OnGPU:
+    """Batched TV-L1 on the GPU, building each frame's pyramid once."""
+
+    color = False
+    versions = ("torch", "triton")
+
+    def __init__(self, kind: Motion, device: torch.device) -> None:
+        self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
+        self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
+        self.quantization = Quantization(kind.channels, kind.bound)
+        self._device = device
+        self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
+
+    def pairs_per_call(self, height: int, width: int) -> int:
+        """Return enough pairs to saturate the GPU: 64 at 340×256, scaled by area (about 100 bytes per pixel)."""
+        return max(1, min(256, 64 * 340 * 256 // (height * width)))
+
+    def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
+        """See ``methods.MotionMethod``."""
+        height, width = frames.shape[1:3]
+        level_sizes(height, width, self._values)
+        gray = torch.from_numpy(frames).to(self._device, non_blocking=True)[:, None]
+        if self._values.mode == "opencv":
+            levels = pyramid(gray, self._values)
+            first, second = (list(side) for side in zip(*pair_indices(len(frames), frame_offset), strict=True))
+            return tvl1_from_pyramids(
+                [level[first] for level in levels], [level[second] for level in levels], self._values
+            )
+        num_pairs = len(frames) - abs(frame_offset)
+        # Each batch size needs its own CUDA graph, so pad a video's last batch to a power of two.
+        size = max(num_pairs, min(self.pairs_per_call(height, width), 1 << (num_pairs - 1).bit_length()))
+        missing = size - num_pairs
+        if missing:
+            gray = torch.cat([gray, gray[-1:].expand(missing, -1, -1, -1)])
+        try:
+            return self._solver(len(gray), height, width, frame_offset)(gray)[:num_pairs]
+        except RuntimeError:
+            # Free the cached graphs, so the caller can retry with a smaller batch after an OOM.
+            self._batched.clear()
+            raise
+
+    def _solver(
+        self, num_frames: int, height: int, width: int, frame_offset: int
+    ) -> Callable[[torch.Tensor], torch.Tensor]:
+        """Return the CUDA graph solver for this shape. Graphs hold memory, so only the last four are cached."""
+        # Imported lazily because CPU-only installs have no Triton.
+        from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
+
+        key = (num_frames, height, width, frame_offset)
+        if key not in self._batched:
+            while len(self._batched) >= 4:
+                self._batched.pop(next(iter(self._batched)))
+            self._batched[key] = BatchedTVL1(*key, self._values, self._device)
+        return self._batched[key]
+
+
+def _start_triton() -> None:
+    """Initialize Triton's driver, which compiles its launcher once per user, or raise ``UserError``."""
+    from triton.runtime import driver
+
+    try:
+        driver.active.get_current_device()
+    except (RuntimeError, CalledProcessError) as error:
+        raise UserError(
+            f"TV-L1 on a GPU needs a C compiler and Python's headers, with which Triton starts its kernels ({error}). "
+            "Install them (on Debian: gcc and python3-dev), or set hardware.device: cpu."
+        ) from error
+
+
+def create(kind: Motion, device: torch.device, num_threads: int) -> TVL1OnCPU | TVL1OnGPU:
+    """Create the TV-L1 method for the device."""
+    if device.type == "cuda" and kind.uses_gpu:
+        _start_triton()
+        return TVL1OnGPU(kind, device)
+    return TVL1OnCPU(kind, num_threads)

@@ -1,0 +1,164 @@
+"""Visualize, export and compare the optical flow of a video file."""
+
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
+from pathlib import Path
+from typing import Any
+
+import av
+import cv2
+import numpy as np
+import torch
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.hdf5 import new_hdf5
+from pipeline_lib.data.video.formats import READING
+from pipeline_lib.motion.base import MotionMethod, pair_indices
+from pipeline_lib.motion.color_wheel import flow_to_rgb
+from pipeline_lib.motion.endpoint_error import endpoint_error, summarize
+from pipeline_lib.utils.errors import UserError
+
+
+def read_video(path: Path, short_side: int, max_frames: int) -> tuple[np.ndarray, float]:
+    """Read up to ``max_frames`` frames, downscaled to ``short_side`` and resized to match the first frame.
+
+    Returns:
+        uint8 (T, H, W, 3) RGB frames and the fps.
+
+    Raises:
+        UserError: If the file is missing, is not a video or has fewer than two frames.
+    """
+    frames: list[np.ndarray] = []
+    size: tuple[int, int] | None = None
+    try:
+        with av.open(f"file:{path}", options=READING) as container:
+            stream = container.streams.video[0]
+            fps = float(stream.average_rate or 25)
+            for frame in container.decode(stream):
+                rgb = frame.to_ndarray(format="rgb24")
+                turns = (round(getattr(frame, "rotation", 0) / 90)) % 4
+                rgb = np.rot90(rgb, turns) if turns else rgb
+                if size is None:
+                    height, width = rgb.shape[:2]
+                    scale = min(1.0, short_side / min(height, width))
+                    size = (round(width * scale), round(height * scale))
+                frames.append(cv2.resize(np.ascontiguousarray(rgb), size, interpolation=cv2.INTER_AREA))
+                if len(frames) == max_frames:
+                    break
+    except (OSError, IndexError, av.FFmpegError) as error:
+        if len(frames) < 2:
+            raise UserError(f"{path} cannot be read as a video: {error}") from error
+    if len(frames) < 2:
+        raise UserError(f"{path} has {len(frames)} frame(s); flow needs two")
+    return np.stack(frames), fps
+
+
+def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.ndarray:
+    """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory.
+
+    Raises:
+        UserError: If there are too few frames, they are too small, or the GPU runs out of memory.
+    """
+    offset = abs(frame_offset)
+    num_pairs = len(frames) - offset
+    if num_pairs < 1:
+        raise UserError(f"{len(frames)} frames; a gap of {frame_offset} needs {offset + 1}")
+    source = frames if method.color else np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
+    chunk_size = method.pairs_per_call(*frames.shape[1:3])
+    try:
+        chunks = [
+            method.motion(source[start : min(start + chunk_size, num_pairs) + offset], frame_offset).cpu().numpy()
+            for start in range(0, num_pairs, chunk_size)
+        ]
+    except ValueError as error:
+        raise UserError(str(error)) from error
+    except torch.OutOfMemoryError as error:
+        height, width = frames.shape[1:3]
+        raise UserError(
+            f"the GPU has no room for frames of {width}×{height} px. Another process may hold its memory (nvidia-smi "
+            "shows which); or use --device cpu, or a smaller --short-side."
+        ) from error
+    return np.concatenate(chunks)
+
+
+def picture(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
+    """Render a (C, H, W) motion field as uint8 RGB, using the color wheel for flow and grayscale for one channel.
+
+    In grayscale, zero maps to mid-gray if ``signed`` and to black otherwise.
+    """
+    if len(field) == 2:
+        return flow_to_rgb(field, maximum)
+    gray = field[0] / max(maximum, 1e-6) * (127 if signed else 255) + (128 if signed else 0)
+    return np.repeat(np.clip(gray, 0, 255).astype(np.uint8)[..., None], 3, axis=2)
+
+
+def largest(fields: np.ndarray) -> float:
+    """Return the magnitude to render at full saturation: the 99th percentile, which is robust to outliers."""
+    return max(float(np.percentile(np.linalg.norm(fields, axis=1), 99)), 0.5)
+
+
+def write_video(path: Path, pictures: Iterator[np.ndarray], fps: float) -> None:
+    """Atomically write equally sized (H, W, 3) RGB frames as an H.264 MP4."""
+    with atomic_path(path) as temporary:
+        with av.open(str(temporary), "w", format="mp4") as container:
+            stream: Any = None
+            for image in pictures:
+                # 4:2:0 chroma subsampling requires even dimensions.
+                even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
+                if stream is None:
+                    stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
+                    stream.height, stream.width = even.shape[:2]
+                    stream.pix_fmt = "yuv420p"
+                    stream.options = {"crf": "18"}
+                for packet in stream.encode(av.VideoFrame.from_ndarray(even, format="rgb24")):
+                    container.mux(packet)
+            if stream is not None:
+                for packet in stream.encode():
+                    container.mux(packet)
+
+
+def side_by_side(frames: np.ndarray, fields: np.ndarray, frame_offset: int) -> Iterator[np.ndarray]:
+    """Yield each frame next to its motion visualization."""
+    maximum, signed = largest(fields), bool((fields < 0).any())
+    for (first, _), field in zip(pair_indices(len(frames), frame_offset), fields, strict=True):
+        yield np.concatenate([frames[first], picture(field, maximum, signed)], axis=1)
+
+
+def write_hdf5(path: Path, fields: np.ndarray, attributes: dict[str, Any]) -> None:
+    """Atomically write (T, C, H, W) motion to the float32 dataset ``motion`` of an HDF5 file."""
+    with atomic_path(path) as temporary, new_hdf5(temporary, 4 * fields.size) as file:
+        file.create_dataset("motion", data=fields.astype(np.float32), compression="gzip", compression_opts=4)
+        file.attrs.update(attributes)
+
+
+def comparison(names: Sequence[str], fields: Sequence[np.ndarray]) -> list[dict[str, Any]]:
+    """Compute EPE statistics for each method, using the first as the reference."""
+    return [
+        {"method": name, "reference": names[0]} | summarize(field, fields[0])
+        for name, field in zip(names[1:], fields[1:], strict=True)
+    ]
+
+
+def comparison_image(frame: np.ndarray, fields: Sequence[np.ndarray]) -> np.ndarray:
+    """Render a frame next to its motion under each method, as in MoDist's Figure 2.
+
+    Flow fields (2, H, W) use a common color scale, while single-channel fields (1, H, W) are scaled individually. With
+    multiple flow fields, a second row shows their EPE against the first (white is ≥ 1 px).
+    """
+    flows = [field for field in fields if len(field) == 2]
+    maximum = largest(np.stack(flows)) if flows else 0.0
+    scales = [maximum if len(field) == 2 else _brightest(field) for field in fields]
+    scaled_fields = zip(fields, scales, strict=True)
+    top = [frame, *(picture(field, scale, bool((field < 0).any())) for field, scale in scaled_fields)]
+    if len(flows) < 2:
+        return np.concatenate(top, axis=1)
+    bottom = [np.zeros_like(frame)]
+    for field in fields:
+        error = np.clip(endpoint_error(field, flows[0]), 0, 1) if len(field) == 2 else np.zeros(field.shape[1:])
+        bottom.append(np.repeat((error * 255).astype(np.uint8)[..., None], 3, 2))
+    return np.concatenate([np.concatenate(top, axis=1), np.concatenate(bottom, axis=1)])
+
+
+def _brightest(field: np.ndarray) -> float:
+    """Return the 99th-percentile magnitude of a single-channel field."""
+    return max(float(np.percentile(np.abs(field), 99)), 1e-6)

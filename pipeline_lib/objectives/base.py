@@ -1,0 +1,90 @@
+"""Interface of training objectives, which declare their input modalities and compute named losses."""
+
+from collections.abc import Callable
+from typing import Protocol, TypeAlias
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from pipeline_lib.objectives.modist.views import MotionViews
+from pipeline_lib.training.distributed import DistContext
+
+Outputs: TypeAlias = dict[str, torch.Tensor]
+Forward: TypeAlias = Callable[[torch.Tensor, tuple[str, ...]], Outputs]
+"""Maps a clip (B, C, T, H, W) and endpoint names to features by name. ``logits`` has shape (B, num_classes)."""
+
+
+class TrainModule(nn.Module):
+    """Training wrapper that exposes ``forward_features`` as ``forward``, the only method DDP and compile wrap."""
+
+    def __init__(self, network: nn.Module) -> None:
+        super().__init__()
+        self.network = network
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
+        """Return features by endpoint name, skipping all layers after the deepest one."""
+        outputs: Outputs = self.network.forward_features(clip, names)  # type: ignore[operator]
+        return outputs
+
+    def begin_step(self) -> None:
+        """Run before the first forward pass of every optimizer step."""
+
+    def finished(self) -> nn.Module:
+        """Return the model to export."""
+        return self.network
+
+    def end_step(self, ranks: DistContext) -> None:
+        """Run after every optimizer step that was not skipped."""
+
+
+class TrainingObjective(Protocol):
+    """Interface of a training objective."""
+
+    modalities: tuple[str, ...]
+    """Modalities that a batch must contain: ``rgb``, ``flow`` or both."""
+    views: MotionViews | None
+    """Motion clip sampling for two-view objectives (``PairedClips``), or None for one clip per video."""
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Wrap the model for training, adding any modules that the objective needs."""
+        ...
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return named scalar losses. ``total`` is minimized and the others are only logged.
+
+        Args:
+            student: Module being trained.
+            batch: float32 clips (B, C, T, H, W) in [-1, 1] by modality, and int64 ``labels`` (B,). With mixup, also
+                ``other_labels`` and ``share`` (see ``cross_entropy``).
+            teacher: Frozen model in eval mode.
+        """
+        ...
+
+
+def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float = 0.0) -> torch.Tensor:
+    """Compute the mean cross-entropy. With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels).
+
+    Args:
+        logits: float32 (B, num_classes).
+        batch: Contains ``labels`` (B,) and, with mixup, ``other_labels`` (B,) and the scalar λ as ``share``.
+        label_smoothing: In [0, 1).
+    """
+    loss = F.cross_entropy(logits, batch["labels"], label_smoothing=label_smoothing)
+    if "share" not in batch:
+        return loss
+    other_loss = F.cross_entropy(logits, batch["other_labels"], label_smoothing=label_smoothing)
+    return batch["share"] * loss + (1.0 - batch["share"]) * other_loss
+
+
+def batch_top1(logits: torch.Tensor, batch: Outputs) -> torch.Tensor:
+    """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
+    accuracy = top1(logits, batch["labels"])
+    if "share" not in batch:
+        return accuracy
+    return batch["share"] * accuracy + (1.0 - batch["share"]) * top1(logits, batch["other_labels"])
+
+
+def top1(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Compute top-1 accuracy as a scalar in [0, 1]."""
+    return (logits.detach().argmax(dim=1) == labels).float().mean()

@@ -1,0 +1,83 @@
+"""Supervised classification with cross-entropy."""
+
+from typing import Self
+
+import torch
+from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import Classification
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.models.base import LOGITS, PooledHead
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, batch_top1, cross_entropy
+from pipeline_lib.utils.errors import UserError
+
+
+class LinearProbe(TrainModule):
+    """Linear probe: a trainable classifier on a frozen backbone in eval mode."""
+
+    def __init__(self, network: nn.Module, normalize_features: bool) -> None:
+        super().__init__(network)
+        network.requires_grad_(False)
+        network.head.requires_grad_(True)  # type: ignore[operator, union-attr]
+        if normalize_features:
+            head = network.head
+            if not isinstance(head, PooledHead) or head.hidden:
+                raise UserError(
+                    "objective.normalize_features: this network's classifier is not one linear layer on pooled features"
+                )
+            width = head.fc.in_features
+            # Use BatchNorm3d on 1×1×1 maps because only that class is converted to SyncBatchNorm.
+            norm = nn.BatchNorm3d(width, affine=False)
+            head.fc = nn.Sequential(nn.Unflatten(1, (width, 1, 1, 1)), norm, nn.Flatten(), head.fc)  # type: ignore[assignment]
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode, keeping the backbone in eval mode so that its BatchNorm statistics stay fixed."""
+        super().train(mode)
+        self.network.eval()
+        self.network.head.train(mode)  # type: ignore[operator, union-attr]
+        return self
+
+    def finished(self) -> nn.Module:
+        """Return the model with feature normalization folded into the classifier: W′ = W / σ, b′ = b − W′μ."""
+        fc = getattr(self.network.head, "fc", None)
+        if isinstance(fc, nn.Sequential):
+            _, norm, _, linear = fc
+            assert isinstance(norm, _BatchNorm) and isinstance(linear, nn.Linear)
+            assert norm.running_mean is not None and norm.running_var is not None
+            with torch.no_grad():
+                linear.weight.mul_(torch.rsqrt(norm.running_var + norm.eps))
+                linear.bias.sub_(linear.weight @ norm.running_mean)
+            self.network.head.fc = linear  # type: ignore[union-attr]
+        return self.network
+
+
+class ClassificationObjective:
+    """Cross-entropy between the model's logits and the labels."""
+
+    views = None
+
+    def __init__(self, settings: Classification, modality: str) -> None:
+        self.settings, self.modality = settings, modality
+        self.modalities = streams(modality)
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Wrap the model, freezing its backbone if ``frozen`` is set."""
+        if not self.settings.frozen:
+            return TrainModule(network)
+        return LinearProbe(network, self.settings.normalize_features)
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return the cross-entropy as ``total``, and the ``top1`` accuracy."""
+        assert teacher is None
+        logits = student(input_clip(batch, self.modality), (LOGITS,))[LOGITS].float()
+        loss = cross_entropy(logits, batch, self.settings.label_smoothing)
+        return {"total": loss, "top1": batch_top1(logits, batch)}
+
+
+def build(specification: TrainingSpec) -> ClassificationObjective:
+    """Build the objective from a training spec."""
+    assert isinstance(specification.objective, Classification)
+    return ClassificationObjective(specification.objective, specification.modality)

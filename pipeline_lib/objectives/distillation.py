@@ -1,0 +1,209 @@
+"""D3D distillation: cross-entropy + λ · distance between the student and a frozen teacher.
+
+Stroud, Ross, Sun, Deng, Sukthankar, "D3D: Distilled 3D Networks for Video Action Recognition" (WACV 2020), section 4,
+equations 1 and 2. The teacher (temporal stream) takes optical flow and the student (spatial stream) takes the
+corresponding RGB frames.
+"""
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import Distillation
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.models.base import LOGITS, VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, batch_top1, cross_entropy
+from pipeline_lib.training.build_model import build_network
+from pipeline_lib.utils.errors import UserError
+
+
+def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
+    """Compute the distillation loss as a float32 scalar.
+
+    Args:
+        kind: ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: the sum
+            of squared differences divided by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section
+            5.6), and the paper's λ = 100 for convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher
+            ‖ student) with a softmax at temperature T over dimension 1, averaged over the other dimensions (Hinton et
+            al. 2015, equation 1 and section 2).
+        student: Student outputs (B, C, …).
+        teacher: Teacher outputs of the same shape. Detached.
+        temperature: T. Only used by ``kl``.
+    """
+    student, teacher = student.float(), teacher.detach().float()
+    if kind == "mse":
+        return F.mse_loss(student, teacher)
+    if kind == "mse_literal":
+        return (student - teacher).square().sum() / max(student.shape[0] - 1, 1)
+    log_student = F.log_softmax(student / temperature, dim=1)
+    log_teacher = F.log_softmax(teacher / temperature, dim=1)
+    divergence = (log_teacher.exp() * (log_teacher - log_student)).sum(dim=1)
+    return temperature**2 * divergence.mean()
+
+
+def resampling(size: int, target: int) -> torch.Tensor:
+    """Return a (target, size) matrix that downsamples by average pooling or upsamples by linear interpolation."""
+    identity = torch.eye(size)[None]
+    if target < size:
+        matrix = F.adaptive_avg_pool1d(identity, target)[0].T
+    else:
+        matrix = F.interpolate(identity, target, mode="linear", align_corners=False)[0].T
+    # NCCL cannot broadcast non-contiguous buffers.
+    return matrix.contiguous()
+
+
+class Adapter(nn.Module):
+    """Adapter from student to teacher features: a 1×1×1 convolution, then resampling over T, H and W.
+
+    Resampling uses one matmul per axis, because the backward pass of trilinear interpolation is nondeterministic on
+    GPU.
+
+    Args:
+        shape: Student feature shape (C, T, H, W).
+        target: Teacher feature shape (C', T', H', W').
+    """
+
+    def __init__(self, shape: tuple[int, ...], target: tuple[int, ...]) -> None:
+        super().__init__()
+        self.convolution = nn.Conv3d(shape[0], target[0], 1)
+        for axis, size, target_size in zip("thw", shape[1:], target[1:], strict=True):
+            matrix = None if size == target_size else resampling(size, target_size)
+            self.register_buffer(axis, matrix, persistent=False)
+
+    def forward(self, features_BCTHW: torch.Tensor) -> torch.Tensor:
+        """Map (B, C, T, H, W) to (B, C', T', H', W')."""
+        x: torch.Tensor = self.convolution(features_BCTHW)
+        for axis, equation in (("t", "bcthw,st->bcshw"), ("h", "bcthw,sh->bctsw"), ("w", "bcthw,sw->bcths")):
+            matrix = getattr(self, axis)
+            if matrix is not None:
+                x = torch.einsum(equation, x, matrix)
+        return x
+
+
+class AdaptedModule(TrainModule):
+    """Training wrapper with a trainable adapter on one endpoint. The adapter is not exported."""
+
+    def __init__(self, network: nn.Module, endpoint: str, adapter: Adapter) -> None:
+        super().__init__(network)
+        self.endpoint, self.adapter = endpoint, adapter
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
+        """Return features by endpoint name, with the distilled endpoint adapted to the teacher's shape."""
+        outputs = super().forward(clip, names)
+        return {name: self.adapter(x) if name == self.endpoint else x for name, x in outputs.items()}
+
+
+class DistillationObjective:
+    """D3D's equation 1: L = ce_weight · cross-entropy + λ · L_distill, between one endpoint of each model.
+
+    Args:
+        settings: Endpoints, distance and loss weights.
+        student_modality: ``rgb`` or ``flow``.
+        teacher_modality: ``rgb``, ``flow`` or ``rgb+flow``.
+        clip: (num_frames, crop size) of the training clips, used to size the adapter.
+        target: Teacher feature shape (C, T, H, W) for such a clip. None disables the adapter.
+    """
+
+    views = None
+
+    def __init__(
+        self,
+        settings: Distillation,
+        student_modality: str,
+        teacher_modality: str,
+        clip: tuple[int, int] = (16, 224),
+        target: tuple[int, ...] | None = None,
+    ) -> None:
+        self.settings = settings
+        self.student_modality, self.teacher_modality = student_modality, teacher_modality
+        self.modalities = tuple(dict.fromkeys((student_modality, *streams(teacher_modality))))
+        self.clip, self.target = clip, target
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Wrap the student, adding an adapter if its feature shape differs from the teacher's.
+
+        Raises:
+            UserError: If the endpoint is unknown, or the shapes differ and the adapter is disabled.
+        """
+        settings = self.settings
+        check_endpoint(network, settings.endpoint, "student")
+        if self.target is None:
+            return TrainModule(network)
+        assert isinstance(network, VideoNetwork)
+        shape = network.endpoint_shapes([settings.endpoint], *self.clip)[settings.endpoint]
+        # With ``pooled``, both features are globally averaged, so only the channels must match.
+        target = (self.target[0], *shape[1:]) if settings.pooled else self.target
+        if shape == target:
+            return TrainModule(network)
+        if settings.adapter == "none":
+            raise UserError(
+                _unequal(settings, shape, target) + "Set objective.adapter: auto, or choose other endpoints."
+            )
+        return AdaptedModule(network, settings.endpoint, Adapter(shape, target))
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
+
+        Raises:
+            UserError: If the student and teacher outputs differ in shape, e.g. in the number of classes.
+        """
+        assert teacher is not None
+        settings = self.settings
+        outputs = student(batch[self.student_modality], tuple(dict.fromkeys((settings.endpoint, LOGITS))))
+        teacher_endpoint = settings.teacher_layer_name
+        with torch.no_grad():
+            target = teacher(input_clip(batch, self.teacher_modality), (teacher_endpoint,))[teacher_endpoint]
+        features = outputs[settings.endpoint]
+        if settings.pooled and features.dim() == 5:
+            features, target = features.float().mean(dim=(2, 3, 4)), target.float().mean(dim=(2, 3, 4))
+        if features.shape != target.shape:
+            raise UserError(
+                _unequal(settings, tuple(features.shape[1:]), tuple(target.shape[1:]))
+                + "Choose another endpoint, or networks that were trained on the same classes."
+            )
+        logits = outputs[LOGITS].float()
+        ce_loss = cross_entropy(logits, batch)
+        distill_loss = distance(settings.distance, features, target, settings.temperature)
+        return {
+            "total": settings.ce_weight * ce_loss + settings.weight * distill_loss,
+            "action": ce_loss.detach(),
+            "distillation": distill_loss.detach(),
+            "top1": batch_top1(logits, batch),
+        }
+
+
+def _unequal(settings: Distillation, shape: tuple[int, ...], target: tuple[int, ...]) -> str:
+    suffix = "" if settings.teacher_layer_name == settings.endpoint else f" at {settings.teacher_layer_name}"
+    return (
+        f"objective.endpoint: {settings.endpoint} has the shape {shape} in the student and {target} in the teacher"
+        f"{suffix}; distillation needs equal ones. "
+    )
+
+
+def check_endpoint(network: nn.Module, endpoint: str, who: str) -> None:
+    """Raise ``UserError`` if the model lacks the endpoint."""
+    endpoints: tuple[str, ...] = ("logits", *network.endpoints)  # type: ignore[misc]
+    if endpoint not in endpoints:
+        raise UserError(
+            f"objective.endpoint: the {who} has no {endpoint!r}; it has {', '.join(dict.fromkeys(endpoints))}"
+        )
+
+
+def build(specification: TrainingSpec) -> DistillationObjective:
+    """Build the objective from a training spec.
+
+    Raises:
+        UserError: If the teacher lacks the endpoint or does not accept the student's clip shape.
+    """
+    settings, teacher, target = specification.objective, specification.teacher, None
+    assert isinstance(settings, Distillation) and teacher is not None
+    clip = (specification.recipe.sampling.num_frames, specification.recipe.sampling.crop)
+    if settings.endpoint != LOGITS:
+        with torch.device("meta"):
+            meta_teacher = build_network(teacher.model, 1, teacher.modality)
+        assert isinstance(meta_teacher, VideoNetwork)
+        check_endpoint(meta_teacher, settings.teacher_layer_name, "teacher")
+        target = meta_teacher.endpoint_shapes([settings.teacher_layer_name], *clip)[settings.teacher_layer_name]
+    return DistillationObjective(settings, specification.modality, teacher.modality, clip, target)

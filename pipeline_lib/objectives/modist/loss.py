@@ -1,0 +1,190 @@
+"""MoDist: self-supervised contrastive learning within and across a visual and a motion pathway.
+
+Xiao, Tighe, Modolo, "MoDist: Motion Distillation for Self-supervised Video Representation Learning", section 3.1,
+equations 1 to 3. Only the visual pathway is exported.
+"""
+
+import copy
+
+import torch
+from torch import Tensor, nn
+
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
+from pipeline_lib.objectives.modist.contrast import MemoryBank, embed, info_nce, update_momentum, vote
+from pipeline_lib.objectives.modist.views import MotionViews
+from pipeline_lib.training.build_model import build_pathway
+from pipeline_lib.training.distributed import DistContext
+
+VISUAL, MOTION = "visual", "motion"
+
+
+class MoDistModule(TrainModule):
+    """Training wrapper with the online encoders, momentum encoders and memory banks.
+
+    Attributes:
+        network: Visual backbone, which outputs pooled features. Only this is exported.
+        projections: Online projection heads by pathway.
+        motion: Motion backbone, or None without a motion pathway.
+        momentum: Momentum encoders (backbone and projection head) by pathway. They receive no gradients.
+        banks: Memory banks by pathway. They are only updated after an optimizer step, so the negatives do not depend on
+            the world size or on gradient accumulation.
+    """
+
+    def __init__(self, network: VideoNetwork, settings: MotionDistillation, motion: VideoNetwork | None) -> None:
+        super().__init__(network)
+        self.settings = settings
+        backbones: dict[str, VideoNetwork] = {VISUAL: network}
+        if motion is not None:
+            backbones[MOTION] = motion
+        self.motion = motion
+        self.projections = nn.ModuleDict()
+        for name, backbone in backbones.items():
+            backbone.remove_classifier()
+            channels = backbone.endpoint_shapes([LOGITS])[LOGITS][0]
+            self.projections[name] = ProjectionHead(
+                channels,
+                settings.dimension,
+                settings.num_hidden,
+                settings.hidden_width,
+                settings.projection_norm,
+            )
+        self.momentum = nn.ModuleDict(
+            {
+                name: nn.ModuleDict(
+                    {"trunk": copy.deepcopy(backbone), "projection": copy.deepcopy(self.projections[name])}
+                ).requires_grad_(False)
+                for name, backbone in backbones.items()
+            }
+        )
+        self.banks = nn.ModuleDict({name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones})
+        self._pending: list[dict[str, Tensor]] = []
+        # The banks are identical on all ranks, so DDP need not broadcast them before each forward pass.
+        self._ddp_params_and_buffers_to_ignore = [name for name, _ in self.named_buffers() if name.startswith("banks.")]
+
+    def _online(self, name: str, clips: Tensor) -> Tensor:
+        backbone = self.network if name == VISUAL else self.motion
+        assert backbone is not None
+        return embed(self.projections[name](backbone(clips)))
+
+    @torch.no_grad()
+    def _keys(self, name: str, clips: Tensor) -> Tensor:
+        encoder = self.momentum[name]
+        return embed(encoder["projection"](encoder["trunk"](clips)))  # type: ignore[index]
+
+    def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
+        """Compute the losses of a ``PairedClips`` batch, whose ``rgb`` and ``flow`` hold B queries, then B keys.
+
+        Returns:
+            Scalars: ``total`` and its terms (``visual``, ``motion``, ``cross``); ``positive``, the mean cosine
+                similarity of visual queries and their keys; and ``knn_top1``, the k-NN accuracy of visual queries
+                against the bank. Labels are only used for ``knn_top1``, which is not part of the loss.
+        """
+        assert isinstance(batch, dict) and not names
+        videos, clips = batch["videos"], {VISUAL: batch["rgb"]}
+        if self.motion is not None:
+            clips[MOTION] = batch["flow"]
+        batch_size = len(videos)
+        queries = {name: self._online(name, views[:batch_size]) for name, views in clips.items()}
+        keys = {name: self._keys(name, views[batch_size:]) for name, views in clips.items()}
+        if torch.is_grad_enabled():
+            sample_info = {name: batch[name] for name in ("samples", "videos", "labels")}
+            self._remember({**sample_info, **keys})
+        with torch.autocast(videos.device.type, enabled=False):
+            bank = self.banks[VISUAL]
+            assert isinstance(bank, MemoryBank)
+            correct = (vote(bank, queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
+            return {**self._losses(queries, keys, videos), "knn_top1": correct.float().mean()}
+
+    # torch.compile would recompile for every list length, i.e. for every gradient accumulation step.
+    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    def _remember(self, passed: Outputs) -> None:
+        self._pending.append(passed)
+
+    def _losses(self, queries: Outputs, keys: Outputs, videos: Tensor) -> Outputs:
+        def contrast(query: str, key: str) -> Tensor:
+            # Equation 2: negatives come from the query's pathway, even if the key comes from the other one.
+            bank = self.banks[query]
+            assert isinstance(bank, MemoryBank)
+            allowed = bank.allowed(videos)
+            return info_nce(queries[query], keys[key], bank.embeddings, allowed, self.settings.temperature)
+
+        terms: Outputs = {}
+        if "visual" in self.settings.losses:
+            terms["visual"] = contrast(VISUAL, VISUAL)
+        if "motion" in self.settings.losses:
+            terms["motion"] = contrast(MOTION, MOTION)
+        if "cross" in self.settings.losses:
+            terms["cross"] = contrast(VISUAL, MOTION) + contrast(MOTION, VISUAL)
+        total = torch.stack(list(terms.values())).sum()
+        positive = (queries[VISUAL].detach() * keys[VISUAL]).sum(dim=1).mean()
+        return {"total": total, **{name: term.detach() for name, term in terms.items()}, "positive": positive}
+
+    def begin_step(self) -> None:
+        """Update the momentum encoders, once per step and before its keys are computed."""
+        self._pending.clear()
+        update_momentum(self.network, self.momentum[VISUAL]["trunk"], self.settings.momentum)  # type: ignore[index]
+        if self.motion is not None:
+            update_momentum(self.motion, self.momentum[MOTION]["trunk"], self.settings.momentum)  # type: ignore[index]
+        for name, projection in self.projections.items():
+            ema_head = self.momentum[name]["projection"]  # type: ignore[index]
+            update_momentum(projection, ema_head, self.settings.momentum)
+
+    @torch.no_grad()
+    def end_step(self, ranks: DistContext) -> None:
+        """Gather the step's keys from all ranks and enqueue them in global batch order."""
+        if not self._pending:
+            return
+        gathered = {
+            name: torch.cat(ranks.gather_rows(torch.cat([entry[name] for entry in self._pending])))
+            for name in self._pending[0]
+        }
+        order = gathered.pop("samples").argsort()
+        gathered = {name: rows[order] for name, rows in gathered.items()}
+        for name, bank in self.banks.items():
+            assert isinstance(bank, MemoryBank)
+            bank.enqueue(gathered[name], gathered["videos"], gathered["labels"])
+        self._pending.clear()
+
+
+class MotionDistillationObjective:
+    """MoDist's loss L = Lv + Lm + Lmv (equation 3), or a subset of its terms."""
+
+    def __init__(self, settings: MotionDistillation, motion_kind: Motion | None) -> None:
+        self.settings, self.motion_kind = settings, motion_kind
+        self.modalities: tuple[str, ...] = ("rgb", "flow") if settings.reads_motion else ("rgb",)
+        self.views: MotionViews | None = MotionViews(
+            settings.motion_frames,
+            settings.motion_stride,
+            settings.threshold,
+            settings.jitter,
+            settings.threshold_of,
+        )
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Remove the classifier and add the motion pathway, projection heads, momentum encoders and memory banks.
+
+        Raises:
+            UserError: If the motion pathway's name or options are invalid.
+        """
+        assert isinstance(network, VideoNetwork)
+        motion = None
+        if self.settings.reads_motion:
+            assert self.motion_kind is not None
+            motion = build_pathway(self.settings.motion_network, len(self.motion_kind.channels))
+        return MoDistModule(network, self.settings, motion)
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return ``total``, its terms, ``positive`` and ``knn_top1``. See ``MoDistModule.forward``."""
+        assert teacher is None
+        inputs = {name: batch[name] for name in (*self.modalities, "samples", "videos", "labels")}
+        return student(inputs, ())  # type: ignore[arg-type]
+
+
+def build(specification: TrainingSpec) -> MotionDistillationObjective:
+    """Build the objective from a training spec."""
+    assert isinstance(specification.objective, MotionDistillation)
+    return MotionDistillationObjective(specification.objective, specification.motion_kind)

@@ -1,0 +1,202 @@
+"""Two RGB and two motion views per video for MoDist's contrastive learning.
+
+The query and key are random clips of the same video (MoDist, section 3.1). Motion clips are sampled only where there is
+motion, and independently of the RGB clips, so they need not be "in temporal synchronization". RGB clips get random
+crops, flips and color augmentation (section 4.1), while motion clips are center-cropped. The two motion clips differ
+whenever possible, since identical views give the motion pathway no training signal.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal, NamedTuple
+
+import numpy as np
+import torch
+from torch.utils.data import Dataset
+
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.color_jitter import sample_colors
+from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders
+from pipeline_lib.data.loading.sampling import (
+    AUGMENTATION,
+    COLORS,
+    MOTION_VIEW,
+    ClipRequest,
+    generator,
+    latest_start,
+    num_uniform,
+    random_request,
+    stored_stride,
+)
+from pipeline_lib.objectives.modist.motion_strength import MotionStarts, strong_starts
+
+NUM_VIEWS = 2
+
+
+@dataclass(frozen=True)
+class MotionViews:
+    """Sampling options for motion clips.
+
+    Attributes:
+        num_frames: Clip length (16 in MoDist).
+        stride: Stride in the same unit as for RGB clips: stored frames, or 1 / ``fps`` seconds. MoDist uses 4, which
+            spans as much as 8 RGB frames at stride 8.
+        threshold: Motion threshold γ. 0 allows any clip.
+        jitter: If False, align each RGB view with the opposite motion view (the pairs of equation 2), as in the paper's
+            ablation without temporal jitter.
+        threshold_of: Quantity compared with γ. See ``MotionDistillation.threshold_of``.
+    """
+
+    num_frames: int
+    stride: int
+    threshold: float
+    jitter: bool
+    threshold_of: Literal["frame", "clip_fraction"] = "frame"
+
+
+class StartCounts(NamedTuple):
+    """Statistics on the effect of the motion threshold γ.
+
+    Attributes:
+        videos: Number of videos.
+        none_allowed: Videos with no valid start, which fall back to their strongest clips.
+        one_allowed: Videos with one valid start, whose two motion views are identical.
+        starts: Total number of possible starts.
+        starts_allowed: Number of starts that pass γ.
+    """
+
+    videos: int
+    none_allowed: int
+    one_allowed: int
+    starts: int
+    starts_allowed: int
+
+
+class PairedClips(Dataset[Batch]):
+    """Dataset of two views per video. Each sample is a pure function of (seed, global sample index) and the index.
+
+    Args:
+        reader: Reader for ``rgb`` and optionally ``flow``.
+        sampling: Sampling options for RGB clips.
+        seed: Random seed.
+        horizontal_flip: Whether to flip RGB clips at random.
+        motion: Sampling options for motion clips, or None for RGB only.
+    """
+
+    def __init__(
+        self,
+        reader: ClipReader,
+        sampling: SamplingConfig,
+        seed: int,
+        horizontal_flip: bool,
+        motion: MotionViews | None,
+    ) -> None:
+        self.reader, self.sampling, self.seed = reader, sampling, seed
+        self.horizontal_flip, self.motion = horizontal_flip, motion
+        self.orders = EpochOrders(seed, len(reader.index))
+
+    def _latest_start(self, row: int) -> int:
+        """Return the last possible start frame of a motion clip."""
+        assert self.motion is not None
+        video = self.reader.index.video(row)
+        stride = stored_stride(self.motion.stride, self.sampling.fps, video)
+        return latest_start(self.motion.num_frames, stride, video.num_frames)
+
+    def motion_starts(self, row: int) -> MotionStarts:
+        """Return the candidate start frames for a video's motion clips."""
+        assert self.motion is not None
+        index, motion, video = self.reader.index, self.motion, self.reader.index.video(row)
+        stride = stored_stride(motion.stride, self.sampling.fps, video)
+        if index.strengths is None or motion.threshold <= 0:
+            latest = self._latest_start(row)
+            return MotionStarts(np.arange(latest + 1), latest + 1)
+        strengths = index.strengths.of_video(row, video.num_frames)
+        every_frame = motion.threshold_of == "frame"
+        if every_frame:
+            # Strengths are stored as fractions of the bound, but Σ P / K (section 3.1) is in motion units.
+            strengths = strengths.astype(np.float64) * index.motion_bound
+        pad_mode = self.sampling.pad_mode
+        return strong_starts(strengths, motion.num_frames, stride, motion.threshold, every_frame, pad_mode)
+
+    def start_counts(self) -> StartCounts | None:
+        """Count the starts that pass γ, or return None if there is no threshold."""
+        if self.motion is None or self.motion.threshold <= 0:
+            return None
+        rows = range(len(self.reader.index))
+        allowed = [self.motion_starts(row).num_allowed for row in rows]
+        starts = sum(self._latest_start(row) + 1 for row in rows)
+        return StartCounts(len(allowed), allowed.count(0), allowed.count(1), starts, sum(allowed))
+
+    def motion_requests(self, row: int, sample: int) -> list[ClipRequest]:
+        """Sample the query and key motion clips, with different starts if possible."""
+        assert self.motion is not None
+        video, starts = self.reader.index.video(row), self.motion_starts(row).starts
+        chosen: list[int] = []
+        for view in range(NUM_VIEWS):
+            rng = generator(self.seed, MOTION_VIEW, sample, view)
+            start = int(starts[int(rng.random() * len(starts))])
+            if start in chosen and len(starts) > 1:
+                remaining = starts[starts != start]
+                start = int(remaining[int(rng.random() * len(remaining))])
+            chosen.append(start)
+        short_side = self.sampling.short_side
+        return [
+            ClipRequest(
+                video=row,
+                start=start,
+                num_frames=self.motion.num_frames,
+                stride=stored_stride(self.motion.stride, self.sampling.fps, video),
+                crop=self.sampling.crop,
+                short_side=None if short_side is None else short_side[0],
+                resize=self.sampling.resize,
+                pad_mode=self.sampling.pad_mode,
+                sample=sample,
+            )
+            for start in chosen
+        ]
+
+    def visual_request(self, video: int, sample: int, view: int) -> ClipRequest:
+        """Sample the RGB clip of the query (``view=0``) or key (``view=1``)."""
+        index = self.reader.index
+        labels = index.labels[video]
+        uniform = generator(self.seed, AUGMENTATION, sample, 1 + view).random(num_uniform(self.sampling))
+        label = labels[0] if labels else -1
+        return random_request(self.sampling, uniform, index.video(video), sample, label, self.horizontal_flip)
+
+    def requests(self, sample: int) -> tuple[list[ClipRequest], list[ClipRequest]]:
+        """Return the (RGB, motion) requests for both views of a sample. The latter is empty for RGB only."""
+        video = self.orders.video(sample)
+        visual = [self.visual_request(video, sample, view) for view in range(NUM_VIEWS)]
+        if self.motion is None:
+            return visual, []
+        motion = self.motion_requests(video, sample)
+        if not self.motion.jitter:
+            visual = [replace(request, start=motion[1 - view].start) for view, request in enumerate(visual)]
+        return visual, motion
+
+    def __getitem__(self, sample: int) -> Batch:
+        return self.__getitems__([sample])
+
+    def __getitems__(self, samples: Sequence[int]) -> Batch:
+        """Load a micro-batch of B videos.
+
+        Returns:
+            ``rgb`` uint8 (2B, T, H, W, 3), with the B queries before the B keys, and ``flip`` (2B,). ``flow``,
+            ``flow_scale``, ``flow_flip`` (all False) and ``colors`` use the same order. ``labels``, ``videos`` and
+            ``samples`` are (B,).
+        """
+        pairs = [self.requests(sample) for sample in samples]
+        visual = [views[view] for view in range(NUM_VIEWS) for views, _ in pairs]
+        batch = self.reader.read(visual, ["rgb"])
+        for name in ("labels", "videos", "samples"):
+            batch[name] = batch[name][: len(samples)]
+        if self.motion is not None:
+            motion = [views[view] for view in range(NUM_VIEWS) for _, views in pairs]
+            motion_batch = self.reader.read(motion, ["flow"])
+            batch |= {name: tensor for name, tensor in motion_batch.items() if name.startswith("flow")}
+            batch["flow_flip"] = motion_batch["flip"]
+        colors = self.sampling.color_jitter
+        if colors is not None:
+            rngs = [generator(self.seed, COLORS, s, 1 + view) for view in range(NUM_VIEWS) for s in samples]
+            batch["colors"] = torch.tensor([sample_colors(rng, colors) for rng in rngs], dtype=torch.float32)
+        return batch

@@ -1,0 +1,214 @@
+"""Describe the job that makes each artifact: its parameters, code, inputs and command."""
+
+import json
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import FEATURES, GRADCAM, RETRIEVAL, SCORES, shard_names
+from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
+from pipeline_lib.config.base import Section, non_default
+from pipeline_lib.config.errors import nearest
+from pipeline_lib.config.experiments import Ensemble
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.data.manifest.matching import videos_fingerprint
+from pipeline_lib.data.manifest.stage_modules import manifest_modules
+from pipeline_lib.evaluation import stage_modules as evaluation
+from pipeline_lib.motion.stage_modules import STRENGTH, motion_modules
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.run import Run
+from pipeline_lib.report.stage_modules import REPORT
+from pipeline_lib.tasks.detection.proposals_config import BoxFile, TorchvisionDetector
+from pipeline_lib.tasks.detection.stage_modules import proposal_modules
+from pipeline_lib.training.stage_modules import training_modules
+from pipeline_lib.utils.errors import UserError
+
+Planned = tuple[Job, list[str]]
+"""A job and the arguments of ``python -m pipeline_lib`` that run it. ``THREADS`` stands for its number of threads."""
+
+THREADS = "{threads}"
+
+_EVALUATIONS = {
+    SCORES: ("evaluate", evaluation.evaluation_modules),
+    RETRIEVAL: ("retrieve", evaluation.retrieval_modules),
+    FEATURES: ("features", evaluation.features_modules),
+    GRADCAM: ("explain", evaluation.gradcam_modules),
+}
+
+
+class UnknownArtifactError(UserError):
+    """The configuration has no job that makes a path."""
+
+
+def _command(name: str, specification: Section | None, /, **options: Any) -> list[str]:
+    options = options if specification is None else {"specification": specification.model_dump_json(), **options}
+    return [
+        *name.split(),
+        *(word for key, value in options.items() for word in (f"--{key}".replace("_", "-"), str(value))),
+    ]
+
+
+def _require(name: str, valid: Iterable[str]) -> None:
+    if name not in valid:
+        raise UnknownArtifactError(f"The configuration has no `{name}`. {nearest(name, valid)}")
+
+
+class Jobs:
+    """Builds the jobs of a plan from the names of their artifacts."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan, self.layout, self.config = plan, plan.layout, plan.configuration
+
+    def name(self, path: Path) -> str:
+        """Return the name of the job that writes a file."""
+        return str(self.layout.key(self.layout.carrier(path) or path))
+
+    def build(self, name: str) -> Planned:
+        """Describe the job that makes ``name``, a path below the output root.
+
+        Raises:
+            UnknownArtifactError: the configuration has no such job.
+            UserError: it has, but the job cannot be planned, for example because its dataset is missing.
+        """
+        match name.split("/"):
+            case ["media", dataset, _]:
+                return self._generate(name, dataset)
+            case ["manifests", dataset, _]:
+                return self._manifest(name, dataset)
+            case [("frames" | "motion" | "proposals") as folder, dataset, frame_format, *variant, file]:
+                shard = file.partition(".")[0]
+                _require(dataset, self.config.datasets)
+                _require(frame_format, self.config.frame_formats)
+                _require(shard, shard_names(self.config.datasets[dataset].shards))
+                if folder == "frames":
+                    return self._frames(name, dataset, frame_format, shard)
+                build = self._motion if folder == "motion" else self._proposals
+                return build(name, dataset, frame_format, "/".join(variant), shard)
+            case ["experiments", experiment, run, _]:
+                return self._train(name, self._run(experiment, run))
+            case ["evaluations", experiment, run, protocol, file] if file in _EVALUATIONS:
+                _require(protocol, self.config.protocols)
+                return self._evaluate(name, self._run(experiment, run), protocol, file)
+            case ["report", file]:
+                _require(file.removesuffix(".html"), self.plan.report_names)
+                return self._report(name, file.removesuffix(".html"))
+        raise UnknownArtifactError(f"No stage writes {self.layout.root / name}.")
+
+    def _run(self, experiment: str, run: str) -> Run:
+        _require(experiment, self.config.experiments)
+        _require(f"{experiment}/{run}", list(map(str, self.plan.runs(experiment))))
+        return self.plan.run(experiment, *run.split("-"))
+
+    def _inputs(self, paths: Iterable[Path], part: str = CONTENT) -> list[Input]:
+        return [Input(name, part) for name in dict.fromkeys(map(self.name, paths))]
+
+    def _listed(self, dataset: str, part: str = CONTENT) -> list[Input]:
+        return self._inputs([self.layout.summary(dataset)], part)
+
+    def _shards(self, run: Run, paths: Sequence[Path]) -> list[Input]:
+        """Group complete sets of shards into one input each."""
+        count = self.config.datasets[run.dataset].shards
+        patterns = (path.with_name("*" + "".join(path.suffixes)) for path in paths[::count])
+        return [Input(self.name(pattern), CONTENT, count) for pattern in patterns]
+
+    def _generate(self, name: str, dataset: str) -> Planned:
+        _require(dataset, self.plan.generated_names)
+        spec = self.plan.generate(dataset)
+        job = Job(name, "generate", ("pipeline_lib.data.synthetic.stage",), non_default(spec))
+        return job, _command("generate", spec, output=self.layout.media_folder(dataset), threads=THREADS)
+
+    def _manifest(self, name: str, dataset: str) -> Planned:
+        _require(dataset, self.config.datasets)
+        check_data(f"The manifest of {dataset}", [dataset], self.config.datasets)
+        spec = self.plan.manifest(dataset)
+        parameters, inputs, source = non_default(spec), [], spec.dataset
+        if source.subset_of is not None:
+            inputs = self._listed(source.subset_of, EVERYTHING)
+        elif dataset in self.plan.generated_names:
+            inputs = self._inputs([self.layout.generated(dataset)])
+        else:
+            are_folders = FORMATS[source.format].folders_of_frames
+            parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
+        files = {path: path for path in self.plan.annotation_files(dataset)}
+        job = Job(name, "manifest", tuple(manifest_modules(source)), parameters, tuple(inputs), files)
+        return job, _command("manifest build", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)
+
+    def _shard_options(self, name: str, dataset: str) -> dict[str, Any]:
+        limit = self.config.datasets[dataset].max_failed_fraction
+        return {"output": self.layout.root / name, "threads": THREADS, "max_failed_fraction": limit}
+
+    def _frames(self, name: str, dataset: str, frame_format: str, shard: str) -> Planned:
+        spec, inputs = self.plan.frames(dataset, frame_format), self._listed(dataset, f"videos of {shard}")
+        job = Job(name, "extract_frames", ("pipeline_lib.data.video.extract_frames",), non_default(spec), tuple(inputs))
+        videos = self.layout.shard_list(dataset, shard)
+        return job, _command("extract-frames", spec, videos=videos, **self._shard_options(name, dataset))
+
+    def _motion(self, name: str, dataset: str, frame_format: str, motion: str, shard: str) -> Planned:
+        _require(motion, self.config.motions)
+        if not name.endswith(".h5"):
+            path = self.layout.motion(dataset, frame_format, motion, shard)
+            job = Job(name, "motion_strength", STRENGTH, {}, tuple(self._inputs([path])))
+            return job, _command("motion-strength", None, motion=path, output=self.layout.root / name)
+        config, frames = self.config.motions[motion], self.layout.frames(dataset, frame_format, shard)
+        inputs, options = self._inputs([frames]), self._shard_options(name, dataset)
+        if config.reads_lists:
+            inputs += self._listed(dataset, f"{'training ' * config.training_videos_only}videos of {shard}")
+            options["videos"] = self.layout.shard_list(dataset, shard)
+        weights = config.parsed_parameters.weights_file
+        parameters = non_default(config) | {"parameters": non_default(config.parsed_parameters)}
+        files = {} if weights is None else {f"motions.{motion}": str(weights)}
+        job = Job(name, "extract_motion", tuple(motion_modules(config)), parameters, tuple(inputs), files)
+        return job, _command(
+            "extract-motion", self.plan.motion(dataset, frame_format, motion), frames=frames, **options
+        )
+
+    def _proposals(self, name: str, dataset: str, frame_format: str, proposals: str, shard: str) -> Planned:
+        _require(proposals, self.config.proposals)
+        config, frames = self.config.proposals[proposals], self.layout.frames(dataset, frame_format, shard)
+        file = Path(config.path).expanduser() if isinstance(config, BoxFile) else None
+        file = config.weights_file if isinstance(config, TorchvisionDetector) else file
+        files = {} if file is None else {f"proposals.{proposals}": str(file)}
+        inputs = (*self._inputs([frames]), *self._listed(dataset))
+        job = Job(name, "propose", tuple(proposal_modules(config)), non_default(config, {"path"}), inputs, files)
+        spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
+        return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
+
+    def _train(self, name: str, run: Run) -> Planned:
+        spec = run.training
+        inputs = self._shards(run, run.training_shards) + self._inputs(source.weights for source in run.sources)
+        for subset in dict.fromkeys([spec.subset, *["validation"] * bool(spec.recipe.val_every)]):
+            inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
+        files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
+        job = Job(name, "train", tuple(training_modules(spec)), spec.identity, tuple(inputs), files)
+        runtime = {
+            "activation_checkpointing": spec.hardware.activation_checkpointing,
+            "care": json.dumps(spec.recipe.care),
+        }
+        return job, _command("train", spec, root=self.layout.root, output=run.folder, **runtime)
+
+    def _evaluate(self, name: str, run: Run, protocol: str, file: str) -> Planned:
+        folder = self.layout.evaluation(*run.place, protocol)
+        paths = {"root": self.layout.root, "output": folder if file == SCORES else folder / file}
+        if isinstance(run.entry, Ensemble) and file == SCORES:
+            ensemble = run.ensemble(protocol)
+            inputs = self._inputs(member.scores(protocol) for member in run.members) + self._listed(run.dataset)
+            job = Job(name, "ensemble", tuple(evaluation.ensemble_modules(run.task)), non_default(ensemble), (*inputs,))
+            return job, _command("ensemble", ensemble, **paths)
+        stage, modules = _EVALUATIONS[file]
+        spec = run.stored_features(protocol) if file == FEATURES else run.evaluation(protocol)
+        inputs = self._shards(run, run.evaluation_shards + run.proposals(protocol))
+        inputs += self._inputs([run.weights]) + self._listed(run.dataset)
+        parameters = non_default(spec) | {"training": spec.training.identity}
+        job = Job(name, stage, tuple(modules(run.trained.model.name, run.task)), parameters, tuple(inputs))
+        return job, _command(stage, spec, **paths)
+
+    def _report(self, name: str, target: str) -> Planned:
+        spec = self.plan.report(target)
+        paths = [*map(self.layout.summary, self.plan.datasets_behind(target)), *self.plan.report_inputs(target)]
+        # Digests and no defaults, because a command-line argument holds at most 128 KiB.
+        parameters = {key: digest(value) for key, value in non_default(spec).items()}
+        job = Job(name, "report", REPORT, parameters, tuple(self._inputs(paths, EVERYTHING)))
+        options = {"specification": spec.model_dump_json(exclude_defaults=True), "root": self.layout.root}
+        return job, _command("report", None, **options, output=self.layout.root / name)

@@ -1,0 +1,241 @@
+"""Decide which jobs have to run, and why, by comparing the plan with the ledger. Nothing here writes a file."""
+
+import datetime
+import json
+import re
+import secrets
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal
+
+from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
+from pipeline_lib.orchestration.jobs import THREADS, Jobs
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.utils.errors import UserError
+
+_MAX_LINES = 12
+
+
+@dataclass(frozen=True)
+class Decision:
+    """What to do about one artifact.
+
+    Attributes:
+        action: ``done``; ``restore`` it from the store; ``run`` its job; or ``lazy``, for a deleted shard that is
+            recomputed only if a job that reads it has to run.
+        state: the artifact's entry in the ledger.
+        description: what the job's key is the digest of; None until its inputs are known.
+        result: the ledger's entry for that key; None if the job has to run to find it out.
+        reason: why an existing result is not used.
+    """
+
+    action: Literal["done", "restore", "run", "lazy"]
+    state: State
+    description: dict[str, Any] | None = None
+    result: dict[str, Any] | None = None
+    reason: str = ""
+
+
+def differences(old: Any, new: Any, key: str = "") -> Iterator[str]:
+    """Yield each value that differs between two nested mappings, as in ``objective.weight: 100.0 → 1.0``."""
+    if isinstance(old or {}, Mapping) and isinstance(new or {}, Mapping) and (old or new):
+        for name in sorted({*(old or {}), *(new or {})}):
+            yield from differences((old or {}).get(name, _UNSET), (new or {}).get(name, _UNSET), f"{key}.{name}")
+    elif old != new:
+        is_digest = re.fullmatch("[0-9a-f]{64}", str(new))
+        yield f"{key[1:]} changed" if is_digest else f"{key[1:]}: {old!s:.60} → {new!s:.60}"
+
+
+class _Unset(dict):
+    def __str__(self) -> str:
+        return "default"
+
+
+_UNSET = _Unset()
+
+
+def _changes(old: Mapping[str, Any], new: Mapping[str, Any]) -> str:
+    changes = list(differences(old["parameters"], new["parameters"]))
+    if old["code"]["version"] != new["code"]["version"]:
+        changes.append(f"stage version {old['code']['version']} → {new['code']['version']}")
+    for before, after in ((old["code"]["edits"], new["code"]["edits"]), (old["inputs"], new["inputs"])):
+        changes += [f"{name} changed" for name in sorted({*before, *after}) if before.get(name) != after.get(name)]
+    return "; ".join(changes[:3]) + (f"; and {len(changes) - 3} more" if len(changes) > 3 else "")
+
+
+class Reruns:
+    """The jobs of a plan and what to do about each. Decisions are made when first needed and then stay."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan, self.layout, self.jobs = plan, plan.layout, Jobs(plan)
+        self.run_id = f"{datetime.datetime.now():%Y%m%d-%H%M%S}-{secrets.token_hex(2)}"
+        self.requested: dict[str, None] = {}
+        """The artifacts that the targets ask for."""
+        self.scheduled: dict[str, Path] = {}
+        """Artifact → token, of the jobs that Snakemake has been told to run."""
+        self.build, self._code = cache(self.jobs.build), cache(code_identity)
+        self.upstream, self.manifests = cache(self._upstream), cache(self._manifests)
+        self._decisions: dict[str, Decision] = {}
+        self._built: set[str] = set()
+        self._explained: set[str] = set()
+        self._wanted: set[str] = set()
+
+    def job(self, name: str) -> Job:
+        """Return the job that makes an artifact."""
+        return self.build(name)[0]
+
+    def _upstream(self, name: str) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(other for source in self.job(name).inputs for other in source.names))
+
+    def _manifests(self, name: str) -> tuple[str, ...]:
+        """Return the manifests that an artifact depends on, each after those that it is derived from."""
+        chains = ((*self.manifests(other), *[other] * other.startswith("manifests/")) for other in self.upstream(name))
+        return tuple(dict.fromkeys(manifest for chain in chains for manifest in chain))
+
+    def closure(self, names: Iterable[str]) -> list[str]:
+        """Return the artifacts and all that they depend on, nearest first."""
+        queue = list(dict.fromkeys(names))
+        visited = set(queue)
+        for name in queue:
+            queue += [other for other in self.upstream(name) if other not in visited]
+            visited.update(self.upstream(name))
+        return queue
+
+    def decide(self, name: str) -> Decision:
+        """Decide what to do about an artifact."""
+        if name not in self._decisions:
+            self._decisions[name] = self._decide(self.job(name))
+        return self._decisions[name]
+
+    def _decide(self, job: Job) -> Decision:
+        state, path = read_state(self.layout, job.name), self.layout.root / job.name
+        code, results = (
+            self._code(job.stage, job.modules),
+            {name: self.decide(name).result for name in self.upstream(job.name)},
+        )
+        if None in results.values():
+            # Its inputs may come out equal. Then the job starts, finds its result finished and ends.
+            own = state.description | {"parameters": job.parameters, "code": code}
+            is_edited = state.description and job.stage not in ("evaluate", "retrieve", "features", "explain")
+            return Decision("run", state, reason=_changes(state.description, own) if is_edited else "")
+        description = describe(job, code, state, lambda name: (results[name] or {})["parts"])
+        result = state.results.get(digest(description))
+        if result is None:
+            return Decision("run", state, description, reason=state.token and _changes(state.description, description))
+        decided = Decision("done", state, description, result)
+        current = store.current_digest(path)
+        if current == result["digest"] and all((path.parent / name).exists() for name in result["files"]):
+            if state.description == description and self.layout.token(job.name, state.token).exists():
+                return decided
+            if job.stage not in store.UNVERSIONED:
+                return replace(decided, action="restore")
+        elif store.version_folder(path, result["digest"]).is_dir():
+            return replace(decided, action="restore", reason="restored from an earlier run, not recomputed")
+        elif job.is_intermediate:
+            is_corrupt = current is None and path.exists()
+            return replace(decided, action="run" if is_corrupt else "lazy", reason="corrupt" * is_corrupt)
+        return replace(decided, action="run", result=None, reason="missing or corrupt")
+
+    def token(self, name: str) -> str:
+        """Return the file to ask Snakemake for. It exists if and only if there is nothing to do."""
+        decision = self.decide(name)
+        if decision.action == "done" and name not in self._built:
+            return str(self.layout.token(name, decision.state.token))
+        if name not in self.scheduled or decision.action == "restore":
+            token = f"{'restore' if decision.action == 'restore' else 'run'}-{self.run_id}"
+            self.scheduled[name] = self.layout.token(name, "+".join([token, *self._same_flow(name)]))
+        return str(self.scheduled[name])
+
+    def _same_flow(self, name: str) -> list[str]:
+        """Find the other motions to compute in this job's pass. The token carries them to a cluster's node."""
+        if self.job(name).stage != "extract_motion":
+            return []
+        motions, path = self.plan.configuration.motions, Path(name)
+        flow = motions[path.parent.name].flow
+        siblings = {other: str(path.parent.with_name(other) / path.name) for other in motions}
+        return [
+            other
+            for other, sibling in siblings.items()
+            if sibling != name and sibling in self._wanted and flow is not None and motions[other].flow == flow
+        ]
+
+    def request(self, paths: Iterable[Path]) -> list[str]:
+        """Return the tokens that bring these files, and every result behind them, up to date."""
+        names = [self.jobs.name(path) for path in paths]
+        self.requested |= dict.fromkeys(names)
+        running = [name for name in self.closure(names) if self.decide(name).action == "run"]
+        self._wanted.update(running, *map(self.upstream, running))
+        return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
+
+    def _repairs(self, names: Iterable[str]) -> list[str]:
+        """Find the jobs behind these artifacts that only bring back a known result. No other job would ask for them."""
+        return [name for name in self.pending(names) if self.decide(name).result is not None]
+
+    def pending(self, names: Iterable[str]) -> list[str]:
+        """Return what has to be run or restored for these artifacts. Deleted shards count only if they are named."""
+        names = list(names)
+        lazy = [name for name in names if self.decide(name).action == "lazy"]
+        return lazy + [name for name in self.closure(names) if self.decide(name).action in ("run", "restore")]
+
+    def inputs(self, name: str, token: str) -> list[str]:
+        """Return the inputs that Snakemake should see for a job.
+
+        Raises:
+            UserError: the job has to run and reads a file that does not exist.
+        """
+        if token.startswith("done-"):
+            # Only finished inputs, so that recomputing a deleted shard for another job does not start this one.
+            return [self.token(other) for other in self.upstream(name) if self.decide(other).action == "done"]
+        job, files = self.job(name), []
+        for label, path in job.files.items():
+            if label.startswith("imported/"):
+                files.append(path)
+            elif job.stage != "manifest" and not Path(path).is_file():
+                raise UserError(f"{label}: {path} does not exist.")
+        # A report shows frames and flow if they are on disk, so it waits for those that are being restored.
+        names = [*self.upstream(name), *(self._repairs([name]) if job.stage == "report" else ())]
+        return [*map(self.token, dict.fromkeys(names)), *files]
+
+    def manifest_built(self, name: str) -> None:
+        """Decide anew about everything behind a manifest that has just been built. None of it has started yet."""
+        if name not in self._built:
+            self._built.add(name)
+            for other in [other for other in self._decisions if other == name or name in self.manifests(other)]:
+                del self._decisions[other]
+                if other != name:
+                    self.scheduled.pop(other, None)
+
+    def arguments(self, name: str, token: str, threads: int) -> list[str]:
+        """Return the arguments of ``python -m pipeline_lib`` for a job."""
+        head = ["job", str(self.layout.root), token]
+        if token.startswith("restore-"):
+            return [*head, json.dumps({"name": name, "description": self.decide(name).description})]
+        job, words = self.build(name)
+        if "+" in token:
+            _, dataset, frame_format, *_ = name.split("/")
+            others = [self.plan.motion(dataset, frame_format, motion) for motion in token.split("+")[1:]]
+            words = [*words, "--beside", json.dumps([other.model_dump(mode="json") for other in others])]
+        return [*head, json.dumps(asdict(job)), *(str(threads) if word == THREADS else word for word in words)]
+
+    def explain(self) -> str:
+        """Say why existing results are replaced, each reason once; empty if there is nothing new to say."""
+        lines: dict[str, None] = {}
+        for name in reversed(self.closure(self.requested)):
+            if reason := self.decide(name).reason:
+                is_shard = name.startswith(("frames/", "motion/", "proposals/"))
+                lines[f"  {name.rpartition('/')[0] if is_shard else name}: {reason}"] = None
+        new = [line for line in lines if line not in self._explained]
+        self._explained.update(new)
+        more = [f"  … and {len(new) - _MAX_LINES} more"] * (len(new) > _MAX_LINES)
+        head = "Out of date (jobs that depend on these recompute only if the content changes):"
+        return "\n".join([head, *new[:_MAX_LINES], *more]) if new else ""
+
+    def outdated(self) -> list[str]:
+        """Decide everything anew, and return the requested artifacts that are not up to date."""
+        self._decisions.clear()
+        return self.pending(self.requested)

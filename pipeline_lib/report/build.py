@@ -1,0 +1,196 @@
+"""The report stage, which renders one self-contained HTML page from experiment artifacts.
+
+The page is reproducible byte for byte: it contains no dates, host names or random ids.
+"""
+
+import json
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from pipeline_lib import __version__
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import (
+    Record,
+    code_label,
+    content_digest,
+    distribution_versions,
+    read_record,
+)
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.evaluation.results import NUM_NEIGHBORS
+from pipeline_lib.report.collect import Report, collect
+from pipeline_lib.report.compare import Comparison, compare, pair_labels, teacher_distances
+from pipeline_lib.report.costs import costs_page, costs_path
+from pipeline_lib.report.flow_gallery import Gallery, color_wheel_image, galleries
+from pipeline_lib.report.page_file import with_placeholder, write_page
+from pipeline_lib.report.paper_tables.build import paper_views
+from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.report.plots.registry import pictures
+from pipeline_lib.report.results_table import Table, result_tables
+from pipeline_lib.report.stage_modules import REPORT
+from pipeline_lib.tasks.classification.gallery import MistakeGallery, mistake_galleries
+from pipeline_lib.tasks.results import Section, load_presentation
+from pipeline_lib.utils.templates import templates
+
+DATA_FILES = ("page.html.j2", "page.css")
+"""The page template and style sheet next to this module, included in the code fingerprint."""
+
+
+def _tiles(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]]:
+    """Build the summary tiles at the top of the page from each task's primary metric."""
+    tiles = []
+    for entry, pair in zip(comparisons[:2], pair_labels(comparisons), strict=False):
+        if entry.difference is None:
+            continue
+        column = entry.column
+        low, high = column.signed(entry.difference.low), column.signed(entry.difference.high)
+        label = column.label
+        tiles.append(
+            {
+                "value": f"{column.signed(entry.difference.mean)} {column.unit_of_difference}",
+                "label": f"{pair}, {label} ({low} … {high}; over {entry.difference.over})",
+                "tone": {"better": "good", "worse": "bad"}.get(entry.verdict, ""),
+            }
+        )
+    scores = []
+    # Use only the first protocol of each experiment.
+    for result in reversed({result.name: result for result in reversed(report.results)}.values()):
+        column = load_presentation(result.task).columns[0]
+        value = column.factor * result.mean(column.name)
+        if math.isnan(value):
+            continue
+        text = f"{value:.{column.places}f} {column.unit}"
+        runs = "one run" if len(result.runs) == 1 else f"mean of {len(result.runs)} runs"
+        sort_key = -value if column.rising else value
+        scores.append((result.experiment.dataset, column.label, sort_key, text, result.name, runs))
+    # Scores are comparable only within a (dataset, metric) group. Keep groups in report order, best score first.
+    groups = list(dict.fromkeys(score[:2] for score in scores))
+    multi_dataset = len({dataset for dataset, *_ in scores}) > 1
+    best = sorted(scores, key=lambda score: (groups.index(score[:2]), score[2]))[: 4 - len(tiles)]
+    return tiles + [
+        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if multi_dataset else ''} ({runs})", "tone": ""}
+        for dataset, label, _, text, name, runs in best
+    ]
+
+
+def _sections(report: Report) -> list[Section]:
+    """Collect the task-specific sections."""
+    sections = []
+    for task in dict.fromkeys(result.task for result in report.results):
+        sections += load_presentation(task).sections([result for result in report.results if result.task == task])
+    return sections
+
+
+def _legends(report: Report, tables: Sequence[Table]) -> list[str]:
+    """Collect each task's explanation of its table columns."""
+    legends = []
+    for task in dict.fromkeys(result.task for result in report.results):
+        presentation = load_presentation(task)
+        names = {column.name for table in tables if table.task == task for column in table.columns}
+        legends.append(presentation.legend([column for column in presentation.columns if column.name in names]))
+    return legends
+
+
+def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
+    """List the artifacts behind the page, with one representative shard for each set of shards."""
+    paths = [*report.inputs, *(path for gallery in shown for strip in gallery.strips for path in strip.shards)]
+    paths += sorted({entry.shard for gallery in mistakes for entry in gallery.shown if entry.shard is not None})
+    for path in tuple(paths):
+        provenance = read_record(path) or {}
+        for pattern in (key for key in provenance.get("inputs", {}) if "*" in key):
+            paths += sorted(report.layout.root.glob(pattern))[:1]
+    return list(dict.fromkeys(paths))
+
+
+def _provenance(layout: Layout, paths: Sequence[Path]) -> tuple[list[tuple[str, str, str]], list[dict[str, Any]]]:
+    """Collect the package versions and the provenance of the artifacts."""
+    versions: dict[tuple[str, str], set[str]] = defaultdict(set)
+    rows = []
+    for path in paths:
+        provenance = read_record(path) or {}
+        if "digest" not in provenance or layout.carrier(path) is not None:
+            continue
+        stage = str(provenance.get("stage", "unknown"))
+        for name, version in {**provenance.get("versions", {}), "python": provenance.get("python")}.items():
+            if version:
+                versions[name, str(version)].add(stage)
+        rows.append(
+            {
+                "name": layout.key(path) or path.name,
+                "digest": str(provenance["digest"]),
+                "code": code_label(provenance),
+                "inputs": sorted((str(name), str(value)) for name, value in provenance.get("inputs", {}).items()),
+            }
+        )
+    return [(*key, ", ".join(sorted(stages))) for key, stages in sorted(versions.items())], rows
+
+
+def page(
+    report: Report,
+    shown: Sequence[Gallery] = (),
+    record: Record | None = None,
+    mistakes: Sequence[MistakeGallery] = (),
+) -> str:
+    """Render the report as HTML, with the motion galleries ``shown`` and the provenance ``record`` embedded."""
+    comparisons = compare(report)
+    versions, provenance = _provenance(report.layout, shown_artifacts(report, shown, mistakes))
+    tables = result_tables(report)
+    tasks = dict.fromkeys(result.task for result in report.results)
+    headline = " or ".join(load_presentation(task).columns[0].label for task in tasks)
+    distances = teacher_distances(report)
+    num_classes = {dataset.name: len(dataset.classes) for dataset in report.datasets}
+    template = templates(__package__, DATA_FILES).get_template("page.html.j2")
+    return template.render(
+        title=report.specification.title,
+        notes=report.specification.notes,
+        tiles=_tiles(report, comparisons),
+        papers=paper_views(report),
+        tables=tables,
+        legends=_legends(report, tables),
+        headline=headline,
+        sections=_sections(report),
+        pictures=pictures(PlotInputs(report, comparisons)),
+        num_classes=num_classes,
+        comparisons=comparisons,
+        distances=distances,
+        distance_names=list(dict.fromkeys(name for row in distances for name in row.distance or {})),
+        retrievals=report.retrievals,
+        num_neighbors=NUM_NEIGHBORS,
+        galleries=shown,
+        mistakes=mistakes,
+        costs_name=costs_path(report.layout.report(report.specification.name)).name,
+        wheel=color_wheel_image() if shown else None,
+        datasets=report.datasets,
+        versions=versions,
+        origins=provenance,
+        specifications=[
+            (name, json.dumps(metadata.get("specification", {}), indent=2, sort_keys=True, ensure_ascii=False))
+            for name, metadata in report.trainings.items()
+        ],
+        library=__version__,
+        record=record or {},
+    )
+
+
+def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
+    """Write the HTML report atomically unless it is up to date, and return its data.
+
+    Raises:
+        UserError: an evaluation is missing or unreadable.
+    """
+    with Stage("report", REPORT, output) as stage:
+        report = collect(specification, root)
+        motion_galleries, mistakes = galleries(report), mistake_galleries(report, compare(report))
+        inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
+        versions = distribution_versions(["jinja2", "matplotlib", "numpy", "scipy", "opencv-contrib-python-headless"])
+        if not stage.reuse(specification.model_dump(mode="json"), inputs, versions):
+            write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
+            stage.finish({"artifacts": len(inputs)})
+        # Timings depend on the machine, so they go in a separate file.
+        write_bytes(costs_path(output), costs_page(report).encode())
+    return report

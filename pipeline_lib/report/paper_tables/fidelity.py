@@ -1,0 +1,142 @@
+"""Comparison of a configured experiment with the paper's setup.
+
+Users can override any value of the built-in experiments, after which results are no longer comparable with the paper's.
+Each experiment and its dependencies are therefore diffed key by key against the built-in configuration.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
+from pipeline_lib.config.root import Config
+from pipeline_lib.orchestration.run import Run, with_sources
+
+MAX_LISTED_KEYS = 6
+"""Maximum number of differing keys listed per experiment. The rest are only counted."""
+
+# Recipe keys that only control logging, checkpointing and validation.
+_LOGGING_KEYS = (
+    *("source", "log_every", "save_every", "save_every_minutes", "keep_checkpoints"),
+    *("val_every", "validation_videos", "max_skipped_steps"),
+)
+# Dataset keys for file locations and validation rather than for the choice of videos.
+_LOCATION_KEYS = (
+    *(
+        "annotations",
+        "videos",
+        "replacements",
+        "num_shards",
+        "subset_of",
+        "own_shards",
+        "group_pattern",
+        "probe",
+        "on_decode_error",
+        "probe_timeout_seconds",
+    ),
+    *("max_reject_fraction", "min_frames", "min_short_side"),
+)
+_START = "init_from"
+
+
+def as_published(configuration: Config) -> Config:
+    """Return a copy of the configuration at full scale and with the papers' ImageNet initialization."""
+    return configuration.model_copy(update={"debug_scale": 1.0, "init_from": IMAGENET})
+
+
+def _flat(values: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    if isinstance(values, Mapping) and values:
+        for name, value in values.items():
+            yield from _flat(value, f"{key}.{name}" if key else str(name))
+    else:
+        yield key, values
+
+
+def settings(run: Run) -> dict[str, Any]:
+    """Return the settings that determine a run's results, flattened to dotted keys."""
+    configuration = run.configuration
+    values: dict[str, Any] = {
+        f"protocols.{name}": configuration.protocols[name].model_dump(mode="json") for name in run.entry.protocols
+    }
+    if not isinstance(run.entry, Experiment):
+        return dict(_flat(values | {"members": list(run.entry.members), "average": run.entry.average}))
+    experiment, training = run.trained, run.training
+    recipe = training.recipe.model_dump(mode="json", exclude=set(_LOGGING_KEYS))
+    values |= {
+        "dataset": experiment.dataset,
+        "splits": experiment.splits,
+        "datasets": {
+            experiment.dataset: configuration.datasets[experiment.dataset].model_dump(
+                mode="json", exclude=set(_LOCATION_KEYS)
+            )
+        },
+        "frame_format": configuration.frame_formats[experiment.frame_format].model_dump(mode="json"),
+        "motion": None if training.motion_kind is None else training.motion_kind.model_dump(mode="json"),
+        "modality": experiment.modality,
+        "model": training.model.model_dump(mode="json"),
+        "objective": training.objective.model_dump(mode="json"),
+        "recipe": recipe,
+        "train_fraction": experiment.train_fraction,
+        "teacher": experiment.teacher,
+        "flow_init_from": experiment.flow_init_from,
+    }
+    # An upstream run is compared separately, so only its name matters here.
+    values[_START] = experiment.init_from if run.init_from is not None else run.first_weights
+    return dict(_flat(values))
+
+
+def _text(key: str, ours: Any, published: Any) -> str:
+    if key == _START and ours == RANDOM:
+        return "random first weights, the paper starts from ImageNet's"
+    if key == _START:
+        return f"starts from {ours}"
+    return f"{key.removeprefix('recipe.')} {_short(ours)} instead of {_short(published)}"
+
+
+def _short(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:g}"
+    return f"{value:,}" if isinstance(value, int) and not isinstance(value, bool) else str(value)
+
+
+def direct_differences(run: Run, published: Config) -> list[str]:
+    """Describe how ``run`` differs from its published configuration, ignoring its dependencies."""
+    actual = settings(
+        Run(run.experiment, run.split, run.seed, run.configuration.model_copy(update={"debug_scale": 1.0}))
+    )
+    if run.experiment not in published.experiments:
+        return []
+    expected = settings(Run(run.experiment, run.split, run.seed, published))
+    differing = [key for key in dict.fromkeys([*actual, *expected]) if actual.get(key) != expected.get(key)]
+    if isinstance(run.entry, Experiment) and run.imagenet is None:
+        # Model options that only the pretrained weights require are not a separate difference.
+        start = Run(run.experiment, run.split, run.seed, published).imagenet
+        implied = () if start is None else tuple(f"model.options.{name}" for name in start.options)
+        differing = [key for key in differing if key not in implied]
+    texts = [_text(key, actual.get(key), expected.get(key)) for key in differing]
+    if len(texts) > MAX_LISTED_KEYS:
+        texts = [*texts[:MAX_LISTED_KEYS], f"{len(texts) - MAX_LISTED_KEYS} more keys"]
+    return texts
+
+
+def differences(run: Run, published: Config) -> list[str]:
+    """Describe how ``run`` and its dependencies differ from the paper's experiments.
+
+    Args:
+        run: A run of an experiment or ensemble.
+        published: The built-in configuration, as returned by ``as_published``.
+
+    Returns:
+        Phrases such as ``sampling.crop 56 instead of 224`` or ``global_batch_size 6 instead of 384 (in teacher_k400)``.
+            Empty if nothing differs or the experiment is not built in.
+    """
+    if run.experiment not in published.experiments:
+        return []
+    scale = run.configuration.debug_scale
+    experiments_by_text: dict[str, list[str]] = {}
+    for dependency in with_sources([run]):
+        for text in direct_differences(dependency, published):
+            experiments_by_text.setdefault(text, []).append(dependency.experiment)
+    texts = [] if scale == 1.0 else [f"a trial of {scale:g} of the recipe's steps and batch"]
+    for text, names in experiments_by_text.items():
+        texts.append(text if run.experiment in names else f"{text} (in {', '.join(dict.fromkeys(names))})")
+    return texts

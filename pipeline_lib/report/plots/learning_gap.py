@@ -1,0 +1,82 @@
+"""Plot of the validation accuracy gap during training, to tell faster convergence from a better final model."""
+
+from collections.abc import Sequence
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.figure import Figure
+
+from pipeline_lib.report.collect import Curve
+from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.plotting import COLORS, INK, STYLE, Plot, RenderedPlot
+
+RECOGNIZED = "validation_top1"
+COLUMNS = 3
+
+
+def leads(first: Sequence[Curve], second: Sequence[Curve]) -> dict[int, Difference]:
+    """Return step → difference in validation top-1 accuracy (first − second), in [−1, 1].
+
+    Runs are paired by split and seed. Logs have no per-video results, so the CI covers only run-to-run variance. The
+    result is empty unless every common split has at least two pairs and all runs were validated at the same steps,
+    because schedules of different lengths have different learning rates at a given step.
+    """
+    first_logs, second_logs = (
+        {(run.split, run.seed): run.logged(RECOGNIZED) for run in runs} for runs in (first, second)
+    )
+    pairs = sorted(first_logs.keys() & second_logs.keys())
+    splits = [[pair for pair in pairs if pair[0] == split] for split in sorted({split for split, _ in pairs})]
+    schedules = {tuple(runs[pair]) for runs in (first_logs, second_logs) for pair in pairs}
+    if len(schedules) != 1 or min(map(len, splits)) < 2:
+        return {}
+
+    def of_split(own: Sequence[tuple[int, int]], step: int) -> Difference:
+        first_values, second_values = (
+            np.array([runs[pair][step] for pair in own]) for runs in (first_logs, second_logs)
+        )
+        return Difference.of_runs(
+            first_values, second_values, draws=np.array([first_values.mean() - second_values.mean()]), num_videos=0
+        )
+
+    return {
+        step: Difference.of_splits([of_split(split_pairs, step) for split_pairs in splits]) for step in schedules.pop()
+    }
+
+
+def draw(material: PlotInputs) -> list[RenderedPlot]:
+    """Plot one panel per compared pair that has several runs with validation curves."""
+    curves = material.report.curves
+    panels = {
+        f"{first.name}\n− {second.name}": gaps
+        for first, second in material.pairs
+        if len(gaps := leads(curves.get(first.name, []), curves.get(second.name, []))) > 1
+    }
+    if not panels:
+        return []
+    columns = min(COLUMNS, len(panels))
+    rows = -(-len(panels) // columns)
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(3.9 * columns, 2.8 * rows), layout="constrained")
+        grid = figure.subplots(rows, columns, sharey=True, squeeze=False)
+        for axes, (title, gaps) in zip(grid.flat, panels.items(), strict=False):
+            # With two runs the t interval can exceed the possible range.
+            low, mean, high = 100 * np.clip([[gap.low, gap.mean, gap.high] for gap in gaps.values()], -1, 1).T
+            axes.fill_between(list(gaps), low, high, color=COLORS[0], alpha=0.2, linewidth=0)
+            axes.plot(list(gaps), mean, ".-", color=COLORS[0], linewidth=1.6)
+            axes.axhline(0, color=INK, linewidth=0.8)
+            axes.grid(axis="y")
+            axes.set(title=title, xlabel="step")
+        for axes in grid[:, 0]:
+            axes.set_ylabel("percentage points")
+        for axes in grid.flat[len(panels) :]:
+            axes.set_visible(False)
+    caption = (
+        "How many more of the validation videos the first recognizes on the way. A lead that shrinks to nothing means "
+        "that it learns sooner and ends no higher. The band is each step's 95 % interval over the training runs alone, "
+        "paired by split and seed."
+    )
+    return [RenderedPlot(figure, "Differences over the steps", caption)]
+
+
+PLOT = Plot("leads", "differences", "two compared experiments with validation curves of two equal seeds", draw)

@@ -1,0 +1,203 @@
+"""Training curves: losses, training and validation error (R(2+1)D, Figure 3), and the k-NN monitor."""
+
+from collections.abc import Mapping, Sequence
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+
+from pipeline_lib.report.collect import Curve
+from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.tasks.plotting import COLORS, STYLE, Plot, RenderedPlot
+
+NON_LOSSES = ("top1", "validation_top1", "knn_top1", "positive")
+"""Logged quantities that are not losses: accuracies, which are plotted separately, and a cosine similarity."""
+VALIDATION = "validation_loss"
+DASHES = ("-", "--", ":", "-.")
+"""Line styles, advanced each time the colors wrap around."""
+MIN_BAND_RUNS = 3
+"""With at least this many runs, plot the mean and range instead of overlapping lines."""
+
+
+def smoothed(values: np.ndarray, window: int) -> np.ndarray:
+    """Compute a centered moving average that ignores NaN and shrinks the window at the ends."""
+    if window <= 1 or len(values) <= 2:
+        return values
+    half = window // 2
+    with np.errstate(invalid="ignore"):
+        result = [
+            np.nanmean(span) if np.isfinite(span := values[max(0, i - half) : i + half + 1]).any() else np.nan
+            for i in range(len(values))
+        ]
+    return np.array(result)
+
+
+def _window(num_points: int) -> int:
+    """Return the smoothing window for a curve of this length."""
+    return max(1, num_points // 25)
+
+
+def _plot_curve(axes: Axes, curve: Curve, name: str, color: str, label: str, dash: str = "-") -> None:
+    finite = np.isfinite(curve.values[name])
+    steps, values = curve.steps[finite], curve.values[name][finite]
+    if name.startswith("validation_"):
+        # Validation points are few and not noisy, so mark them and skip smoothing.
+        axes.plot(steps, values, dash, marker=".", color=color, linewidth=1.2, markersize=6, label=label)
+        return
+    window = _window(len(values))
+    if window > 1:
+        axes.plot(steps, values, color=color, alpha=0.25, linewidth=0.8)
+    axes.plot(steps, smoothed(values, window), dash, color=color, linewidth=1.6, label=label)
+
+
+def _plot_runs(axes: Axes, runs: Sequence[Curve], name: str, color: str, dash: str) -> None:
+    """Plot one line per run or, with at least ``MIN_BAND_RUNS`` runs, their mean and min-max band."""
+    if len(runs) < MIN_BAND_RUNS:
+        for run in runs:
+            _plot_curve(axes, run, name, color, "_", dash)
+        return
+    logged = [run.logged(name) for run in runs]
+    steps = [step for step in logged[0] if all(step in run for run in logged)]
+    values = np.array([[run[step] for step in steps] for run in logged])
+    window = 1 if name.startswith("validation_") else _window(len(steps))
+    smooth = np.array([smoothed(run, window) for run in values])
+    axes.fill_between(steps, smooth.min(axis=0), smooth.max(axis=0), color=color, alpha=0.13, linewidth=0)
+    _plot_curve(axes, Curve(np.array(steps), {name: values.mean(axis=0)}), name, color, "_", dash)
+
+
+def _num_points(curve: Curve, part: str) -> int:
+    return int(np.isfinite(curve.values[part]).sum()) if part in curve.values else 0
+
+
+def _is_total(run: Curve, name: str) -> bool:
+    values = run.values
+    return {name, "total"} <= values.keys() and np.array_equal(values[name], values["total"], equal_nan=True)
+
+
+def _losses(runs: Sequence[Curve]) -> list[str]:
+    """Return the losses to plot, total first and validation last, without single points or copies of the total."""
+    names = dict.fromkeys(name for run in runs for name in run.values if name not in ("rate", *NON_LOSSES))
+    plotted = [name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) > 1]
+    plotted = [name for name in plotted if name == "total" or not all(_is_total(run, name) for run in runs)]
+    return sorted(plotted, key=lambda name: (name == VALIDATION, name != "total", name))
+
+
+def losses(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
+    """Plot the total loss, its terms and the validation loss of all runs, one panel per experiment.
+
+    Experiments with fewer than two log entries are skipped.
+    """
+    panels = {name: terms for name, runs in curves.items() if (terms := _losses(runs))}
+    names = list(panels)
+    if not names:
+        return []
+    columns = min(3, max(1, len(names)))
+    rows = -(-len(names) // columns)
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(3.9 * columns, 2.6 * rows), layout=ConstrainedLayoutEngine(h_pad=0.12, w_pad=0.08))
+        grid = figure.subplots(rows, columns, squeeze=False)
+        for position, axes in enumerate(grid.flat):
+            if position >= len(names):
+                axes.set_visible(False)
+                continue
+            name = names[position]
+            axes.set_title(name, pad=8)
+            axes.grid(axis="y")
+            terms = panels[name]
+            labels = {"total": "loss", VALIDATION: "validation"}
+            for i, term in enumerate(terms):
+                for repeat, curve in enumerate(curves[name]):
+                    if term in curve.values:
+                        label = labels.get(term, term) if repeat == 0 else "_"
+                        color = COLORS[5] if term == VALIDATION else COLORS[i % len(COLORS)]
+                        _plot_curve(axes, curve, term, color, label)
+            axes.set_xlabel("step")
+            axes.set_ylim(bottom=0)
+            # Leave headroom for the legend if there is one.
+            axes.set_ylim(top=(1.3 if len(terms) > 1 else 1.08) * axes.get_ylim()[1])
+            if len(terms) > 1:
+                axes.legend(loc="upper center", ncols=min(3, len(terms)), handlelength=1.2, columnspacing=1.2)
+    has_validation = any(VALIDATION in terms for terms in panels.values())
+    dots = " Dots: the loss on the validation list, without a teacher's part." if has_validation else ""
+    title = "Training loss over the steps, a panel per experiment"
+    return [RenderedPlot(figure, title, f"The loss and its parts as logged, and their moving mean.{dots}")]
+
+
+def _over_steps(
+    curves: Mapping[str, Sequence[Curve]], quantities: Mapping[str, str], are_errors: bool = False
+) -> Figure | None:
+    """Plot logged accuracies (or errors) in percent. ``quantities`` maps log keys to panel titles."""
+    panels = {
+        quantity: title
+        for quantity, title in quantities.items()
+        if any(_num_points(run, quantity) > 1 for runs in curves.values() for run in runs)
+    }
+    if not panels:
+        return None
+    names = [name for name, runs in curves.items() if any(_num_points(run, key) > 1 for run in runs for key in panels)]
+    legend_rows = -(-len(names) // 4)
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(3.9 * (1 + len(panels)), 3.0 + 0.2 * legend_rows), layout="constrained")
+        grid = figure.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
+        for axes, (quantity, title) in zip(grid, panels.items(), strict=True):
+            axes.set_title(title)
+            axes.grid(axis="y")
+            axes.set_xlabel("step")
+            for i, name in enumerate(names):
+                color, dash = COLORS[i % len(COLORS)], DASHES[i // len(COLORS) % len(DASHES)]
+                runs = []
+                for run in curves[name]:
+                    if _num_points(run, quantity):
+                        accuracy = run.values[quantity]
+                        values = {quantity: 100 * (1 - accuracy if are_errors else accuracy)}
+                        runs.append(Curve(run.steps, values))
+                _plot_runs(axes, runs, quantity, color, dash)
+                # An empty line adds one legend entry, even if the experiment appears only in another panel.
+                if axes is grid[0]:
+                    axes.plot([], [], dash, color=color, linewidth=1.6, label=name)
+        grid[0].set_ylim(0, 101)
+        grid[0].set_ylabel("error, %" if are_errors else "recognized, %")
+        figure.legend(loc="outside lower center", ncols=min(4, len(names)))
+    return figure
+
+
+def errors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
+    """Plot the error on training clips and on validation videos side by side."""
+    panels = {"top1": "training clips", "validation_top1": "validation videos"}
+    figure = _over_steps(curves, panels, are_errors=True)
+    if figure is None:
+        return []
+    caption = (
+        "Share of the training clips, and of the videos of the validation list, that are taken for another class; of "
+        "detectors the share of people. The validation is judged on the way, on one central clip of each video or of a "
+        "fixed part of them, so that it is only near the results above."
+    )
+    if any(len(runs) >= MIN_BAND_RUNS for runs in curves.values()):
+        caption += f" Of {MIN_BAND_RUNS} runs and more: their mean, and the range from the lowest to the highest."
+    return [RenderedPlot(figure, "Training and validation error over the steps", caption)]
+
+
+def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
+    """Plot the k-NN monitor of self-supervised pretraining."""
+    figure = _over_steps(curves, {"knn_top1": "training clips, k-NN"})
+    if figure is None:
+        return []
+    caption = (
+        "Pre-training without labels, watched from outside: the share of training clips whose class the most similar "
+        "clips of other videos in the memory bank vote for."
+    )
+    return [RenderedPlot(figure, "k-NN accuracy on training clips over the steps", caption)]
+
+
+PLOTS: tuple[Plot[PlotInputs], ...] = (
+    Plot("losses", "training", "a training log of at least two lines", lambda inputs: losses(inputs.report.curves)),
+    Plot(
+        "errors",
+        "training",
+        "a training with a classifier whose log has at least two lines",
+        lambda inputs: errors(inputs.report.curves),
+    ),
+    Plot("neighbors", "training", "a pre-training with a k-NN monitor", lambda inputs: neighbors(inputs.report.curves)),
+)

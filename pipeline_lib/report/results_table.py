@@ -1,0 +1,297 @@
+"""The results table: our metrics next to the reported ones, with footnotes where the setups differ."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
+from pipeline_lib.report.collect import Report
+from pipeline_lib.report.compare import Comparison
+from pipeline_lib.tasks.results import Column, Result, load_presentation, signed
+from pipeline_lib.utils.text import text_table
+
+MODALITIES = {"rgb": "RGB", "flow": "Flow"}
+
+
+def decimals(reported: float) -> int:
+    """Return the number of decimals (1 or 2) of a reported value, so that ours can be formatted to match."""
+    return min(2, max(1, len(f"{reported:g}".partition(".")[2])))
+
+
+def _format_reported(number: float) -> str:
+    return f"{number:.{decimals(number)}f}"
+
+
+@dataclass(frozen=True)
+class Row:
+    """One row of the results table. Metrics are in the display units of their columns."""
+
+    name: str
+    description: str
+    modality: str
+    network: str
+    init_from: str
+    """Initial weights, or empty for an ensemble."""
+    figures: dict[str, float]
+    spread: dict[str, float | None]
+    intervals: dict[str, tuple[float, float]]
+    """Single-run CI of each metric that has one."""
+    num_runs: int
+    num_videos: int
+    num_listed: int
+    paper_source: str
+    paper: dict[str, float]
+    marks: list[str]
+    """Footnote marks for differences from the paper's setup."""
+    manifest_marks: list[str]
+    """Footnote marks for being evaluated on different videos than the first row."""
+    best: bool = False
+    paper_lines: list[str] = field(default_factory=list)
+    """Further reported metrics, with their labels."""
+
+    @property
+    def compared(self) -> str | None:
+        """The metric compared with the paper, which is the first one it reports."""
+        return next(iter(self.paper), None)
+
+    @property
+    def reported(self) -> str:
+        """The reported value of the compared metric, or "" if there is none."""
+        return "" if self.compared is None else _format_reported(self.paper[self.compared])
+
+    @property
+    def difference(self) -> str:
+        """Our value minus the reported one, or a dash if either is missing."""
+        if self.compared is None or math.isnan(self.figures[self.compared]):
+            return "–"
+        reported = self.paper[self.compared]
+        return signed(self.figures[self.compared] - reported, decimals(reported))
+
+
+@dataclass(frozen=True)
+class Table:
+    """The rows of one dataset under one protocol."""
+
+    task: str
+    dataset: str
+    protocol: str
+    columns: tuple[Column, ...]
+    manifests: list[str]
+    rows: list[Row]
+    notes: list[tuple[str, str]] = field(default_factory=list)
+    """Footnotes as (mark, text)."""
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """Metric name → label."""
+        return {column.name: column.label for column in self.columns}
+
+    @property
+    def has_paper(self) -> bool:
+        """Whether any row has a reported value."""
+        return any(row.paper for row in self.rows)
+
+
+def modality_label(modality: str) -> str:
+    """Format a modality for display: ``rgb+flow`` → ``RGB + Flow``."""
+    return " + ".join(MODALITIES.get(part, part) for part in modality.split("+"))
+
+
+def input_suffix(modality: str) -> str:
+    """Return the suffix for a model's plot label, such as `` on flow``. It is empty for RGB."""
+    return "" if modality == "rgb" else f" on {modality_label(modality).replace('Flow', 'flow')}"
+
+
+def reported_for(experiment: ReportedExperiment, protocol: str) -> list[PrintedNumbers]:
+    """Return the reported numbers for an experiment and protocol. The first entry is used for comparison."""
+    return [reported for reported in experiment.reported if reported.protocol == protocol]
+
+
+def differences_from_paper(result: Result, reported: PrintedNumbers | None) -> list[str]:
+    """List how a result deviates from the paper: table notes, configuration and unusable videos."""
+    reasons = [*([reported.differs] if reported is not None and reported.differs else []), *result.experiment.differs]
+    counts = result.counts
+    unusable = counts.get("listed", 0) - counts.get("evaluated", 0)
+    if unusable > 0:
+        late_rejects = counts.get("rejected_later", 0)
+        detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
+        reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
+    return reasons
+
+
+class Marks:
+    """Numbered footnotes, deduplicated by text. ``notes`` maps each mark to its text."""
+
+    def __init__(self) -> None:
+        self.notes: dict[str, str] = {}
+
+    def mark(self, reasons: Sequence[str]) -> list[str]:
+        """Return the footnote mark for these deviations, or an empty list if there are none."""
+        if not reasons:
+            return []
+        text = "Differs from the paper: " + "; ".join(reasons) + "."
+        mark = next((mark for mark, other in self.notes.items() if other == text), f"{len(self.notes) + 1}")
+        self.notes[mark] = text
+        return [mark]
+
+
+def result_tables(report: Report) -> list[Table]:
+    """Build one table per dataset and protocol, with rows in the order of the specification."""
+    tables = []
+    keys = dict.fromkeys((result.task, result.experiment.dataset, result.protocol) for result in report.results)
+    for task, dataset, protocol in keys:
+        results = [r for r in report.results if (r.task, r.experiment.dataset, r.protocol) == (task, dataset, protocol)]
+        columns = _shown_columns(load_presentation(task).columns, results)
+        headline, names = columns[0].name, {column.name: column.label for column in columns}
+        manifests = list(dict.fromkeys(run.metrics["manifest"] for result in results for run in result.runs))
+        splits = [list(split_ids) for split_ids in dict.fromkeys(tuple(result.splits) for result in results)]
+        footnotes, notes = Marks(), {}
+        rows = []
+        # Rank only rows with the same manifest and splits as the first. The others get a footnote.
+        ranked = [r for r in results if not math.isnan(r.mean(headline))]
+        comparable = [r for r in ranked if all(run.metrics["manifest"] == manifests[0] for run in r.runs)]
+        comparable = [r for r in comparable if r.splits == results[0].splits]
+        best = max if columns[0].rising else min
+        best_value = best((result.mean(headline) for result in comparable), default=None)
+        for result in results:
+            all_reported = reported_for(result.experiment, result.protocol)
+            reported = [entry for entry in all_reported if any(column.name in entry.figures for column in columns)]
+            paper = {c.name: reported[0].figures[c.name] for c in columns if reported and c.name in reported[0].figures}
+            marks = footnotes.mark(differences_from_paper(result, reported[0])) if reported else []
+            manifest_marks = []
+            for position in sorted({manifests.index(run.metrics["manifest"]) for run in result.runs} - {0}):
+                mark = f"m{position}"
+                notes[mark] = (
+                    f"Evaluated on another manifest ({manifests[position][:12]}) than the first row "
+                    f"({manifests[0][:12]}): these rows judge different videos."
+                )
+                manifest_marks.append(mark)
+            if result.splits != results[0].splits:
+                current, base = (", ".join(map(str, other.splits)) for other in (result, results[0]))
+                mark = f"s{splits.index(result.splits)}"
+                notes[mark] = (
+                    f"Judged on other splits ({current}) than the first row ({base}): these are different videos."
+                )
+                manifest_marks.append(mark)
+            first = result.runs[0].metrics["metrics"]
+            rows.append(
+                Row(
+                    name=result.name,
+                    description=result.experiment.description,
+                    modality=modality_label(result.experiment.modality),
+                    network=result.experiment.model or f"{len(result.experiment.members)} networks",
+                    init_from=result.experiment.init_from or "",
+                    figures={column.name: column.factor * result.mean(column.name) for column in columns},
+                    spread={
+                        column.name: None if (std := result.spread(column.name)) is None else column.factor * std
+                        for column in columns
+                    },
+                    intervals={
+                        column.name: (
+                            column.factor * first[column.interval[0]],
+                            column.factor * first[column.interval[1]],
+                        )
+                        for column in columns
+                        if column.interval is not None and column.interval[0] in first
+                    },
+                    num_runs=len(result.runs),
+                    num_videos=result.num_videos,
+                    num_listed=result.counts.get("listed", 0),
+                    paper_source=reported[0].source if reported else "",
+                    paper=paper,
+                    marks=marks,
+                    manifest_marks=manifest_marks,
+                    best=len(comparable) > 1 and result in comparable and result.mean(headline) == best_value,
+                    paper_lines=[
+                        *(f"{names[name]} {_format_reported(value)}" for name, value in list(paper.items())[1:]),
+                        *(_also(entry, names) for entry in reported[1:] if entry.figures != reported[0].figures),
+                    ],
+                )
+            )
+        tables.append(
+            Table(task, dataset, protocol, columns, manifests, rows, [*footnotes.notes.items(), *notes.items()])
+        )
+    return tables
+
+
+def _shown_columns(columns: Sequence[Column], results: Sequence[Result]) -> tuple[Column, ...]:
+    """Keep the columns that are informative for some result or reported by a paper."""
+    reported = {
+        name
+        for result in results
+        for numbers in reported_for(result.experiment, result.protocol)
+        for name in numbers.figures
+    }
+    metrics = [run.metrics for result in results for run in result.runs]
+    return tuple(
+        column
+        for column in columns
+        if column.name in reported or any(column.is_informative(run_metrics) for run_metrics in metrics)
+    )
+
+
+def _also(reported: PrintedNumbers, labels: dict[str, str]) -> str:
+    """Format the numbers reported in another table."""
+    values = ", ".join(
+        f"{labels[name]} {_format_reported(value)}" for name, value in reported.figures.items() if name in labels
+    )
+    return f"{reported.source}: {values}"
+
+
+def results_text(report: Report) -> str:
+    """Format the results tables for the terminal."""
+    parts = []
+    for table in result_tables(report):
+        columns = [column for column in table.columns if column.reported]
+        init_header = ["init_from"] if any(row.init_from for row in table.rows) else []
+        header = [
+            "experiment",
+            "input",
+            *init_header,
+            *(column.label if column.unit == "%" else column.with_unit for column in columns),
+            "videos",
+        ]
+        if table.has_paper:
+            header.append("paper")
+        rows = []
+        for row in table.rows:
+            cells = [
+                row.name + "".join(f" [{mark}]" for mark in row.manifest_marks),
+                row.modality,
+                *([row.init_from.partition(" (")[0] or "–"] if init_header else []),
+            ]
+            for column in columns:
+                std = row.spread[column.name]
+                value = column.shown(row.figures[column.name])
+                cells.append(value if std is None else f"{value} ± {column.shown(std)}")
+            cells.append(str(row.num_videos))
+            if table.has_paper:
+                prefix = "" if row.compared in (None, columns[0].name) else f"{table.labels[row.compared or '']} "
+                cells.append(
+                    prefix + row.reported + ("".join(f" [{mark}]" for mark in row.marks) if row.reported else "")
+                )
+            rows.append(cells)
+        manifests = ", ".join(manifest[:12] for manifest in table.manifests)
+        plural = "s" if len(table.manifests) > 1 else ""
+        unit = "per cent; " if columns[0].unit == "%" else ""
+        title = f"{table.dataset}, protocol {table.protocol} ({unit}manifest{plural} {manifests})"
+        notes = [f"[{mark}] {text}" for mark, text in table.notes]
+        parts.append("\n".join([title, text_table(header, rows, left=range(2 + len(init_header))), *notes]))
+    return "\n\n".join(parts)
+
+
+def differences_text(comparisons: Sequence[Comparison]) -> str:
+    """Format the differences and their CIs for the terminal, or return "" if there are none."""
+    lines = []
+    for entry in comparisons:
+        if entry.difference is None:
+            lines.append(f"{entry.label} ({entry.first.protocol}): {entry.problem}")
+            continue
+        column, delta = entry.column, entry.difference
+        precision, unit = column.places, column.unit_of_difference
+        mean, low, high = (f"{column.factor * v:+.{precision}f}" for v in (delta.mean, delta.low, delta.high))
+        lines.append(
+            f"{entry.label} ({entry.first.protocol}): {mean} {unit}, 95 % interval {low} … {high} over {delta.over} "
+            f"({delta.num_videos} videos): {entry.verdict}"
+        )
+    return "\n".join(lines)

@@ -1,0 +1,281 @@
+"""Frame-level average precision (AP), following four published evaluators.
+
+All four rank each class's detections by score, count a true positive at IoU ≥ 0.5 with an unmatched ground-truth box,
+and integrate the precision-recall curve. Their differences (see :class:`Variant`) change mAP by whole points, so
+results of different variants are not comparable.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import numpy.typing as npt
+
+from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
+from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED, UNNAMED
+from pipeline_lib.tasks.detection.matching import Positions, firsts, pairs, serve, sorting
+
+_BLOCK = 1 << 20
+"""Number of detections whose IoUs are computed at once, to bound memory."""
+
+
+@dataclass(frozen=True)
+class Variant:
+    """The options in which evaluators differ.
+
+    Attributes:
+        by_score: match a keyframe's detections in descending score order instead of row order.
+        maximum: keep only this many top-scoring detections per keyframe, over all classes. None keeps all.
+        unnamed_count: count detections on keyframes absent from the annotations as false positives.
+        second_choice: let a detection whose best box is taken match the next one above the IoU threshold.
+        area: integrate the monotone precision ``envelope`` (PASCAL VOC since 2010) or use the ``trapezoid`` rule.
+        later_first: break score ties in favor of the later row.
+    """
+
+    by_score: bool = True
+    maximum: int | None = None
+    unnamed_count: bool = True
+    second_choice: bool = False
+    area: Literal["envelope", "trapezoid"] = "envelope"
+    later_first: bool = True
+
+
+VARIANTS = {
+    "pascal": Variant(),
+    "ava": Variant(maximum=50, unnamed_count=False),
+    "pyslowfast": Variant(by_score=False),
+    "act": Variant(second_choice=True, area="trapezoid", later_first=False),
+}
+"""Evaluators by name.
+
+``ava``: ActivityNet's ``get_ava_performance.py`` since 2020. ``pyslowfast``: PySlowFast's ``ava_eval_helper.py``.
+``act``: ``ACT.py`` of the Action Tubelet Detector (Kalogeiton et al. 2017), the standard for JHMDB and UCF101-24.
+``pascal``: PASCAL VOC 2010, without any of their quirks.
+"""
+
+
+@dataclass(frozen=True)
+class MatchedDetections:
+    """Detections marked as true or false positives, sorted by class and then by descending score.
+
+    Attributes:
+        keyframe: int32 (N,), keyframe of each detection.
+        label: int32 (N,), ascending.
+        true: bool (N,), whether each detection is a true positive.
+        truth_keyframe: int32 (M,), keyframe of each ground-truth box.
+        truth_label: int32 (M,).
+        num_classes: C.
+        area: see :class:`Variant`.
+    """
+
+    keyframe: npt.NDArray[np.int32]
+    label: npt.NDArray[np.int32]
+    true: npt.NDArray[np.bool_]
+    truth_keyframe: npt.NDArray[np.int32]
+    truth_label: npt.NDArray[np.int32]
+    num_classes: int
+    area: Literal["envelope", "trapezoid"]
+
+    def average_precisions(self, weights: npt.NDArray[np.integer] | None = None) -> Doubles:
+        """Compute per-class AP, optionally with integer keyframe ``weights`` (K,).
+
+        Returns:
+            float64 (C,) in [0, 1]. NaN for a class without ground truth, 0 for one without detections.
+        """
+        truth_weights = None if weights is None else weights[self.truth_keyframe]
+        num_truth = np.bincount(self.truth_label, truth_weights, self.num_classes)
+        result = np.full(self.num_classes, np.nan)
+        bounds = np.searchsorted(self.label, np.arange(self.num_classes + 1))
+        for label in np.flatnonzero(num_truth):
+            rows = slice(bounds[label], bounds[label + 1])
+            count = 1.0 if weights is None else weights[self.keyframe[rows]]
+            result[label] = _area(self.true[rows], count, num_truth[label], self.area)
+        return result
+
+    def interval(
+        self, video: npt.NDArray[np.integer], share: float = 0.95, draws: int = 200, seed: int = 0
+    ) -> tuple[float, float]:
+        """Compute a confidence interval of mAP by bootstrapping over videos.
+
+        Whole videos are resampled because their keyframes are correlated. We use the basic (reverse percentile)
+        interval, which corrects for bias: resamples have fewer distinct videos and overestimate mAP by about as much as
+        the sample overestimates the population value.
+
+        Args:
+            video: int (K,), zero-based video index of each keyframe.
+            share: confidence level.
+            draws: number of bootstrap resamples.
+            seed: random seed.
+        """
+        generator = np.random.default_rng(seed)
+        num_videos = int(video.max()) + 1 if len(video) else 0
+        means = []
+        for _ in range(draws):
+            counts = np.bincount(generator.integers(num_videos, size=num_videos), minlength=num_videos)
+            means.append(mean_average_precision(self.average_precisions(counts[video])))
+        low, high = np.nanquantile(means, [(1 - share) / 2, (1 + share) / 2])
+        estimate = mean_average_precision(self.average_precisions())
+        return max(0.0, 2 * estimate - float(high)), min(1.0, 2 * estimate - float(low))
+
+
+def mean_average_precision(average_precisions: Doubles) -> float:
+    """Average AP over the classes with ground truth. Return NaN if there are none."""
+    valid = average_precisions[~np.isnan(average_precisions)]
+    return float(valid.mean()) if len(valid) else float("nan")
+
+
+def _area(true: npt.NDArray[np.bool_], count: npt.NDArray[np.integer] | float, num_truth: float, area: str) -> float:
+    """Integrate the precision-recall curve of one class's ranked detections, weighted by ``count``."""
+    if not true.any():
+        return 0.0
+    hits = true * count
+    true_positives = np.cumsum(hits)
+    num_detections = np.cumsum(np.broadcast_to(count, true.shape))
+    precision = np.divide(true_positives, num_detections, out=np.ones(len(true)), where=num_detections > 0)
+    if area == "envelope":
+        height = np.maximum.accumulate(precision[::-1])[::-1]
+    else:
+        height = (precision + np.concatenate([[1.0], precision[:-1]])) / 2
+    return float((height * hits).sum() / num_truth)
+
+
+def judge(
+    truth: Boxes,
+    detections: Boxes,
+    num_classes: int,
+    status: npt.NDArray[np.str_],
+    variant: str = "pascal",
+    threshold: float = 0.5,
+) -> MatchedDetections:
+    """Match detections to ground-truth boxes.
+
+    Args:
+        truth: ground truth on K keyframes, one row per box and action.
+        detections: scored boxes on the same keyframes, one row per box and class.
+        num_classes: C. Labels are in [0, C).
+        status: (K,), each ``labeled``, ``empty``, ``unnamed`` or ``excluded``.
+        variant: a key of :data:`VARIANTS`.
+        threshold: minimum IoU of a true positive.
+    """
+    rules = VARIANTS[variant]
+    evaluated = status != EXCLUDED if rules.unnamed_count else (status != EXCLUDED) & (status != UNNAMED)
+    truth = truth.take(evaluated[truth.keyframe])
+    kept = _counted(detections, evaluated, rules)
+    true = np.zeros(len(kept), np.bool_)
+    true[_matched(truth, detections, kept, num_classes, len(status), threshold, rules.second_choice)] = True
+    # Rank within each class. The sort is stable, so row order breaks score ties.
+    direction = slice(None, None, -1) if rules.later_first else slice(None)
+    kept, true = kept[direction], true[direction]
+    ranking = np.argsort(-detections.score[kept], kind="stable")
+    ranking = ranking[sorting(detections.label[kept[ranking]])]
+    kept, true = kept[ranking], true[ranking]
+    return MatchedDetections(
+        detections.keyframe[kept],
+        detections.label[kept],
+        true,
+        truth.keyframe,
+        truth.label,
+        num_classes,
+        rules.area,
+    )
+
+
+def _counted(detections: Boxes, judged: npt.NDArray[np.bool_], rules: Variant) -> Positions:
+    """Return the indices of the detections to evaluate, by keyframe and in matching order."""
+    kept = np.flatnonzero(judged[detections.keyframe])
+    kept = kept[sorting(detections.keyframe[kept])]
+    if rules.by_score:
+        counts = np.bincount(detections.keyframe[kept], minlength=len(judged))
+        kept = kept[_falling(detections.score[kept], counts)]
+    if rules.maximum is not None:
+        keyframe = detections.keyframe[kept]
+        starts = np.searchsorted(keyframe, np.arange(len(judged)))
+        kept = kept[np.arange(len(kept)) - starts[keyframe] < rules.maximum]
+    x1, y1, x2, y2 = detections.corners[kept].T
+    # Degenerate boxes are dropped only now, so they still count toward the per-keyframe limit.
+    valid: Positions = kept[(x1 < x2) & (y1 < y2)]
+    return valid
+
+
+def _falling(scores: Doubles, counts: npt.NDArray[np.integer]) -> Positions:
+    """Argsort ``scores`` (stable, descending) within consecutive segments of lengths ``counts``."""
+    order = np.empty(len(scores), np.intp)
+    starts = np.cumsum(counts) - counts
+    # Sorting one short row per keyframe is several times faster than one global sort.
+    step = max(1, _BLOCK // max(1, int(counts.max(initial=0))))
+    for first in range(0, len(counts), step):
+        lengths, begin = counts[first : first + step], starts[first : first + step]
+        span = slice(begin[0], begin[-1] + lengths[-1])
+        filled = np.arange(lengths.max()) < lengths[:, None]
+        table = np.full(filled.shape, np.inf)
+        table[filled] = -scores[span]
+        order[span] = (np.argsort(table, axis=1, kind="stable") + begin[:, None])[filled]
+    return order
+
+
+def _matched(
+    truth: Boxes,
+    detections: Boxes,
+    kept: Positions,
+    num_classes: int,
+    num_keyframes: int,
+    threshold: float,
+    second_choice: bool,
+) -> Positions:
+    """Return the positions in ``kept`` of the true positives."""
+    truth_keys = truth.keyframe.astype(np.int64) * num_classes + truth.label
+    order = np.argsort(truth_keys, kind="stable")
+    truth_keys, corners = truth_keys[order], truth.corners[order]
+    detection_chunks, box_chunks = [np.zeros(0, np.intp)], [np.zeros(0, np.intp)]
+    for start in range(0, len(kept), _BLOCK):
+        rows = kept[start : start + _BLOCK]
+        keys = detections.keyframe[rows].astype(np.int64) * num_classes + detections.label[rows]
+        detection, box = pairs(keys, truth_keys, num_keyframes * num_classes)
+        ious = overlap(detections.corners[rows[detection]], corners[box])
+        candidates = np.flatnonzero(ious >= threshold)
+        candidates = candidates[np.lexsort((-ious[candidates], detection[candidates]))]
+        detection_chunks.append(detection[candidates] + start)
+        box_chunks.append(box[candidates])
+    detection, box = np.concatenate(detection_chunks), np.concatenate(box_chunks)
+    if not second_choice:
+        best = firsts(detection)
+        detection, box = detection[best], box[best]
+    matched: Positions = detection[serve(detection, box, len(truth))]
+    return matched
+
+
+def covered_fraction(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_], threshold: float = 0.5) -> float:
+    """Compute proposal recall, the fraction of people covered by any box. Return 0 if there are no people.
+
+    Matching is not one-to-one: a box may cover two people who stand close together.
+
+    Args:
+        people: one box per person, on K keyframes.
+        boxes: proposals on the same keyframes.
+        status: (K,) keyframe statuses. Excluded keyframes are ignored.
+        threshold: minimum IoU.
+    """
+    people = people.take(status[people.keyframe] != EXCLUDED)
+    boxes = boxes.take(sorting(boxes.keyframe))
+    person, box = pairs(people.keyframe, boxes.keyframe, len(status))
+    covered = overlap(people.corners[person], boxes.corners[box]) >= threshold
+    return len(np.unique(person[covered])) / max(1, len(people))
+
+
+def false_positives_on_empty(
+    people: Boxes, detections: Boxes, status: npt.NDArray[np.str_], score: float = 0.5
+) -> tuple[int, int]:
+    """Count detections on keyframes without people, which barely affect mAP.
+
+    Args:
+        people: all person boxes on K keyframes, regardless of action.
+        detections: scored boxes on the same keyframes.
+        status: (K,) keyframe statuses. Excluded keyframes are ignored.
+        score: minimum score of a counted detection.
+
+    Returns:
+        The number of such detections and the number of empty keyframes.
+    """
+    empty = status != EXCLUDED
+    empty[people.keyframe] = False
+    return int((empty[detections.keyframe] & (detections.score >= score)).sum()), int(empty.sum())

@@ -1,0 +1,270 @@
+"""Action detection datasets: keyframe-centered clips with boxes, cropped for training and full-frame for evaluation."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
+from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips, eval_resize
+from pipeline_lib.data.loading.gpu_decoding import with_frames
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import (
+    AUGMENTATION,
+    BOX_JITTER,
+    ClipRequest,
+    StoredVideo,
+    generator,
+    num_uniform,
+    random_request,
+    stored_stride,
+)
+from pipeline_lib.tasks.detection.box_transforms import boxes_in_clip
+from pipeline_lib.tasks.detection.keyframe_index import Keyframes, People, window
+from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED, KEYFRAME_STATUSES
+from pipeline_lib.tasks.detection.proposals_config import TrainingBoxes
+from pipeline_lib.tasks.detection.training_boxes import jittered, proposal_targets
+from pipeline_lib.utils.errors import UserError
+
+
+def keyframes_of(index: ClipIndex) -> Keyframes:
+    """Return the keyframes of an index that was built with them."""
+    assert index.keyframes is not None, "the index was built without keyframes"
+    return index.keyframes
+
+
+def _roi_boxes(placed: Sequence[np.ndarray]) -> torch.Tensor:
+    """Convert per-clip boxes to RoIAlign format: float32 (N, 5) as (batch index, x1, y1, x2, y2)."""
+    batch_indices = np.repeat(np.arange(len(placed)), [len(boxes) for boxes in placed])
+    return torch.from_numpy(np.column_stack([batch_indices, np.concatenate(placed)]).astype(np.float32))
+
+
+def around(frame: int, request: ClipRequest, video: StoredVideo, sampling: SamplingConfig) -> ClipRequest:
+    """Center a request on a keyframe in time, keeping its crop."""
+    stride = stored_stride(sampling.stride, sampling.fps, video)
+    frames = window(frame, request.num_frames, stride, video.num_frames)
+    return replace(request, start=frames[0], frames=frames)
+
+
+class TrainingKeyframes(TrainingClips):
+    """Detection variant of ``TrainingClips`` in which each sample is a keyframe with at least one box.
+
+    Args:
+        reader: Reader for the training subset, with keyframes.
+        sampling: Temporal and spatial sampling options.
+        seed: Random seed.
+        horizontal_flip: Whether to flip clips at random.
+        no_flip_labels: Labels whose clips are never flipped.
+        global_batch_size: Global batch size.
+        boxes: Which boxes to train on. The index must contain the proposals it names.
+        whole_frames: Use the full frame resized to ``sampling.resize`` instead of a square crop.
+
+    Raises:
+        UserError: If no keyframe has a box, or if proposals are requested and there are none.
+    """
+
+    def __init__(
+        self,
+        reader: ClipReader,
+        sampling: SamplingConfig,
+        seed: int,
+        horizontal_flip: bool,
+        no_flip_labels: frozenset[int] = frozenset(),
+        global_batch_size: int = 1,
+        boxes: TrainingBoxes | None = None,
+        whole_frames: bool = False,
+    ) -> None:
+        super().__init__(reader, sampling, seed, horizontal_flip, no_flip_labels, None, global_batch_size)
+        self.boxes, self.whole_frames = boxes or TrainingBoxes(), whole_frames
+        keyframes = keyframes_of(reader.index)
+        first, last = int(keyframes.first[0]), int(keyframes.first[-1])
+        has_box = np.diff(keyframes.box_first[first : last + 1]) > 0
+        if self.boxes.proposals is not None:
+            has_box |= self._has_proposal(keyframes, first, last)
+        self._trained = first + np.flatnonzero(has_box)
+        if not len(self._trained):
+            raise UserError("no keyframe of the training list has a box, so that there is nothing to learn")
+        self.orders = EpochOrders(seed, len(self._trained))
+        self._people_of_step = lru_cache(maxsize=4)(self._count_people)
+
+    def _has_proposal(self, keyframes: Keyframes, first: int, last: int) -> np.ndarray:
+        """Return a mask of the non-excluded keyframes that have a proposal at or above the score threshold."""
+        cumulative = np.concatenate([[0], np.cumsum(keyframes.proposal_scores >= self.boxes.min_score)])
+        mask: np.ndarray = np.diff(cumulative[keyframes.proposal_first[first : last + 1]]) > 0
+        mask &= keyframes.statuses[first:last] != KEYFRAME_STATUSES.index(EXCLUDED)
+        if not mask.any():
+            raise UserError(
+                f"proposals.{self.boxes.proposals}: no box in the training videos has a score of "
+                f"{self.boxes.min_score:g} or more, and the objective's `training_boxes` learns these. A file must "
+                "hold the boxes of the training videos too; or set training_boxes.proposals to null."
+            )
+        return mask
+
+    def __getstate__(self) -> dict[str, Any]:
+        # The cache cannot be pickled.
+        return {name: value for name, value in self.__dict__.items() if name != "_people_of_step"}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        self._people_of_step = lru_cache(maxsize=4)(self._count_people)
+
+    def keyframe(self, sample: int) -> int:
+        """Return the keyframe for a global sample index."""
+        return int(self._trained[self.orders.video(sample)])
+
+    def request(self, sample: int) -> ClipRequest:
+        """Return the clip request for a global sample index."""
+        index = self.reader.index
+        keyframes, keyframe = keyframes_of(index), self.keyframe(sample)
+        row = int(np.searchsorted(keyframes.first, keyframe, side="right")) - 1
+        video = index.video(row)
+        uniform = generator(self.seed, AUGMENTATION, sample).random(num_uniform(self.sampling))
+        labels = keyframes.labels[keyframes.boxes(keyframe)].tolist()
+        can_flip = self.horizontal_flip and self.no_flip_labels.isdisjoint(labels)
+        request = random_request(self.sampling, uniform, video, sample, -1, can_flip)
+        if self.whole_frames:
+            request = replace(request, whole=self.sampling.resize)
+        return around(int(keyframes.frames[keyframe]), request, video, self.sampling)
+
+    def people(self, sample: int) -> People:
+        """Return a sample's ground-truth boxes and proposals that survive the crop, in clip pixels."""
+        index, request = self.reader.index, self.request(sample)
+        keyframes, keyframe, settings = keyframes_of(index), self.keyframe(sample), self.boxes
+        annotated = people = keyframes.people(keyframe, len(index.classes))
+        if settings.jitter is not None:
+            rng = generator(self.seed, BOX_JITTER, sample)
+            people = people._replace(corners=jittered(annotated.corners, settings.jitter, rng))
+        if settings.proposals is not None:
+            proposals = keyframes.candidates(keyframe, settings.min_score)
+            targets = proposal_targets(annotated, proposals.corners, settings.overlap)
+            people = People(
+                np.concatenate([people.corners, proposals.corners]), np.concatenate([people.targets, targets])
+            )
+        height, width = int(index.heights[request.video]), int(index.widths[request.video])
+        boxes, keep = boxes_in_clip(people.corners, request, height, width)
+        return People(boxes[keep], people.targets[keep])
+
+    def _count_people(self, step: int) -> int:
+        samples = range(step * self.global_batch_size, (step + 1) * self.global_batch_size)
+        return sum(len(self.people(sample).corners) for sample in samples)
+
+    def __getitems__(self, samples: Sequence[int]) -> Batch:
+        """Load a micro-batch.
+
+        Returns:
+            The entries of ``TrainingClips``, plus:
+
+            - ``boxes``: float32 (N, 5) as (batch index, x1, y1, x2, y2) in clip pixels.
+            - ``targets``: float32 (N, classes).
+            - ``boxes_per_clip``: float64 scalar, averaged over the global batch so that all boxes get equal weight.
+        """
+        people = [self.people(sample) for sample in samples]
+        num_boxes = self._people_of_step(samples[0] // self.global_batch_size)
+        return super().__getitems__(samples) | {
+            "boxes": _roi_boxes([clip_people.corners for clip_people in people]),
+            "targets": torch.from_numpy(np.concatenate([clip_people.targets for clip_people in people])),
+            "boxes_per_clip": torch.tensor(max(num_boxes, 1) / self.global_batch_size, dtype=torch.float64),
+        }
+
+
+class KeyframeClips(ProtocolClips):
+    """Evaluation dataset of full-frame clips centered on keyframes, with their proposals.
+
+    A request's ``sample`` is the keyframe index. Keyframes without proposals are skipped. Each batch comes from one
+    video, so its clips have the same size and shared frames are decoded once.
+
+    Args:
+        index: Video index with keyframes.
+        protocol: Sets the number of uniformly spaced keyframes per video (``num_clips``) and the proposal score
+            threshold (``min_score``).
+        sampling: Sampling options of the training recipe.
+        modalities: Modalities to read.
+        rows: Videos to evaluate. Defaults to all.
+        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+        decodes: See ``ClipReader``.
+    """
+
+    # Boxes carry batch indices, so a read cannot be split across forward passes.
+    passes_per_read = 1
+
+    def __init__(
+        self,
+        index: ClipIndex,
+        protocol: EvalConfig,
+        sampling: SamplingConfig,
+        modalities: Sequence[str],
+        rows: Sequence[int] | None = None,
+        clips_per_pass: int = CLIPS_PER_PASS,
+        decodes: bool = True,
+    ) -> None:
+        super().__init__(index, protocol, sampling, modalities, rows, clips_per_pass, decodes)
+        self.num_crops = 1
+
+    def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
+        if self._last[0] != row:
+            requests = [self._request(row, keyframe) for keyframe in eval_keyframes(self.index, row, self.protocol)]
+            requests = [request for request in requests if len(self._corners(request.sample))]
+            self._last = row, requests, list(range(len(requests)))
+        return self._last[1:]
+
+    def _request(self, row: int, keyframe: int) -> ClipRequest:
+        video = self.index.video(row)
+        short_side, resize = eval_resize(self.sampling, 1)
+        request = ClipRequest(
+            video=row,
+            start=0,
+            num_frames=self.protocol.num_frames or self.sampling.num_frames,
+            crop=0,
+            short_side=short_side,
+            resize=resize,
+            sample=keyframe,
+        )
+        request = replace(request, whole=request.resized(video.height, video.width))
+        return around(int(keyframes_of(self.index).frames[keyframe]), request, video, self.sampling)
+
+    def _corners(self, keyframe: int) -> np.ndarray:
+        return keyframes_of(self.index).candidates(keyframe, self.protocol.min_score).corners
+
+    def kind(self, request: ClipRequest) -> tuple[int, ...]:
+        """Return the batching key. Only clips of the same video share a batch."""
+        return (request.video,)
+
+    def __getitems__(self, places: Sequence[Place]) -> Batch:
+        """Load a batch, with ``boxes`` in the format of ``TrainingKeyframes``."""
+        requests = [self.of(row)[clip] for row, clip in places]
+        frames = np.array([request.frames for request in requests])
+        unique_frames, inverse = np.unique(frames, return_inverse=True)
+        positions = torch.from_numpy(inverse.reshape(frames.shape))
+        first = replace(requests[0], frames=tuple(unique_frames.tolist()), num_frames=len(unique_frames))
+        union = self._reader.read([first])
+        batch: Batch = with_frames(union, positions)
+        if "flow_scale" in union:
+            batch["flow_scale"] = union["flow_scale"].repeat(len(requests), 1)
+        if "flow_stored" in union:
+            batch["flow_stored"] = union["flow_stored"]
+        video = self.index.video(first.video)
+        boxes = [
+            boxes_in_clip(self._corners(request.sample), request, video.height, video.width)[0] for request in requests
+        ]
+        return batch | {
+            "boxes": _roi_boxes(boxes),
+            "videos": torch.tensor([request.video for request in requests], dtype=torch.int64),
+            "samples": torch.tensor([request.sample for request in requests], dtype=torch.int64),
+            "flip": torch.zeros(len(requests), dtype=torch.bool),
+        }
+
+
+def eval_keyframes(index: ClipIndex, row: int, protocol: EvalConfig) -> list[int]:
+    """Return the keyframes of a video to evaluate: all non-excluded ones, or a uniformly spaced subset."""
+    keyframes = keyframes_of(index)
+    excluded = KEYFRAME_STATUSES.index(EXCLUDED)
+    included = [keyframe for keyframe in keyframes.of_video(row) if keyframes.statuses[keyframe] != excluded]
+    if protocol.num_clips == "all_frames" or len(included) <= protocol.num_clips:
+        return included
+    positions = (np.arange(protocol.num_clips) + 0.5) * (len(included) / protocol.num_clips)
+    return [included[int(position)] for position in positions]

@@ -1,0 +1,93 @@
+"""Person detection on keyframes with models from the Hugging Face Hub."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+import torch
+
+import pipeline_lib.models.pretrained.hub as hub
+from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.tasks.detection.boxes import Doubles
+from pipeline_lib.tasks.detection.proposals_config import HubDetector
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+
+
+class Detector:
+    """A Hugging Face object detector restricted to the configured categories.
+
+    ``device`` is ``auto``, ``cpu`` or ``cuda``.
+
+    Attributes:
+        digest: SHA-256 of the weights file.
+
+    Raises:
+        UserError: the model is missing, is not a detector, or lacks a category.
+    """
+
+    def __init__(self, settings: HubDetector, device: str) -> None:
+        self.settings, self.device = settings, choose_device(device)
+        folder = hub.fetch(settings.model)
+        try:
+            # Lazy import: transformers is optional and slow to load.
+            import transformers
+        except ImportError as error:
+            raise UserError(
+                "proposals: detectors of Hugging Face's hub need: pip install -c constraints.txt -e '.[hub]'"
+            ) from error
+        # Silence harmless warnings about unused weights.
+        transformers.logging.set_verbosity_error()
+        transformers.logging.disable_progress_bar()
+        try:
+            processor: Any = transformers.AutoImageProcessor.from_pretrained(folder, local_files_only=True)
+            model: Any = transformers.AutoModelForObjectDetection.from_pretrained(folder, local_files_only=True)
+        # Third-party model code and corrupt files can raise any exception.
+        except Exception as error:
+            reason = next((line for line in str(error).splitlines() if line.strip()), "")[:200]
+            raise UserError(
+                f"proposals: {settings.model} is no detector that transformers can load "
+                f"({type(error).__name__}: {reason})."
+            ) from error
+        self.digest = file_digest(folder / hub.WEIGHTS)
+        names: dict[int, str] = model.config.id2label
+        unknown = sorted(set(settings.categories) - set(names.values()))
+        if unknown:
+            available = ", ".join(sorted(set(names.values()))[:100])
+            raise UserError(
+                f"proposals: {settings.model} does not know {unknown[0]!r}; its `categories` are {available}."
+            )
+        self.wanted = torch.tensor([label for label, name in names.items() if name in settings.categories])
+        self.size: dict[str, Any] = {}
+        if settings.short_side is not None:
+            if "shortest_edge" not in dict(processor.size):
+                raise UserError(
+                    f"proposals: {settings.model} sees pictures of {dict(processor.size)} alone: leave `short_side` "
+                    "out."
+                )
+            # Allow aspect ratios up to 3:1, which covers real videos.
+            self.size = {"size": {"shortest_edge": settings.short_side, "longest_edge": 3 * settings.short_side}}
+        self.processor, self.network = processor, model.eval().to(self.device)
+
+    @torch.inference_mode()
+    def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
+        """Detect objects in uint8 (H, W, 3) RGB frames of the same size.
+
+        Returns:
+            Per frame, normalized corners, float64 (N, 4), and scores, float64 (N,).
+        """
+        inputs = self.processor(
+            images=list(frames), return_tensors="pt", input_data_format="channels_last", **self.size
+        )
+        # A target size of 1 × 1 gives normalized corners.
+        outputs = self.processor.post_process_object_detection(
+            self.network(**inputs.to(self.device)),
+            threshold=self.settings.min_score,
+            target_sizes=[(1, 1)] * len(frames),
+        )
+        detections = []
+        for output in outputs:
+            corners, scores = output["boxes"].double().cpu().clamp(0, 1), output["scores"].double().cpu()
+            keep = torch.isin(output["labels"].cpu(), self.wanted) & (corners[:, 2:] > corners[:, :2]).all(1)
+            detections.append((corners[keep].numpy(), scores[keep].numpy()))
+        return detections

@@ -1,0 +1,156 @@
+"""End-to-end action detection with a Faster R-CNN that proposes its own boxes."""
+
+from typing import cast
+
+import torch
+from torch import Tensor, nn
+from torchvision.models.detection._utils import BalancedPositiveNegativeSampler, Matcher
+from torchvision.ops import box_iou
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.sampling import ANCHORS, generator
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
+from pipeline_lib.tasks.detection.config import JointDetection
+from pipeline_lib.tasks.detection.objective import box_losses, freeze_after, with_head
+from pipeline_lib.tasks.detection.rcnn_head import (
+    IMAGE_ENDPOINT,
+    RCNNHead,
+    sampled,
+    smooth_l1_box,
+    to_rois,
+)
+from pipeline_lib.tasks.detection.roi_head import box_scores, boxes_per_clip, recognized
+from pipeline_lib.training.batch_norm import freeze_bn_stats
+
+BOX_WEIGHT = 2.0
+"""Box loss weight in both stages. The objectness and action losses have weight 1 (TF-OD's AVA config)."""
+PERSON_IOU = 0.5
+"""Minimum IoU with a ground-truth box for a proposal to be positive (TF-OD, ``create_target_assigner``)."""
+PROPOSALS, ROI_POS_FRACTION = 64, 0.25
+"""Proposals sampled per keyframe for the loss, and the maximum positive fraction (protos/faster_rcnn.proto)."""
+
+
+def matched(proposed: Tensor, people: Tensor) -> Tensor:
+    """Match proposals (N, 4) to ground-truth boxes (P, 4). Return int64 indices (N,), with −1 for background."""
+    if not len(people) or not len(proposed):
+        return torch.full((len(proposed),), -1, dtype=torch.int64, device=proposed.device)
+    matches: Tensor = Matcher(PERSON_IOU, PERSON_IOU, allow_low_quality_matches=False)(box_iou(people, proposed))
+    return matches
+
+
+class RCNNModule(TrainModule):
+    """Training wrapper for a model with a ``RCNNHead``.
+
+    ``forward`` maps a batch to its losses, because DDP needs both stages in a single forward pass. Anchor and proposal
+    sampling is a function of ``seed`` and the global sample index.
+    """
+
+    def __init__(self, network: VideoNetwork, seed: int, modality: str) -> None:
+        super().__init__(network)
+        self.seed, self.modality = seed, modality
+        freeze_after(network, self.head.endpoint)
+        image_network = self.head.image_network
+        used = image_network.parameters_before(IMAGE_ENDPOINT)
+        for name, parameter in image_network.named_parameters():
+            parameter.requires_grad_(name in used)
+        # Only the image backbone's statistics are always frozen. The video backbone follows the recipe.
+        freeze_bn_stats(image_network)
+
+    @property
+    def head(self) -> RCNNHead:
+        """The detection head."""
+        return cast(RCNNHead, self.network.ending)
+
+    def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
+        """Compute the losses of a ``TrainingKeyframes`` batch. See ``JointDetectionObjective.losses``."""
+        assert isinstance(batch, dict) and not names
+        clip, head = input_clip(batch, self.modality), self.head
+        counts = boxes_per_clip(batch["boxes"], len(clip))
+        gt_boxes = torch.split(batch["boxes"][:, 1:], counts)
+        seeds = [generator(self.seed, ANCHORS, sample).integers(2**62, size=2) for sample in batch["samples"].tolist()]
+        features = super().forward(clip, (head.endpoint,))[head.endpoint]
+        targets = [
+            {"boxes": clip_boxes, "seed": torch.tensor(anchor_seed)}
+            for clip_boxes, (anchor_seed, _) in zip(gt_boxes, seeds, strict=True)
+        ]
+        proposals, rpn_losses = head.propose(clip, targets)
+        # As in TF-OD, losses are averaged over each keyframe's proposals, then over keyframes.
+        sampler = BalancedPositiveNegativeSampler(PROPOSALS, ROI_POS_FRACTION)
+        boxes, target_boxes, actions, weights = [], [], [], []
+        for clip_boxes, clip_gt, clip_labels, (_, proposal_seed) in zip(
+            proposals, gt_boxes, torch.split(batch["targets"], counts), seeds, strict=True
+        ):
+            matches = matched(clip_boxes, clip_gt)
+            mask = sampled((matches >= 0).float(), sampler, int(proposal_seed))
+            clip_boxes, matches = clip_boxes[mask], matches[mask]
+            # Background proposals have index −1, which selects the all-zero row appended to the targets.
+            boxes.append(clip_boxes)
+            target_boxes.append(torch.cat([clip_gt, clip_gt.new_zeros(1, 4)])[matches])
+            actions.append(torch.cat([clip_labels, clip_labels.new_zeros(1, clip_labels.shape[1])])[matches])
+            weights.append(clip_boxes.new_full((len(clip_boxes),), 1.0 / (max(len(clip_boxes), 1) * len(clip))))
+        return self._box_losses(features, boxes, torch.cat(target_boxes), torch.cat(actions), torch.cat(weights)) | {
+            "objectness": rpn_losses["loss_objectness"],
+            "proposals": rpn_losses["loss_rpn_box_reg"],
+        }
+
+    def _box_losses(
+        self, features: Tensor, boxes: list[Tensor], wanted: Tensor, actions: Tensor, shares: Tensor
+    ) -> Outputs:
+        """Compute ``actions``, ``boxes`` and ``top1`` over the sampled proposals, weighted by ``shares``."""
+        head, settings = self.head, self.head.settings
+        logits, deltas = head.judge(features, to_rois(boxes))
+        class_loss = box_losses(logits, actions, settings.activation)
+        if settings.activation == "sigmoid":
+            # TF-OD sums over classes.
+            class_loss = class_loss * actions.shape[1]
+        is_positive = wanted[:, 2] > wanted[:, 0]
+        if not settings.class_agnostic_boxes:
+            # Only regress the box of each person's first action (TF-OD, ``_loss_box_classifier``).
+            is_positive &= actions.any(dim=1)
+            deltas = deltas.take_along_dim(actions.argmax(dim=1)[:, None, None], dim=1)
+        positive_boxes = torch.cat(boxes)[is_positive]
+        (target_deltas,) = head.box_coder.encode([wanted[is_positive]], [positive_boxes])
+        scores = box_scores(logits.detach(), settings, actions.shape[1])
+        return {
+            "actions": (class_loss * shares).sum(),
+            "boxes": (smooth_l1_box(deltas[is_positive, 0], target_deltas) * shares[is_positive]).sum(),
+            "top1": (recognized(scores, actions) * shares).sum(),
+        }
+
+
+class JointDetectionObjective:
+    """The four Faster R-CNN losses, each averaged over the keyframes of a step."""
+
+    views = None
+
+    def __init__(self, specification: TrainingSpec) -> None:
+        assert isinstance(specification.objective, JointDetection)
+        self.specification = specification
+        self.modalities = streams(specification.modality)
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Attach a ``RCNNHead`` and wrap the model. See ``with_head``."""
+        seed, modality = self.specification.seed, self.specification.modality
+        return RCNNModule(with_head(network, self.specification, RCNNHead), seed, modality)
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return ``total``, its four terms and ``top1``.
+
+        The RPN losses are ``objectness`` and ``proposals`` (box regression). The second-stage losses are ``actions``
+        and ``boxes``. ``top1`` is the accuracy on the sampled proposals, including background.
+        """
+        assert teacher is None
+        inputs = {name: batch[name] for name in (*self.modalities, "boxes", "targets", "samples")}
+        terms = student(inputs, ())  # type: ignore[arg-type]
+        box_loss = BOX_WEIGHT * (terms["proposals"] + terms["boxes"])
+        return {"total": terms["objectness"] + terms["actions"] + box_loss} | {
+            name: value.detach() for name, value in terms.items()
+        }
+
+
+def build(specification: TrainingSpec) -> JointDetectionObjective:
+    """Build the objective from a training spec."""
+    return JointDetectionObjective(specification)

@@ -1,0 +1,221 @@
+"""Keyframes, ground-truth boxes and proposals, stored in flat columns that processes can share."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pandas as pd
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import ContentDigest
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.data.loading.sampling import frame_offsets
+from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES
+from pipeline_lib.utils.errors import UserError
+
+_CORNERS = ["x1", "y1", "x2", "y2"]
+_MAKER = "`manifest build` makes it, for datasets with boxes"
+
+
+class People(NamedTuple):
+    """The unique annotated people in a keyframe.
+
+    Attributes:
+        corners: float64 (P, 4) normalized boxes.
+        targets: float32 (P, classes) multi-hot action labels.
+    """
+
+    corners: np.ndarray
+    targets: np.ndarray
+
+
+class Candidates(NamedTuple):
+    """Person proposals by descending score: ``corners`` float64 (P, 4) and ``scores`` float64 (P,)."""
+
+    corners: np.ndarray
+    scores: np.ndarray
+
+
+@dataclass(frozen=True)
+class Keyframes:
+    """K keyframes of N videos, with M labeled boxes and P proposals.
+
+    Rows are sorted by video and time. ``first``, ``box_first`` and ``proposal_first`` are CSR-style offsets.
+    """
+
+    first: np.ndarray
+    """Offsets into the keyframes, int64 (N + 1,)."""
+    frames: np.ndarray
+    """Stored frame index, int64 (K,)."""
+    times: np.ndarray
+    """Timestamp as given in the annotations, float64 (K,)."""
+    statuses: np.ndarray
+    """Index into ``KEYFRAME_STATUSES``, int8 (K,)."""
+    box_first: np.ndarray
+    """Offsets into the boxes, int64 (K + 1,)."""
+    flat_corners: np.ndarray
+    """Flattened normalized (x1, y1, x2, y2) boxes, float64 (4M,)."""
+    labels: np.ndarray
+    """Class index, or −1 for a person with no labeled action, int32 (M,)."""
+    proposal_first: np.ndarray
+    """Offsets into the proposals, int64 (K + 1,). All 0 if the ground-truth boxes serve as proposals."""
+    flat_proposals: np.ndarray
+    """Same format as ``flat_corners``, float64 (4P,)."""
+    proposal_scores: np.ndarray
+    """float64 (P,)."""
+    reads_proposals: np.ndarray
+    """Whether proposals were loaded, bool (1,)."""
+    persons: np.ndarray = field(default_factory=lambda: np.zeros(0, np.int32))
+    """Person track ID, or −1 if unknown, int32 (M,)."""
+
+    @property
+    def corners(self) -> np.ndarray:
+        """All boxes as float64 (M, 4)."""
+        return self.flat_corners.reshape(-1, 4)
+
+    def of_video(self, row: int) -> range:
+        """Return the keyframe indices of a video."""
+        return range(int(self.first[row]), int(self.first[row + 1]))
+
+    def boxes(self, keyframe: int) -> slice:
+        """Return the box rows of a keyframe."""
+        return slice(int(self.box_first[keyframe]), int(self.box_first[keyframe + 1]))
+
+    def people(self, keyframe: int, num_classes: int) -> People:
+        """Return the people in a keyframe. As in AVA, identical boxes are one person with multiple labels."""
+        rows = self.boxes(keyframe)
+        corners, person = np.unique(self.corners[rows], axis=0, return_inverse=True)
+        targets = np.zeros((len(corners), num_classes), np.float32)
+        labels = self.labels[rows]
+        targets[person.reshape(-1)[labels >= 0], labels[labels >= 0]] = 1.0
+        return People(corners, targets)
+
+    def candidates(self, keyframe: int, min_score: float = 0.0) -> Candidates:
+        """Return a keyframe's proposals, or its ground-truth boxes with score 1 if no proposals were loaded."""
+        if not self.reads_proposals[0]:
+            corners = np.unique(self.corners[self.boxes(keyframe)], axis=0)
+            return Candidates(corners, np.ones(len(corners)))
+        rows = slice(int(self.proposal_first[keyframe]), int(self.proposal_first[keyframe + 1]))
+        # Proposals are sorted by descending score.
+        count = int((self.proposal_scores[rows] >= min_score).sum())
+        return Candidates(self.flat_proposals.reshape(-1, 4)[rows][:count], self.proposal_scores[rows][:count])
+
+    def whole_frames(self) -> "Keyframes":
+        """Return a copy with one full-frame proposal per keyframe, for models that predict their own boxes."""
+        count = len(self.frames)
+        columns = {
+            "proposal_first": np.arange(count + 1),
+            "flat_proposals": np.tile([0.0, 0.0, 1.0, 1.0], count),
+            "proposal_scores": np.ones(count),
+            "reads_proposals": np.array([True]),
+        }
+        return Keyframes(**(self.__dict__ | columns))
+
+    def until(self, num_videos: int) -> "Keyframes":
+        """Keep only the first ``num_videos`` videos. The unreferenced rows of the other columns are left in place."""
+        return Keyframes(**(self.__dict__ | {"first": self.first[: num_videos + 1]}))
+
+
+def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
+    """Convert times in seconds to the nearest stored frame indices, int64."""
+    # The epsilon makes ties round up despite floating-point error in the fps.
+    return np.floor(seconds * fps + (0.5 + 1e-6)).astype(np.int64)
+
+
+def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tuple[int, ...]:
+    """Return the frame indices of a clip with the keyframe at position T/2, clamped to the video.
+
+    Matches PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ).
+
+    Args:
+        frame: Frame index of the keyframe, in [0, video_frames).
+        num_frames: Clip length T.
+        stride: Stride τ in stored frames. Fractional positions are rounded to the nearest frame.
+        video_frames: Number of frames in the video.
+    """
+    before, after = num_frames // 2, num_frames - num_frames // 2
+    offsets = np.concatenate([-frame_offsets(before + 1, stride)[:0:-1], frame_offsets(after, stride)])
+    return tuple(np.clip(frame + offsets, 0, video_frames - 1).tolist())
+
+
+def _first(rows: np.ndarray, count: int) -> np.ndarray:
+    """Convert group indices to int64 (count + 1,) offsets."""
+    return np.concatenate([[0], np.cumsum(np.bincount(rows, minlength=count))]).astype(np.int64)
+
+
+def read_keyframes(
+    layout: Layout,
+    dataset: str,
+    ids: Sequence[str],
+    classes: Mapping[str, int],
+    num_frames: np.ndarray,
+    fps: np.ndarray,
+    proposals: Sequence[Path] | None = None,
+) -> tuple[Keyframes, str]:
+    """Join the manifest's keyframes, boxes and optional proposals with the videos of an index.
+
+    Keyframes past the last stored frame are dropped.
+
+    Args:
+        layout: Output directory layout.
+        dataset: Dataset name.
+        ids: Sorted video IDs.
+        classes: Mapping from class name to index.
+        num_frames: Number of stored frames per video.
+        fps: Stored frame rate per video.
+        proposals: Tables with columns id, time, x1, y1, x2, y2 and score. If None, use the ground-truth boxes.
+
+    Returns:
+        The keyframes and their content digest.
+
+    Raises:
+        UserError: If a table is missing or corrupt, or a keyframe's time in seconds is unknown.
+    """
+    row_of = pd.Series(np.arange(len(ids)), index=list(ids))
+    table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _MAKER).to_pandas()
+    table["row"] = table["id"].map(row_of)
+    table = table[table["row"].notna()].astype({"row": np.int64})
+    seconds = table["seconds"].to_numpy(np.float64)
+    if np.isnan(seconds).any():
+        raise UserError(
+            f"{layout.keyframes(dataset)}: nobody knows how many frames a second the videos have, so that the place of "
+            f"a keyframe is unknown. Set datasets.{dataset}.probe to `headers` or `decode`."
+        )
+    rows = table["row"].to_numpy()
+    table["frame"] = frame_of(seconds, fps[rows])
+    table = table[table["frame"].to_numpy() < num_frames[rows]].sort_values(["row", "time"], kind="stable")
+    table["keyframe"] = np.arange(len(table))
+
+    def placed(found: pd.DataFrame, order: list[str]) -> pd.DataFrame:
+        """Select the rows that match these keyframes, add the keyframe index and sort deterministically."""
+        joined = found.merge(table[["id", "time", "keyframe"]], on=["id", "time"])
+        return joined.sort_values(["keyframe", *order], ascending=[True, *(name != "score" for name in order)])
+
+    boxes = placed(read_table(layout.boxes(dataset), None, _MAKER).to_pandas(), [*_CORNERS, "label"])
+    status = {name: position for position, name in enumerate(KEYFRAME_STATUSES)}
+    columns = {
+        "first": _first(table["row"].to_numpy(), len(ids)),
+        "frames": table["frame"].to_numpy(),
+        "times": table["time"].to_numpy(np.float64),
+        "statuses": table["status"].map(status).to_numpy(np.int8),
+        "box_first": _first(boxes["keyframe"].to_numpy(), len(table)),
+        "flat_corners": boxes[_CORNERS].to_numpy(np.float64).reshape(-1),
+        "labels": boxes["label"].map(classes).fillna(-1).to_numpy(np.int32),
+        "persons": boxes["person"].to_numpy(np.int32),
+        "proposal_first": np.zeros(len(table) + 1, np.int64),
+        "flat_proposals": np.zeros(0),
+        "proposal_scores": np.zeros(0),
+        "reads_proposals": np.array([proposals is not None]),
+    }
+    if proposals is not None:
+        parts = [read_table(path, None, "the rule propose makes it").to_pandas() for path in proposals]
+        found = placed(pd.concat(parts, ignore_index=True), ["score", *_CORNERS])
+        columns["proposal_first"] = _first(found["keyframe"].to_numpy(), len(table))
+        columns["flat_proposals"] = found[_CORNERS].to_numpy(np.float64).reshape(-1)
+        columns["proposal_scores"] = found["score"].to_numpy(np.float64)
+    content = ContentDigest()
+    for name, column in columns.items():
+        content.add(name, np.ascontiguousarray(column).tobytes())
+    return Keyframes(**columns), content.hexdigest()

@@ -1,0 +1,104 @@
+"""Action detection on given person boxes."""
+
+from typing import cast
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.models.base import LOGITS, VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
+from pipeline_lib.objectives.distillation import check_endpoint
+from pipeline_lib.tasks.detection.config import Detection
+from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, recognized, roi_head_of
+
+
+def with_head(network: nn.Module, specification: TrainingSpec, head: type[RoIHead]) -> VideoNetwork:
+    """Replace the network's classifier with a new box head.
+
+    Raises:
+        UserError: If the model lacks the objective's endpoint.
+    """
+    assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
+    check_endpoint(network, specification.objective.endpoint, "network")
+    network.ending = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
+    # Otherwise an untrained clip classifier would be saved.
+    network.remove_classifier()
+    return network
+
+
+def freeze_after(network: VideoNetwork, endpoint: str) -> None:
+    """Train the task head and the layers up to ``endpoint``, and freeze all later layers."""
+    trainable = network.parameters_before(endpoint)
+    for name, parameter in network.named_parameters():
+        parameter.requires_grad_(name in trainable or name.startswith("ending."))
+
+
+class RoIModule(TrainModule):
+    """Training wrapper for a model with a ``RoIHead``."""
+
+    def __init__(self, network: VideoNetwork) -> None:
+        freeze_after(network, roi_head_of(network).endpoint)
+        super().__init__(network)
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...], boxes: torch.Tensor | None = None) -> Outputs:
+        """Return the requested features and ``logits`` (N, C) for ``boxes`` (N, 5)."""
+        head = roi_head_of(self.network)
+        outputs = super().forward(clip, (*names, head.endpoint))
+        return outputs | {LOGITS: head(outputs[head.endpoint], boxes)}
+
+
+def box_losses(logits: torch.Tensor, targets: torch.Tensor, activation: str) -> torch.Tensor:
+    """Compute the per-box classification loss, float32 (N,).
+
+    Args:
+        logits: Shape (N, C), or (N, C + 1) for ``softmax``, with the background class last.
+        targets: Multi-hot labels (N, C).
+        activation: ``sigmoid`` averages binary cross-entropy over classes, like PySlowFast's ``bce``. ``softmax`` uses
+            cross-entropy with the target split evenly among a box's labels.
+    """
+    if activation == "sigmoid":
+        return F.binary_cross_entropy_with_logits(logits, targets, reduction="none").mean(dim=1)
+    with_background = torch.cat([targets, (targets.sum(dim=1, keepdim=True) == 0).to(targets)], dim=1)
+    return F.cross_entropy(logits, with_background / with_background.sum(dim=1, keepdim=True), reduction="none")
+
+
+class DetectionObjective:
+    """Classification loss averaged over all boxes in the global batch.
+
+    Each micro-batch divides its summed loss by its number of clips times the step's mean boxes per clip. The trainer's
+    average over clips then equals the mean over boxes, however the batch is split.
+    """
+
+    views = None
+
+    def __init__(self, specification: TrainingSpec) -> None:
+        assert isinstance(specification.objective, Detection)
+        self.specification, self.settings = specification, specification.objective
+        self.modality = specification.modality
+        self.modalities = streams(self.modality)
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """See ``with_head``."""
+        return RoIModule(with_head(network, self.specification, RoIHead))
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return the ``total`` loss and the per-box ``top1`` accuracy."""
+        assert teacher is None
+        targets = batch["targets"]
+        clip = input_clip(batch, self.modality)
+        logits = cast(RoIModule, student)(clip, (), batch["boxes"])[LOGITS]
+        normalizer = len(clip) * batch["boxes_per_clip"].to(logits)
+        scores = box_scores(logits.detach(), self.settings, targets.shape[1])
+        return {
+            "total": box_losses(logits, targets, self.settings.activation).sum() / normalizer,
+            "top1": recognized(scores, targets).sum() / normalizer,
+        }
+
+
+def build(specification: TrainingSpec) -> DetectionObjective:
+    """Build the objective from a training spec."""
+    return DetectionObjective(specification)

@@ -1,0 +1,229 @@
+"""Run an action detector on a video file, and write the annotated video and a CSV of detections."""
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+import cv2
+import matplotlib as mpl
+import numpy as np
+from PIL import Image, ImageDraw, ImageFont
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.datasets.annotation_files import number, sniff_rows
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.manifest.matching import split_suffix
+from pipeline_lib.data.manifest.probe import probe_file
+from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.inference.predictor import Predictor, top_classes
+from pipeline_lib.inference.video import JpegVideo
+from pipeline_lib.motion.visualize import write_video
+from pipeline_lib.tasks.detection.keyframe_index import Keyframes, frame_of
+from pipeline_lib.tasks.detection.keyframes_config import EMPTY, KEYFRAME_STATUSES
+from pipeline_lib.tasks.detection.proposals import load_detector
+from pipeline_lib.tasks.detection.proposals_config import HubDetector, PersonDetector, TorchvisionDetector
+from pipeline_lib.tasks.detection.task import TASK, own_boxes
+from pipeline_lib.tasks.outputs import video_outputs
+from pipeline_lib.utils.errors import UserError
+
+COLUMNS = ("second", "x1", "y1", "x2", "y2", "score", "rank", "class", "probability")
+PERSONS = "persons"
+"""The value of ``--boxes`` that selects torchvision's person detector."""
+MIN_PERSON_SCORE = 0.8
+"""Score threshold of the person detector, as in SlowFast (Feichtenhofer et al. 2019, section 5)."""
+MIN_ACTION_SCORE = 0.5
+"""Top-1 probability threshold for models that propose their own boxes."""
+# OWNER/NAME, unless it looks like the path of a checkpoint.
+_HUB_MODEL = re.compile(r"[\w.-]+/[\w.-]+(?<!\.pth)(?<!\.pt)")
+_CORNERS = ("x1", "y1", "x2", "y2")
+# Smaller frames are upscaled to keep the labels legible.
+_MIN_SHORT_SIDE = 480
+# The colorblind-safe palette of Okabe and Ito, RGB.
+_COLORS = ((230, 159, 0), (86, 180, 233), (0, 158, 115), (240, 228, 66), (213, 94, 0), (204, 121, 167))
+
+
+class Detections(NamedTuple):
+    """The boxes in one frame.
+
+    Attributes:
+        frame: Frame index.
+        boxes: float64 (N, 4): x1, y1, x2, y2 as fractions of the frame size.
+        scores: float64 (N,): confidence of each box.
+        probabilities: float32 (N, num_classes). Empty until the boxes are classified.
+    """
+
+    frame: int
+    boxes: np.ndarray
+    scores: np.ndarray
+    probabilities: np.ndarray = np.zeros((0, 0), np.float32)
+
+
+def read_boxes(path: Path, video: Path, fps: float, source_fps: float, start_offset: float) -> list[Detections]:
+    """Read a CSV with the columns ``time`` (seconds) or ``frame`` (from 0), the corners, and optionally ``score``.
+
+    Args:
+        path: The CSV file. If it has a ``path`` column, rows of other videos are skipped.
+        video: The video file.
+        fps: Frame rate after resampling.
+        source_fps: Frame rate that the ``frame`` column refers to.
+        start_offset: Time of the video's first frame, in seconds.
+
+    Raises:
+        UserError: If a column is missing, a value is out of range, or all rows belong to other videos.
+    """
+    rows: dict[int, list[tuple[float, ...]]] = {}
+    other_videos: set[str] = set()
+    for line, row in sniff_rows(path, _CORNERS):
+        unit = "frame" if "frame" in row else "time"
+        if unit not in row:
+            raise UserError(f"{path}: column time (seconds) or frame (from 0) is missing.")
+        name = row.get("path") or video.name
+        if split_suffix(Path(name).name)[0] != split_suffix(video.name)[0]:
+            other_videos.add(name)
+            continue
+        if not any(row[column] for column in _CORNERS):
+            continue
+        time, x1, y1, x2, y2 = (number(row[column], path, line, column) for column in (unit, *_CORNERS))
+        if time < 0 or not (0 <= x1 < x2 <= 1 and 0 <= y1 < y2 <= 1):
+            raise UserError(f"{path}:{line}: expected {unit} >= 0, 0 <= x1 < x2 <= 1 and 0 <= y1 < y2 <= 1.")
+        score = number(row["score"], path, line, "score") if row.get("score") else 1.0
+        seconds = time / source_fps if unit == "frame" else time - start_offset
+        rows.setdefault(int(frame_of(np.array(seconds), fps)), []).append((x1, y1, x2, y2, score))
+    if other_videos and not rows:
+        raise UserError(f"{path} has no boxes for {video.name}, only for other videos such as {min(other_videos)}.")
+    tables = {frame: np.unique(np.array(boxes), axis=0) for frame, boxes in sorted(rows.items())}
+    return [Detections(frame, table[:, :4], table[:, 4]) for frame, table in tables.items()]
+
+
+def _person_detector(name: str) -> PersonDetector:
+    if name == PERSONS:
+        return TorchvisionDetector(source="torchvision", min_score=MIN_PERSON_SCORE)
+    if Path(name).is_dir() or (_HUB_MODEL.fullmatch(name) and not Path(name).is_file()):
+        return HubDetector(source="hub", model=name, min_score=MIN_PERSON_SCORE)
+    return TorchvisionDetector(source="torchvision", weights=name, min_score=MIN_PERSON_SCORE)
+
+
+def classify_boxes(trained: TrainedNetwork, index: ClipIndex, proposals: Sequence[Detections]) -> list[Detections]:
+    """Classify the action in each box from the clip around its frame, in the first video of ``index``.
+
+    ``proposals`` must be sorted by frame. Frames without boxes pass through unchanged. A model that proposes its own
+    boxes replaces the given ones.
+    """
+    nonempty = [proposal for proposal in proposals if len(proposal.boxes)]
+    if not nonempty:
+        return list(proposals)
+    frames = np.array([proposal.frame for proposal in nonempty], np.int64)
+    keyframes = Keyframes(
+        first=np.array([0, len(frames)], np.int64),
+        frames=frames,
+        times=frames.astype(np.float64),
+        statuses=np.full(len(frames), KEYFRAME_STATUSES.index(EMPTY), np.int8),
+        box_first=np.zeros(len(frames) + 1, np.int64),
+        flat_corners=np.zeros(0),
+        labels=np.zeros(0, np.int32),
+        proposal_first=np.cumsum([0, *(len(proposal.boxes) for proposal in nonempty)]),
+        flat_proposals=np.concatenate([proposal.boxes for proposal in nonempty], dtype=np.float64).reshape(-1),
+        proposal_scores=np.concatenate([proposal.scores for proposal in nonempty], dtype=np.float64),
+        reads_proposals=np.array([True]),
+    )
+    modality, protocol = trained.config.modality, EvalConfig(num_clips="all_frames")
+    clips = TASK.clips(replace(index, keyframes=keyframes), protocol, trained.sampling, streams(modality), [0])
+    (result,) = video_outputs(clips, trained.computed(TASK.forward(trained.network, modality)), trained.device)
+    by_frame = {proposal.frame: proposal for proposal in proposals}
+    for proposal, output in zip(nonempty, result.outputs, strict=True):
+        predicted = own_boxes(output.numpy(), len(trained.classes))
+        if predicted is None:
+            by_frame[proposal.frame] = proposal._replace(probabilities=output.numpy())
+        else:
+            boxes, probabilities = predicted
+            scores = probabilities.max(axis=1, initial=0.0)
+            keep = scores >= MIN_ACTION_SCORE
+            by_frame[proposal.frame] = Detections(proposal.frame, boxes[keep], scores[keep], probabilities[keep])
+    return list(by_frame.values())
+
+
+def draw_boxes(frame: np.ndarray, detections: Detections, classes: Sequence[str], k: int) -> np.ndarray:
+    """Draw each box with its top ``k`` classes on a uint8 (H, W, 3) RGB frame."""
+    scale = max(1.0, _MIN_SHORT_SIDE / min(frame.shape[:2]))
+    image = Image.fromarray(cv2.resize(frame, None, fx=scale, fy=scale, interpolation=cv2.INTER_CUBIC))
+    width, height = image.size
+    draw, font_size = ImageDraw.Draw(image), max(12, round(min(height, width) / 34))
+    font = ImageFont.truetype(Path(mpl.get_data_path(), "fonts", "ttf", "DejaVuSans.ttf"), font_size)
+    boxes = np.rint(detections.boxes * [width, height, width, height]).astype(int).tolist()
+    for i, (x1, y1, x2, y2) in enumerate(boxes):
+        # A box may be thinner than a pixel.
+        draw.rectangle((x1, y1, max(x1, x2 - 1), max(y1, y2 - 1)), outline=_COLORS[i % len(_COLORS)], width=2)
+    # Draw the labels last so that no outline crosses them.
+    for i, (x1, y1, _, _) in enumerate(boxes):
+        lines = [f"{name} {100 * p:.0f} %" for name, p in top_classes(classes, detections.probabilities[i], k)]
+        label_width, line_height = int(max(draw.textlength(line, font) for line in lines)) + 8, font_size + 4
+        left, top = max(min(x1, width - label_width), 0), max(min(y1, height - len(lines) * line_height), 0)
+        draw.rectangle((left, top, left + label_width, top + len(lines) * line_height), fill=_COLORS[i % len(_COLORS)])
+        for row, line in enumerate(lines):
+            draw.text((left + 4, top + row * line_height + 1), line, fill=(0, 0, 0), font=font)
+    return np.asarray(image)
+
+
+def _render(video: JpegVideo, detections: Sequence[Detections], classes: Sequence[str], k: int) -> Iterator[np.ndarray]:
+    """Yield every frame with the boxes of the nearest keyframe, unless that is too far away."""
+    keyframes = np.array([item.frame for item in detections])
+    max_distance = np.diff(keyframes).min(initial=int(video.fps) or 1)
+    empty = Detections(0, np.zeros((0, 4)), np.zeros(0))
+    for frame in range(video.num_frames):
+        nearest = detections[int(np.abs(keyframes - frame).argmin())]
+        yield draw_boxes(video.rgb(frame), nearest if abs(nearest.frame - frame) <= max_distance else empty, classes, k)
+
+
+def detect_actions(
+    predictor: Predictor, path: Path, boxes: str, output: Path, every: float = 1.0, k: int = 3
+) -> list[Detections]:
+    """Detect actions in a video. Write an annotated MP4 to ``output``, and a CSV with ``COLUMNS`` next to it.
+
+    Args:
+        predictor: An action detector.
+        path: The video file.
+        boxes: A CSV of boxes, ``persons``, a checkpoint of torchvision's person detector, or a detector on the Hugging
+            Face Hub. Must be ``persons`` if the model proposes its own boxes.
+        output: The MP4 file to write.
+        every: Seconds between keyframes, unless the boxes come from a CSV.
+        k: Number of classes per box.
+
+    Raises:
+        UserError: If the model is not a detector, the video is unreadable, or there are no boxes.
+    """
+    trained, head = predictor.trained, predictor.config.head_settings
+    if head is None or predictor.config.task != TASK.name:
+        raise UserError(f"{trained.name} is not an action detector (docs/detection.md). Remove --boxes.")
+    if head.proposes_boxes and boxes != PERSONS:
+        raise UserError(f"{trained.name} proposes its own boxes. Pass --boxes without {boxes}.")
+    video, probe = predictor.read(path), probe_file(path, decode=False)
+    step = max(1, round(every * video.fps))
+    keyframes = range(step // 2, video.num_frames, step)
+    if head.proposes_boxes:
+        proposals = [Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in keyframes]
+    elif Path(boxes).suffix == ".csv":
+        # Without resampling, frame indices carry over even if the frame rate is variable.
+        source_fps = (predictor.frame_format.fps and probe.fps) or video.fps
+        proposals = read_boxes(Path(boxes), path, video.fps, source_fps, probe.late)
+        proposals = [proposal for proposal in proposals if 0 <= proposal.frame < video.num_frames]
+    else:
+        detector = load_detector(_person_detector(boxes), trained.device.type)
+        proposals = [Detections(frame, *detector.boxes([video.rgb(frame)])[0]) for frame in keyframes]
+    if not any(len(proposal.boxes) for proposal in proposals):
+        raise UserError(f"{path}: there are no boxes to classify.")
+    detections = classify_boxes(trained, predictor.index(video), proposals)
+    write_video(output, _render(video, detections, trained.classes, k), video.fps)
+    with atomic_path(output.with_suffix(".csv")) as partial, open(partial, "w", encoding="utf-8", newline="") as file:
+        writer = csv.writer(file)
+        writer.writerow(COLUMNS)
+        for frame, *columns in detections:
+            for box, score, probabilities in zip(*columns, strict=True):
+                row = [f"{frame / video.fps + probe.late:.3f}", *(f"{value:.4f}" for value in (*box, score))]
+                ranked = enumerate(top_classes(trained.classes, probabilities, k), 1)
+                writer.writerows([*row, rank, name, f"{probability:.4f}"] for rank, (name, probability) in ranked)
+    return detections

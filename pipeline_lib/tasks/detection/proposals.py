@@ -1,0 +1,209 @@
+"""The ``propose`` stage, which writes person box proposals for the keyframes of a shard."""
+
+import importlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+import pandas as pd
+import pyarrow as pa
+import simplejpeg
+
+from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, SUMMARY
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import read_table, write_table
+from pipeline_lib.config.job_specs import ProposalsSpec
+from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.tasks.detection.average_precision import covered_fraction
+from pipeline_lib.tasks.detection.box_files import read_boxes
+from pipeline_lib.tasks.detection.boxes import Boxes, Doubles
+from pipeline_lib.tasks.detection.keyframe_index import frame_of
+from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED
+from pipeline_lib.tasks.detection.proposals_config import BoxFile, JitteredBoxes, PersonDetector
+from pipeline_lib.tasks.detection.stage_modules import (
+    detector_module,
+    file_digests,
+    proposal_modules,
+    proposal_parameters,
+)
+from pipeline_lib.utils.errors import UserError
+
+_CORNERS = ["x1", "y1", "x2", "y2"]
+_COLUMNS = ["id", "time", *_CORNERS, "score"]
+_FRAMES_AT_A_TIME = 4
+
+
+class Detector(Protocol):
+    """Interface of the detectors in ``torchvision_detector`` and ``hub_detector``."""
+
+    digest: str
+
+    def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
+        """Return the normalized corners and scores of the detections in each frame."""
+
+
+class Annotated(NamedTuple):
+    """Keyframes (``id``, ``time``, ``status``, ``seconds``) and their unique person boxes."""
+
+    keyframes: pd.DataFrame
+    people: pd.DataFrame
+
+
+def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
+    """Read the keyframes and person boxes of ``ids`` from a manifest. Raise ``UserError`` if it has no boxes."""
+    if not (manifest / KEYFRAMES).is_file():
+        raise UserError(f"{manifest} has no keyframes: proposals are for datasets with boxes (docs/detection.md).")
+    id_set = pa.array(ids, pa.string())
+
+    def rows(name: str, columns: list[str]) -> pd.DataFrame:
+        table = read_table(manifest / name, columns)
+        selected: pd.DataFrame = table.filter(pa.compute.is_in(table["id"], value_set=id_set)).to_pandas()
+        return selected
+
+    keyframes = rows(KEYFRAMES, ["id", "time", "status", "seconds"])
+    people = rows(BOXES, ["id", "time", *_CORNERS]).drop_duplicates(ignore_index=True)
+    return Annotated(keyframes, people)
+
+
+def jittered(people: pd.DataFrame, shift: float, seed: int) -> pd.DataFrame:
+    """Randomly shift each side of each box by up to ``shift`` times the box's width or height.
+
+    ``people`` has the columns ``id``, ``time`` and the corners. The noise is seeded by ``seed`` and the video id, so it
+    does not depend on sharding.
+    """
+    shifted = []
+    for id, boxes in people.groupby("id", sort=True):
+        generator = np.random.default_rng([seed, int(digest(id)[:8], 16)])
+        corners = boxes[_CORNERS].to_numpy(np.float64)
+        sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
+        corners = np.clip(corners + sizes * generator.uniform(-shift, shift, corners.shape), 0.0, 1.0)
+        shifted.append(boxes.assign(**dict(zip(_CORNERS, corners.T, strict=True))))
+    return pd.concat(shifted) if shifted else people
+
+
+def load_detector(settings: PersonDetector, device: str) -> Detector:
+    """Load a person detector on ``auto``, ``cpu`` or ``cuda``. Raise ``UserError`` if its weights are unusable."""
+    # Import by name, so that other proposal sources neither need torch nor fingerprint the detector code.
+    module = importlib.import_module(detector_module(settings))
+    detector: Detector = module.Detector(settings, device)
+    return detector
+
+
+def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.DataFrame:
+    """Run the detector on all keyframes that are not excluded."""
+    if keyframes["seconds"].isna().any():
+        raise UserError(
+            "proposals: nobody knows how many frames a second the videos have, so that the place of a keyframe is "
+            "unknown. Set the dataset's `probe` to `headers` or `decode`."
+        )
+    rows: list[tuple[Any, ...]] = []
+    included = keyframes[keyframes["status"] != EXCLUDED]
+    by_video = dict(iter(included.groupby("id")))
+    with Progress("propose", len(included), "keyframes") as progress:
+        for position, video in enumerate(shard.videos):
+            video_keyframes = by_video.get(video.id)
+            if video_keyframes is None:
+                continue
+            frame_indices = frame_of(video_keyframes["seconds"].to_numpy(np.float64), video.fps)
+            targets = [(time, int(frame)) for time, frame in zip(video_keyframes["time"], frame_indices, strict=True)]
+            targets = [(time, frame) for time, frame in targets if frame < video.num_frames]
+            for start in range(0, len(targets), _FRAMES_AT_A_TIME):
+                batch = targets[start : start + _FRAMES_AT_A_TIME]
+                frames = [_frame(shard, position, frame) for _, frame in batch]
+                for (time, _), (corners, scores) in zip(batch, detector.boxes(frames), strict=True):
+                    rows += [(video.id, time, *box, score) for box, score in zip(corners, scores, strict=True)]
+                progress.advance(len(batch))
+    return pd.DataFrame(rows, columns=_COLUMNS)
+
+
+def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
+    """Decode a stored frame to uint8 (H, W, 3) RGB."""
+    try:
+        rgb: np.ndarray = simplejpeg.decode_jpeg(shard.read(position, frame, frame + 1)[0], colorspace="RGB")
+    except ValueError as error:
+        video = shard.videos[position].id
+        raise CorruptFileError(shard.path, f"video {video}: frame {frame} cannot be decoded ({error})") from error
+    return rgb
+
+
+def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> dict[str, Any]:
+    """Write a shard's proposals as a table of ``id``, ``time``, ``x1``, ``y1``, ``x2``, ``y2`` and ``score``.
+
+    Rows are sorted by video, time and descending score. Corners are normalized to [0, 1].
+
+    Args:
+        specification: the proposal source.
+        frames: frame shard, which determines the videos.
+        manifest: folder of the dataset's manifest.
+        output: path of the table.
+
+    Returns:
+        Counts and recall, or an empty dict if the table was up to date.
+
+    Raises:
+        UserError: the dataset has no boxes, or a box or weights file is missing or malformed.
+        CorruptFileError: an input is corrupt.
+    """
+    settings = specification.proposals
+    with Stage("propose", proposal_modules(settings), output) as stage:
+        shard = Shard(frames)
+        ids = sorted(video.id for video in shard.videos)
+        parameters = {"proposals": proposal_parameters(settings)}
+        inputs: dict[Path | str, str] = {frames: content_digest(frames)}
+        inputs[manifest / SUMMARY] = content_digest(manifest / SUMMARY)
+        if isinstance(settings, BoxFile):
+            path = Path(settings.path).expanduser()
+            inputs |= {stage.key(path, name): checksum for name, checksum in file_digests(settings).items()}
+        detector = None
+        if isinstance(settings, PersonDetector):
+            detector = load_detector(settings, specification.device)
+            inputs["weights"] = detector.digest
+        if stage.reuse(parameters, inputs, distribution_versions(["numpy", "pandas", "simplejpeg"])):
+            return {}
+        keyframes, people = read_annotated(manifest, ids)
+        if detector is not None:
+            proposals = _detected(detector, shard, keyframes)
+        elif isinstance(settings, BoxFile):
+            proposals = pd.DataFrame(read_boxes(path, ids), columns=_COLUMNS)
+            # Box files have one row per action of a person, and may cover frames that are not keyframes.
+            proposals = proposals[proposals["score"] >= settings.min_score].drop_duplicates()
+            proposals = proposals.merge(keyframes[["id", "time"]], on=["id", "time"])
+        else:
+            boxes = jittered(people, settings.shift, settings.seed) if isinstance(settings, JitteredBoxes) else people
+            proposals = boxes.assign(score=1.0)
+        order = ["id", "time", "score", *_CORNERS]
+        proposals = proposals.sort_values(order, ascending=[name != "score" for name in order])
+        stats = _figures(keyframes, people, proposals)
+        dtypes = {name: pa.string() if name == "id" else pa.float64() for name in _COLUMNS}
+        table = pa.table({name: pa.array(proposals[name], dtype) for name, dtype in dtypes.items()})
+        write_table(output, table, stage.record)
+        stage.finish(stats)
+    print(
+        f"{stats['boxes']} boxes at {stats['keyframes']} keyframes; {stats['recall']:.1%} of {stats['people']} "
+        "annotated boxes are found (overlap of at least 0.5)"
+    )
+    return stats
+
+
+def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame) -> dict[str, Any]:
+    """Compute counts and the proposal recall at IoU 0.5."""
+    keyframe_index = keyframes[["id", "time"]].assign(keyframe=np.arange(len(keyframes), dtype=np.int32))
+
+    def boxes(table: pd.DataFrame) -> Boxes:
+        rows = table.merge(keyframe_index, on=["id", "time"])
+        corners: Doubles = rows[_CORNERS].to_numpy(np.float64)
+        scores = rows["score"].to_numpy(np.float64) if "score" in rows else np.ones(len(rows))
+        return Boxes(rows["keyframe"].to_numpy(np.int32), corners, np.zeros(len(rows), np.int32), scores)
+
+    truth = boxes(people)
+    return {
+        "keyframes": len(keyframes),
+        "boxes": len(found),
+        "people": len(truth),
+        "recall": covered_fraction(truth, boxes(found), keyframes["status"].to_numpy(np.str_)) if len(truth) else 1.0,
+    }

@@ -1,0 +1,249 @@
+"""Faster R-CNN for action detection on clips, as in S3D-G (section 5.3) and D3D (section 5.5).
+
+A region proposal network (RPN) proposes person boxes from 2D ResNet features of the keyframe. Video features are pooled
+in each proposal "at the same spatial locations over all time steps" and averaged to predict action scores and box
+deltas (per class in S3D-G, class-agnostic in D3D).
+
+S3D-G takes "all the other model parameters" from the TensorFlow Object Detection API (TF-OD). The constants below come
+from its AVA config (research/object_detection/samples/configs/faster_rcnn_resnet101_ava_v2.1.config in
+tensorflow/models), its defaults (protos/faster_rcnn.proto) and its target assigner (core/target_assigner.py). Known
+differences: TF-OD ignores anchors that cross the image boundary during training, crops 14×14 RoIs followed by 2×2 max
+pooling, and then applies the image backbone's last block. The papers mention none of this for the 3D features, which we
+average.
+"""
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torchvision.models.detection._utils import BalancedPositiveNegativeSampler, BoxCoder
+from torchvision.models.detection.anchor_utils import AnchorGenerator
+from torchvision.models.detection.image_list import ImageList
+from torchvision.models.detection.rpn import RegionProposalNetwork, RPNHead
+from torchvision.ops import Conv2dNormActivation, batched_nms, clip_boxes_to_image
+
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.models import slow_resnet
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.tasks.detection.config import JointDetection
+from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, roi_head_of
+
+IMAGE_ENDPOINT, IMAGE_STRIDE = "res4", 16
+"""``first_stage_features_stride: 16``. Block 3 of TF-OD's ResNets is our res4."""
+ASPECT_RATIOS = (0.5, 1.0, 2.0)
+PROPOSAL_CHANNELS = 512
+"""``first_stage_box_predictor_depth``."""
+BOX_CODER_WEIGHTS = (10.0, 10.0, 5.0, 5.0)
+"""Box coder weights for the center and log size, in both stages (``FasterRcnnBoxCoder``)."""
+ANCHOR_IOU, BACKGROUND_IOU = 0.7, 0.3
+"""IoU thresholds above which an anchor is positive and below which it is background."""
+ANCHORS, RPN_POS_FRACTION = 256, 0.5
+"""Anchors sampled per keyframe for the RPN loss, and the maximum positive fraction."""
+PROPOSAL_NMS_IOU, NUM_PROPOSALS = 0.7, 300
+NMS_IOU, MAX_PER_CLASS, MAX_DETECTIONS = 0.6, 100, 300
+"""Per-class NMS threshold and detection limits (``second_stage_post_processing``)."""
+
+
+def sampled(labels: Tensor, sampler: BalancedPositiveNegativeSampler, seed: int) -> Tensor:
+    """Sample a keyframe's anchors or proposals for the loss, deterministically.
+
+    torchvision's sampler uses the device's global RNG. Seeding a forked CPU RNG makes the result independent of the
+    device and of earlier random calls.
+
+    Args:
+        labels: Shape (N,), with 1 for positive, 0 for background and −1 for ignored.
+        sampler: Sets the sample size and positive fraction.
+        seed: In [0, 2⁶³).
+
+    Returns:
+        Boolean mask of shape (N,).
+    """
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)
+        (positive,), (background,) = sampler([labels.detach().cpu()])
+    mask: Tensor = (positive | background).bool().to(labels.device)
+    return mask
+
+
+def smooth_l1_box(codes: Tensor, wanted: Tensor) -> Tensor:
+    """Compute the smooth L1 loss (N,) of box deltas (N, 4), summed over coordinates (TF-OD's ``WeightedSmoothL1``)."""
+    return F.smooth_l1_loss(codes, wanted, reduction="none").sum(dim=1)
+
+
+class Proposals(RegionProposalNetwork):  # type: ignore[misc]
+    """torchvision's RPN with TF-OD's losses: keyframes are weighted equally and sample anchors with their own seeds.
+
+    This makes the losses independent of how a batch is split across ranks and micro-batches. In training, each target
+    needs ``boxes`` (float32 (P, 4), in pixels) and ``seed`` (int64 scalar).
+
+    Args:
+        channels: Number of feature channels.
+        sizes: Side lengths of the square anchors in pixels.
+    """
+
+    def __init__(self, channels: int, sizes: tuple[int, ...]) -> None:
+        num_anchors = len(sizes) * len(ASPECT_RATIOS)
+        inner = min(channels, PROPOSAL_CHANNELS)
+        head = RPNHead(inner, num_anchors)
+        # torchvision's RPNHead cannot change the number of channels.
+        head.conv = nn.Sequential(Conv2dNormActivation(channels, inner, kernel_size=3, norm_layer=None))
+        nn.init.normal_(head.conv[0][0].weight, std=0.01)
+        nn.init.zeros_(head.conv[0][0].bias)
+        # Effectively disable the pre-NMS top-k.
+        pre_nms_top_n, post_nms_top_n = (
+            dict.fromkeys(("training", "testing"), count) for count in (1_000_000, NUM_PROPOSALS)
+        )
+        super().__init__(
+            AnchorGenerator((sizes,), (ASPECT_RATIOS,)),
+            head,
+            ANCHOR_IOU,
+            BACKGROUND_IOU,
+            ANCHORS,
+            RPN_POS_FRACTION,
+            pre_nms_top_n,
+            post_nms_top_n,
+            PROPOSAL_NMS_IOU,
+        )
+        self.box_coder = BoxCoder(BOX_CODER_WEIGHTS)
+
+    def assign_targets_to_anchors(
+        self, anchors: list[Tensor], targets: list[dict[str, Tensor]]
+    ) -> tuple[list[Tensor], list[Tensor]]:
+        """Assign targets as torchvision does, then label unsampled anchors −1."""
+        labels, boxes = super().assign_targets_to_anchors(anchors, targets)
+        for anchor_labels, target in zip(labels, targets, strict=True):
+            anchor_labels[~sampled(anchor_labels, self.fg_bg_sampler, int(target["seed"]))] = -1.0
+        return labels, boxes
+
+    def compute_loss(
+        self, objectness: Tensor, pred_bbox_deltas: Tensor, labels: list[Tensor], regression_targets: list[Tensor]
+    ) -> tuple[Tensor, Tensor]:
+        """Compute the objectness and box losses, averaged over each keyframe's sampled anchors, then over keyframes."""
+        all_labels, target_deltas = torch.stack(labels), torch.stack(regression_targets)
+        is_sampled, is_positive = (all_labels >= 0).float(), (all_labels > 0).float()
+        normalizer = is_sampled.sum(dim=1).clamp(min=1) * len(labels)
+        bce = F.binary_cross_entropy_with_logits(
+            objectness.view_as(all_labels), all_labels.clamp(min=0), reduction="none"
+        )
+        box_loss = smooth_l1_box(pred_bbox_deltas, target_deltas.flatten(0, 1)).view_as(all_labels)
+        return ((bce * is_sampled).sum(dim=1) / normalizer).sum(), (
+            (box_loss * is_positive).sum(dim=1) / normalizer
+        ).sum()
+
+
+def suppressed(corners_NC4: Tensor, scores_NC: Tensor) -> Tensor:
+    """Apply per-class NMS and return the scores (N, C) with suppressed entries set to 0."""
+    num_boxes, num_classes = scores_NC.shape
+    scores, label = scores_NC.flatten(), torch.arange(num_classes, device=scores_NC.device).repeat(num_boxes)
+    keep = batched_nms(corners_NC4.flatten(0, 1), scores, label, NMS_IOU)
+    # batched_nms returns indices in order of decreasing score.
+    rank_in_class = F.one_hot(label[keep], num_classes).cumsum(dim=0).gather(1, label[keep][:, None])[:, 0]
+    keep = keep[rank_in_class <= MAX_PER_CLASS][:MAX_DETECTIONS]
+    nms_scores = torch.zeros_like(scores)
+    nms_scores[keep] = scores[keep]
+    return nms_scores.view_as(scores_NC)
+
+
+def to_rois(boxes: list[Tensor]) -> Tensor:
+    """Convert per-clip boxes to RoIAlign's format: float32 (N, 5) rows of (batch index, x1, y1, x2, y2)."""
+    return torch.cat([F.pad(clip_boxes, (1, 0), value=float(i)) for i, clip_boxes in enumerate(boxes)])
+
+
+class RCNNHead(RoIHead):
+    """Faster R-CNN head: proposes boxes on the keyframe, refines them and classifies their actions.
+
+    Attributes:
+        image_network: 2D ResNet applied to the keyframe.
+        proposals: RPN on its features.
+        box_coder: Encodes and decodes box deltas relative to the proposals.
+    """
+
+    settings: JointDetection
+
+    def __init__(self, network: VideoNetwork, settings: JointDetection, num_classes: int, dropout: float) -> None:
+        super().__init__(network, settings, num_classes, dropout)
+        # Fast R-CNN (Girshick 2015), section 2.3.
+        self.correction = nn.Linear(self.fc.in_features, 4 * (1 if settings.class_agnostic_boxes else num_classes))
+        nn.init.normal_(self.correction.weight, std=0.001)
+        nn.init.zeros_(self.correction.bias)
+        self.image_network = slow_resnet.build(1, 3, **settings.frame_network.options)
+        self.image_network.remove_classifier()
+        channels = self.image_network.endpoint_shapes([IMAGE_ENDPOINT])[IMAGE_ENDPOINT][0]
+        self.proposals = Proposals(channels, tuple(settings.anchor_sizes))
+        self.box_coder = BoxCoder(BOX_CODER_WEIGHTS)
+
+    def propose(
+        self, clip_BCTHW: Tensor, targets: list[dict[str, Tensor]] | None = None
+    ) -> tuple[list[Tensor], dict[str, Tensor]]:
+        """Propose person boxes on each clip's keyframe (frame T // 2).
+
+        Args:
+            clip_BCTHW: Float clips in [-1, 1]. The first three channels must be RGB.
+            targets: Ground truth for the losses. See ``Proposals``.
+
+        Returns:
+            Detached float32 boxes (N, 4) in input pixels for each clip, and a dict that in training holds
+                ``loss_objectness`` and ``loss_rpn_box_reg``.
+        """
+        num_clips, _, num_frames, height, width = clip_BCTHW.shape
+        keyframe = clip_BCTHW[:, :3, num_frames // 2, None]
+        # torchvision derives the anchor stride from the image and feature sizes, so pad to a multiple of the stride.
+        padded = F.pad(keyframe, (0, -width % IMAGE_STRIDE, 0, -height % IMAGE_STRIDE))
+        features = self.image_network.forward_features(padded, [IMAGE_ENDPOINT])[IMAGE_ENDPOINT].squeeze(2)
+        with torch.autocast(clip_BCTHW.device.type, enabled=False):
+            images = ImageList(padded.squeeze(2).float(), [(height, width)] * num_clips)
+            boxes, losses = self.proposals(images, {"0": features.float()}, targets)
+        return boxes, losses
+
+    def judge(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> tuple[Tensor, Tensor]:
+        """Return action logits (as in ``forward``) and box deltas, (N, 1, 4) if class-agnostic or else (N, C, 4)."""
+        with torch.autocast(features_BCTHW.device.type, enabled=False):
+            pooled = self.dropout(self.cells(features_BCTHW, boxes_N5).mean(dim=(2, 3)))
+            return self.fc(pooled), self.correction(pooled).unflatten(1, (-1, 4))
+
+    def forward(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> Tensor:
+        """See ``RoIHead.forward``."""
+        return self.judge(features_BCTHW, boxes_N5)[0]
+
+    def detect(self, features_BCTHW: Tensor, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[Tensor]:  # noqa: ARG002
+        """Detect actions on the RPN's proposals, ignoring ``boxes_N5``. See the module-level ``detect``."""
+        height, width = clip_BCTHW.shape[-2:]
+        proposals, _ = self.propose(clip_BCTHW)
+        logits, deltas = self.judge(features_BCTHW, to_rois(proposals))
+        scores = box_scores(logits, self.settings, self.num_classes)
+        decoded = self.box_coder.decode(deltas.flatten(1), proposals).view_as(deltas)
+        corners = clip_boxes_to_image(decoded, (height, width))
+        detections, counts = [], [len(boxes) for boxes in proposals]
+        for boxes, clip_scores in zip(torch.split(corners, counts), torch.split(scores, counts), strict=True):
+            nms_scores = suppressed(boxes.expand(-1, self.num_classes, -1), clip_scores)
+            if not self.settings.class_agnostic_boxes:
+                # Boxes are class-specific, so emit one row per (proposal, class).
+                boxes, nms_scores = boxes.flatten(0, 1), nms_scores.diag_embed().flatten(0, 1)
+            rows = torch.cat(
+                [boxes.reshape(-1, 4) / boxes.new_tensor([width, height, width, height]), nms_scores], dim=1
+            )
+            detections.append(rows[nms_scores.any(dim=1)])
+        return detections
+
+
+def detect(network: VideoNetwork, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[Tensor]:
+    """Score the actions in given boxes or, if the model has an RPN, detect boxes and actions.
+
+    Args:
+        network: Model whose ``ending`` is a ``RoIHead``.
+        clip_BCTHW: Float clips in [-1, 1].
+        boxes_N5: Rows of (batch index, x1, y1, x2, y2) in input pixels. Ignored if the model has an RPN.
+
+    Returns:
+        One float32 tensor per clip. Without an RPN, class probabilities (N, C). With an RPN, (N, 4 + C): x1, y1, x2, y2
+            normalized by the clip's width and height, then the probabilities, which are 0 where suppressed by NMS.
+    """
+    head = roi_head_of(network)
+    features = network.forward_features(clip_BCTHW, [head.endpoint])[head.endpoint]
+    return head.detect(features, clip_BCTHW, boxes_N5)
+
+
+def complete(network: VideoNetwork, config: InferenceConfig) -> None:
+    """Attach the proposal network and RoI head that ``config`` describes."""
+    settings = config.head_settings
+    assert isinstance(settings, JointDetection)
+    network.ending = RCNNHead(network, settings, network.num_classes, dropout=0.0)

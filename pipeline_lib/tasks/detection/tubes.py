@@ -1,0 +1,173 @@
+"""Linking of per-frame detections into action tubes, following the Action Tubelet Detector's release."""
+
+from dataclasses import dataclass
+
+import numpy as np
+import numpy.typing as npt
+
+from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
+from pipeline_lib.tasks.detection.matching import Positions, pairs, serve
+
+# ``ACT.py`` of github.com/vkalogeiton/caffe, branch act-detector: BuildTubes and videoAP.
+TUBE_NMS_IOU = 0.3
+"""NMS IoU threshold, for boxes of the same class and frame and for tubes."""
+MAX_BOXES = 10
+"""Maximum number of detections per class and frame after NMS."""
+LINK_IOU = 0.2
+"""Minimum IoU between consecutive boxes of a tube."""
+MAX_GAP = 5
+"""Number of consecutive frames without a detection that ends a tube."""
+MIN_TUBE_SCORE, SHORTEST = 0.01, 15
+"""Minimum mean score and minimum length in frames of a tube."""
+
+
+@dataclass(frozen=True)
+class Tube:
+    """One box per frame over an interval of a video.
+
+    Attributes:
+        video: video index.
+        label: class index.
+        score: mean score of its detections.
+        start: index of the first frame.
+        corners: (T, 4), x1, y1, x2, y2 normalized to [0, 1].
+    """
+
+    video: int
+    label: int
+    score: float
+    start: int
+    corners: Doubles
+
+
+def tube_iou(first: Tube, second: Tube) -> float:
+    """Compute the spatio-temporal IoU: mean box IoU over the common frames times temporal IoU."""
+    start = max(first.start, second.start)
+    ends = first.start + len(first.corners), second.start + len(second.corners)
+    common = min(ends) - start
+    if common <= 0:
+        return 0.0
+    parts = [tube.corners[start - tube.start :][:common] for tube in (first, second)]
+    return float(overlap(*parts).mean()) * common / (max(ends) - min(first.start, second.start))
+
+
+def _filled(frames: npt.NDArray[np.integer], corners: Doubles) -> Doubles:
+    """Linearly interpolate boxes for the missing frames."""
+    all_frames = np.arange(frames[0], frames[-1] + 1)
+    return np.stack([np.interp(all_frames, frames, side) for side in corners.T], axis=1)
+
+
+def true_tubes(
+    truth: Boxes, person: npt.NDArray[np.integer], video: npt.NDArray[np.integer], frame: npt.NDArray[np.integer]
+) -> list[Tube]:
+    """Build ground-truth tubes. Like linked detections, they are split at long gaps.
+
+    Args:
+        truth: N boxes on K keyframes.
+        person: (N,), person id of each box within its video.
+        video: (K,), zero-based video index of each keyframe.
+        frame: (K,), frame index of each keyframe.
+    """
+    videos, frames = video[truth.keyframe], frame[truth.keyframe]
+    order = np.lexsort((frames, truth.label, person, videos))
+    keys = np.stack([videos, person, truth.label])[:, order]
+    pauses = np.diff(frames[order]) > MAX_GAP
+    cuts = np.flatnonzero((keys[:, 1:] != keys[:, :-1]).any(axis=0) | pauses) + 1
+    return [
+        Tube(
+            int(videos[rows[0]]),
+            int(truth.label[rows[0]]),
+            1.0,
+            int(frames[rows[0]]),
+            _filled(frames[rows], truth.corners[rows]),
+        )
+        for rows in np.split(order, cuts)
+        if len(rows)
+    ]
+
+
+def _nms(detections: Boxes, num_classes: int) -> Boxes:
+    """Apply NMS per frame and class, keeping at most ``MAX_BOXES``, in descending score order."""
+    ranked = detections.take(np.argsort(-detections.score, kind="stable"))
+    key = ranked.keyframe.astype(np.int64) * num_classes + ranked.label
+    order = np.argsort(key, kind="stable")
+    remaining, key = ranked.take(order), key[order]
+    best = []
+    # Vectorized over frames and classes: keep each group's top box and suppress those that overlap it.
+    for _ in range(MAX_BOXES):
+        if not len(remaining):
+            break
+        starts = np.flatnonzero(np.r_[True, key[1:] != key[:-1]])
+        best.append(remaining.take(starts))
+        top = np.repeat(starts, np.diff(np.r_[starts, len(remaining)]))
+        keep = overlap(remaining.corners, remaining.corners[top]) <= TUBE_NMS_IOU
+        keep[starts] = False
+        remaining, key = remaining.take(keep), key[keep]
+    return Boxes.concatenate(best)
+
+
+def link(
+    detections: Boxes, num_classes: int, video: npt.NDArray[np.integer], frame: npt.NDArray[np.integer]
+) -> list[Tube]:
+    """Link detections into tubes frame by frame, for all videos and classes at once.
+
+    In each frame, tubes are extended in order of descending mean score. Each takes the highest-scoring free box that
+    overlaps its last box enough, and unmatched boxes start new tubes. The original code links 6-frame tubelets. We link
+    single-frame boxes, so a tube can skip frames, which are then interpolated.
+
+    Args:
+        detections: boxes on K keyframes, which must cover every frame of the videos.
+        num_classes: C. Labels are in [0, C).
+        video: (K,), zero-based video index of each keyframe.
+        frame: (K,), frame index of each keyframe.
+    """
+    boxes = _nms(detections, num_classes)
+    frames = frame[boxes.keyframe]
+    group = video[boxes.keyframe].astype(np.int64) * num_classes + boxes.label
+    num_groups = int(group.max()) + 1 if len(boxes) else 0
+    order = np.lexsort((group, frames))
+    tube_of = np.full(len(boxes), -1)
+    # State of each active tube: id, last box, and the sum and count of its scores.
+    tube_ids, last = np.zeros(0, np.intp), np.zeros(0, np.intp)
+    total, count = np.zeros(0), np.zeros(0)
+    num_tubes = 0
+    for rows in np.split(order, np.flatnonzero(np.diff(frames[order])) + 1) if len(order) else []:
+        now = frames[rows[0]]
+        # Compare frame indices, because frames without detections also count toward the gap.
+        ranking = np.flatnonzero(now - frames[last] <= MAX_GAP)
+        ranking = ranking[np.argsort(-(total / np.maximum(count, 1))[ranking], kind="stable")]
+        tube_ids, last, total, count = tube_ids[ranking], last[ranking], total[ranking], count[ranking]
+        tube, box = pairs(group[last], group[rows], num_groups)
+        near = overlap(boxes.corners[last[tube]], boxes.corners[rows[box]]) >= LINK_IOU
+        tube, box = tube[near], box[near]
+        preference = np.lexsort((-boxes.score[rows[box]], tube))
+        tube, box = tube[preference], box[preference]
+        matched = serve(tube, box, len(rows))
+        tube, box = tube[matched], rows[box[matched]]
+        tube_of[box] = tube_ids[tube]
+        last[tube] = box
+        total[tube] += boxes.score[box]
+        count[tube] += 1
+        new = rows[tube_of[rows] < 0]
+        tube_of[new] = num_tubes + np.arange(len(new))
+        tube_ids, last = np.r_[tube_ids, tube_of[new]], np.r_[last, new]
+        total, count = np.r_[total, boxes.score[new]], np.r_[count, np.ones(len(new))]
+        num_tubes += len(new)
+    return _tubes(boxes, tube_of, frames, video)
+
+
+def _tubes(
+    boxes: Boxes, tube_of: Positions, frames: npt.NDArray[np.integer], video: npt.NDArray[np.integer]
+) -> list[Tube]:
+    """Build the tubes that pass the length and score thresholds."""
+    order = np.lexsort((frames, tube_of))
+    tubes = []
+    for rows in np.split(order, np.flatnonzero(np.diff(tube_of[order])) + 1):
+        if not len(rows) or frames[rows[-1]] - frames[rows[0]] + 1 < SHORTEST:
+            continue
+        score = float(boxes.score[rows].mean())
+        if score >= MIN_TUBE_SCORE:
+            video_index = int(video[boxes.keyframe[rows[0]]])
+            corners = _filled(frames[rows], boxes.corners[rows])
+            tubes.append(Tube(video_index, int(boxes.label[rows[0]]), score, int(frames[rows[0]]), corners))
+    return tubes

@@ -1,0 +1,84 @@
+"""Optical flow metrics computed from a file of flow errors.
+
+End-point error (EPE) is the mean Euclidean distance between flow vectors (D3D, section 3.2), here in pixels of the
+stored frames. The paper gives no unit; docs/probes.md explains why this one is the most likely.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.tasks.flow_probe.scores import FlowScores, common_ids
+from pipeline_lib.utils.errors import UserError
+
+EPE_METRICS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros": "end_point_error_zeros"}
+"""Prediction variant (see ``Sums``) → metric name."""
+
+
+def errors_of_runs(runs: Sequence[FlowScores], ids: Sequence[str]) -> np.ndarray:
+    """Return the EPE per run and video, float64 (num_runs, num_videos), in pixels."""
+    return np.stack([run.of_videos("raw", ids) for run in runs])
+
+
+def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
+    """Return the mean EPE and its 95% CI over runs and videos, in pixels. ``runs`` lists the files of each split."""
+    per_split = []
+    for paths in runs:
+        scores = [FlowScores(path) for path in paths]
+        errors = errors_of_runs(scores, common_ids(scores))
+        per_split.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
+    error = Difference.of_splits(per_split)
+    return error.mean, error.low, error.high
+
+
+def error_difference(
+    first: Sequence[Path], second: Sequence[Path], paired: bool, groups: Mapping[str, str] | None = None
+) -> Difference:
+    """Compute the EPE difference (first − second) on the common videos, averaged over runs, in pixels.
+
+    ``groups`` maps video ids to groups that are resampled together.
+
+    Raises:
+        UserError: the files have different manifests or no video in common.
+    """
+    runs = [FlowScores(path) for path in (*first, *second)]
+    ids = common_ids(runs)
+    errors = errors_of_runs(runs, ids)
+    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, ResampledGroups.of(ids, groups))
+
+
+def figures(predictions: Path) -> dict[str, Any]:
+    """Compute the contents of ``metrics.json`` for a file of flow errors.
+
+    Raises:
+        UserError: the file is unreadable or has no videos.
+    """
+    scores = FlowScores(predictions)
+    if not scores.ids:
+        raise UserError("a file of flow errors without videos has no figures: no video of the subset was usable.")
+    metrics = {metric: float(scores.of_videos(name).mean()) for name, metric in EPE_METRICS.items()}
+    # A CI needs at least two videos.
+    if len(scores.ids) > 1:
+        _, low, high = mean_error([[predictions]])
+        metrics |= {"end_point_error_interval_low": low, "end_point_error_interval_high": high}
+    metrics |= {
+        "end_point_error_mean_flow": float(scores.of_videos("mean").mean()),
+        "moving_fraction": scores.mean("moving"),
+    }
+    # Without moving positions these metrics are undefined, not 0.
+    if scores.of("moving").any():
+        metrics |= {f"moving_{metric}": scores.mean(f"moving_{name}", "moving") for name, metric in EPE_METRICS.items()}
+    if scores.of("true_positions").any():
+        names = {**EPE_METRICS, "reference": "end_point_error_reference"}
+        metrics |= {f"true_{metric}": scores.mean(f"true_{name}", "true_positions") for name, metric in names.items()}
+    return {
+        "manifest": manifest_hash(scores.record),
+        "num_videos": len(scores.ids),
+        "num_clips": int(scores.clips.sum()),
+        "metrics": {name: round(value, 6) for name, value in metrics.items()},
+        "provenance": dict(scores.record),
+    }

@@ -1,0 +1,102 @@
+"""Temporal stream on flow predicted from RGB by the early layers of a 3D CNN, trained end to end.
+
+See D3D, section 4.1 ("Flow as a Learnable Input Representation") and Table 6 ("S3D-G with 3D CNN flow").
+"""
+
+from typing import Any, Literal
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models import inception3d
+from pipeline_lib.models.base import LOGITS, ClipInput, StagedNetwork
+from pipeline_lib.models.options import PredictedFlowOptions
+from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder
+from pipeline_lib.utils.errors import UserError
+
+PREDICTION, RESAMPLED = "predicted_flow", "resampled_flow"
+# If the norm of (sin θ, cos θ) is below this, the direction is unreliable and the flow fades to 0.
+SHORTEST = 1e-2
+
+
+class FlowPredictor(nn.Module):
+    """Flow predictor: a backbone truncated at an endpoint, followed by a flow decoder.
+
+    D3D truncates at "3A" and uses the Simple decoder in section 4.1 and the PWC decoder in section 5.6.
+
+    Raises:
+        UserError: If the endpoint is unknown or is ``logits``.
+    """
+
+    def __init__(self, network: StagedNetwork, endpoint: str, kind: Literal["simple", "spatial", "pwc"]) -> None:
+        super().__init__()
+        network.check_names([endpoint])
+        if endpoint == LOGITS:
+            raise UserError("endpoint: flow is predicted from features with a spatial grid; logits have none")
+        self.decoder = FlowDecoder(kind, network.endpoint_shapes([endpoint])[endpoint][0])
+        names = list(network.stages)
+        self.layers = nn.ModuleDict({name: network.stages[name] for name in names[: names.index(endpoint) + 1]})
+
+    def forward(self, clip_BCTHW: Tensor) -> Tensor:
+        """Predict (magnitude, sin θ, cos θ), shape (B, 3, T', H', W'), with the magnitude in units of the bound."""
+        x = clip_BCTHW
+        for layer in self.layers.values():
+            x = layer(x)
+        prediction: Tensor = self.decoder(x)
+        return prediction
+
+
+class Resampling(nn.Module):
+    """Convert coarse (magnitude, sin θ, cos θ) to (u, v) at input resolution, upsampling (T, H, W) by ``factors``."""
+
+    def __init__(self, factors: tuple[int, int, int]) -> None:
+        super().__init__()
+        self.factors = tuple(float(factor) for factor in factors)
+
+    def forward(self, polar_B3THW: Tensor) -> Tensor:
+        """Return trilinearly upsampled flow (B, 2, T, H, W), clamped to [-1, 1]."""
+        magnitude, sine, cosine = polar_B3THW.unbind(1)
+        scale = magnitude * torch.rsqrt(sine.square() + cosine.square() + SHORTEST**2)
+        flow = torch.stack([scale * cosine, scale * sine], 1)
+        upsampled = F.interpolate(flow, scale_factor=self.factors, mode="trilinear", align_corners=False)
+        return upsampled.clamp(-1.0, 1.0)
+
+
+def _factors(network: StagedNetwork, endpoint: str) -> tuple[int, int, int]:
+    """Return the endpoint's output stride over (T, H, W)."""
+    num_frames, side = 64, 224
+    _, t, h, w = network.endpoint_shapes([endpoint], num_frames, side)[endpoint]
+    return num_frames // t, side // h, side // w
+
+
+def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
+    """Build an S3D-G temporal stream on flow predicted by the early layers of a second S3D-G.
+
+    The stages are ``predicted_flow`` (for a flow loss), ``resampled_flow`` and those of the temporal stream. The latter
+    keep their names, so a trained temporal stream's weights can be loaded. See ``PredictedFlowOptions`` for
+    ``options``.
+
+    Raises:
+        UserError: If an option is unknown or out of range.
+    """
+    config = parsed(PredictedFlowOptions, options, "model.options")
+
+    def stream(num_channels: int) -> StagedNetwork:
+        return inception3d.build(num_classes, num_channels, **config.stream.model_dump())
+
+    temporal = stream(2)
+    with torch.device("meta"):
+        meta_model = stream(in_channels)
+    predictor = FlowPredictor(stream(in_channels), config.endpoint, config.decoder)
+    stages = {PREDICTION: predictor, RESAMPLED: Resampling(_factors(meta_model, config.endpoint))}
+    network = StagedNetwork(
+        {**stages, **temporal.stages},  # type: ignore[dict-item]
+        temporal.head,
+        ClipInput(in_channels),
+        num_classes,
+    )
+    # A pretrained temporal stream's input normalization is for flow and does not apply to RGB.
+    network.added_parts = (f"stages.{PREDICTION}.", "input_scale", "input_shift")
+    return network

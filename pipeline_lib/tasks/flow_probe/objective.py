@@ -1,0 +1,145 @@
+"""Predict optical flow from hidden features, as the main or an auxiliary loss (D3D, section 3.1)."""
+
+from typing import Self
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.models.base import LOGITS, VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, top1
+from pipeline_lib.objectives.distillation import check_endpoint
+from pipeline_lib.tasks.flow_probe.decoders import polar_to_flow, squared_error
+from pipeline_lib.tasks.flow_probe.head import FlowHead, longer
+from pipeline_lib.utils.errors import UserError
+
+PREDICTION = "predicted_flow"
+
+
+class FlowModule(TrainModule):
+    """Training wrapper that attaches a ``FlowHead`` as the model's ``ending``.
+
+    When training on flow alone, the flow head is exported and the layers after the endpoint are frozen, since they
+    never run. With a classification loss, the flow head is discarded after training. ``bound`` is the flow clipping
+    bound in pixels.
+    """
+
+    def __init__(self, network: VideoNetwork, settings: FlowRegression, bound: float) -> None:
+        super().__init__(network)
+        self.settings = settings
+        if settings.freeze:
+            network.requires_grad_(False)
+        elif settings.ce_weight == 0:
+            trainable = network.parameters_before(settings.endpoint)
+            for name, parameter in network.named_parameters():
+                parameter.requires_grad_(name in trainable)
+        network.ending = FlowHead(network, settings, bound)
+
+    @property
+    def readout(self) -> FlowHead:
+        """The flow head."""
+        readout = self.network.ending
+        assert isinstance(readout, FlowHead)
+        return readout
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode, keeping a frozen backbone in eval mode so that its BatchNorm statistics stay fixed."""
+        super().train(mode)
+        if self.settings.freeze:
+            self.network.eval()
+            self.readout.train(mode)
+        return self
+
+    def forward(self, clip: torch.Tensor, names: tuple[str, ...]) -> Outputs:
+        """Return the requested features and ``predicted_flow`` (B, 3, T', H', W') as (magnitude, sin θ, cos θ)."""
+        outputs = super().forward(clip, (*names, self.readout.endpoint))
+        return {**outputs, PREDICTION: self.readout(outputs[self.readout.endpoint])}
+
+    def finished(self) -> nn.Module:
+        """Return the model, keeping the flow head only if it will be evaluated."""
+        if self.settings.ending is None:
+            del self.network.ending
+        return self.network
+
+
+def flow_loss(predicted: torch.Tensor, flow: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Compute the magnitude-weighted squared error of (magnitude, sin θ, cos θ) (D3D, section 3.1).
+
+    Args:
+        predicted: Polar flow (B, 3, T', H', W'), with the magnitude in the same unit as ``flow``.
+        flow: Target (B, 2, T, H, W), which is average-pooled to the prediction's size.
+
+    Returns:
+        The loss averaged over all elements, and the mean endpoint error (EPE) in the unit of ``flow``.
+    """
+    predicted = predicted.float()
+    target_flow = F.adaptive_avg_pool3d(flow, (predicted.shape[2], predicted.shape[3], predicted.shape[4]))
+    loss = squared_error(predicted, target_flow).mean()
+    epe = (polar_to_flow(predicted.detach()) - target_flow).square().sum(dim=1).sqrt().mean()
+    return loss, epe
+
+
+class FlowRegressionObjective:
+    """Weighted sum ce_weight · cross-entropy + weight · flow loss (the flow rows of D3D's Table 6).
+
+    Args:
+        settings: Endpoint, decoder, unit and loss weights.
+        modality: Input modality, ``rgb`` or ``flow``.
+        bound: Flow clipping bound in pixels. The flow in a batch is normalized by it.
+    """
+
+    views = None
+
+    def __init__(self, settings: FlowRegression, modality: str = "rgb", bound: float = 1.0) -> None:
+        self.settings, self.modality, self.bound = settings, modality, bound
+        # The input can be flow itself: D3D uses this to measure how much of it each layer retains (Table 1, row
+        # "Flow").
+        self.modalities: tuple[str, ...] = tuple(dict.fromkeys((modality, "flow")))
+        # Pixels per unit of flow in the loss.
+        self.pixels = 1.0 if settings.unit == "pixels" else bound
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Attach a flow head and wrap the model.
+
+        Raises:
+            UserError: If the endpoint is unknown, or there is no decoder and the endpoint does not output flow.
+        """
+        check_endpoint(network, self.settings.endpoint, "network")
+        assert isinstance(network, VideoNetwork)
+        return FlowModule(network, self.settings, self.bound)
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return ``total``, ``flow`` and ``endpoint_error``, plus ``action`` and ``top1`` if ``ce_weight`` is set.
+
+        The flow loss and the endpoint error use ``settings.unit``.
+        """
+        assert teacher is None
+        settings = self.settings
+        outputs = student(batch[self.modality], (LOGITS,) if settings.ce_weight else ())
+        predicted = outputs[PREDICTION].float()
+        if settings.decoder == "none":
+            # Flow predicted inside the model is normalized by the bound.
+            predicted = longer(predicted, self.bound / self.pixels)
+        flow, epe = flow_loss(predicted, batch["flow"] * (self.bound / self.pixels))
+        losses = {"total": settings.weight * flow, "flow": flow.detach(), "endpoint_error": epe}
+        if settings.ce_weight:
+            logits = outputs[LOGITS].float()
+            ce_loss = F.cross_entropy(logits, batch["labels"])
+            losses["total"] = settings.ce_weight * ce_loss + losses["total"]
+            losses |= {"action": ce_loss.detach(), "top1": top1(logits, batch["labels"])}
+        return losses
+
+
+def build(specification: TrainingSpec) -> FlowRegressionObjective:
+    """Build the objective from a training spec.
+
+    Raises:
+        UserError: If flow in pixels is needed but the spec has no ``motion_kind`` to provide the bound.
+    """
+    settings, motion = specification.objective, specification.motion_kind
+    assert isinstance(settings, FlowRegression)
+    if motion is None and (settings.unit == "pixels" or settings.ending is not None):
+        raise UserError("objective.unit: pixels need the motion kind's bound; the specification has no motion_kind")
+    return FlowRegressionObjective(settings, specification.modality, 1.0 if motion is None else motion.bound)

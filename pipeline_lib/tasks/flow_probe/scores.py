@@ -1,0 +1,188 @@
+"""I/O for files of flow errors, which hold per-video error sums (see ``sums``).
+
+Layout of ``scores.h5``: ``videos/id``, ``videos/sums`` float64 (num_videos, num_sums), ``videos/clips`` int64; ``sums``
+(column names) and ``provenance`` as JSON. ``pictures`` holds a group with the arrays of a ``Picture`` for each of the
+first few videos. The provenance holds a digest of everything else. The tables take about 150 bytes per video and are
+loaded whole.
+"""
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import h5py
+import numpy as np
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import Part
+from pipeline_lib.artifacts.records import ContentDigest, Record
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unsealed
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.utils.errors import UserError
+
+
+class Sums(NamedTuple):
+    """Per-video sums, in storage order.
+
+    ``raw`` decodes the output as (magnitude · cos θ, magnitude · sin θ), and ``unit`` first normalizes (sin θ, cos θ)
+    to unit length. ``zeros`` is the zero-flow baseline, and ``mean`` an oracle that predicts the clip's mean flow
+    everywhere. ``true_…`` errors are measured against the ground-truth flow of synthetic videos; ``true_reference`` is
+    the error of the reference flow itself.
+    """
+
+    positions: float
+    loss: float
+    raw: float
+    unit: float
+    zeros: float
+    mean: float
+    moving: float
+    moving_raw: float
+    moving_unit: float
+    moving_zeros: float
+    true_positions: float
+    true_raw: float
+    true_unit: float
+    true_zeros: float
+    true_reference: float
+
+
+_MAKER = "the rule evaluate_run makes it"
+_BYTES = 8 * len(Sums._fields)
+
+
+def _samples_digest(pictures: Mapping[str, Picture]) -> str:
+    digest = ContentDigest()
+    for id, sample in pictures.items():
+        digest.add(id, sample.packed())
+    return digest.hexdigest()
+
+
+def _content(ids: Sequence[str], clips: np.ndarray, sums: np.ndarray, pictures: str) -> str:
+    digest = ContentDigest()
+    digest.add("pictures", pictures.encode())
+    digest.add("videos", canonical_json([list(ids), clips.tolist()]).encode())
+    digest.add("sums", canonical_json(Sums._fields).encode(), np.ascontiguousarray(sums, "<f8").tobytes())
+    return digest.hexdigest()
+
+
+class FlowScores:
+    """The per-video flow errors in a file.
+
+    Attributes:
+        ids: sorted video ids.
+        clips: int64 (num_videos,), number of clips per video.
+        sums: float64 (num_videos, num_sums).
+        record: provenance.
+
+    Raises:
+        UserError: the file is missing.
+        CorruptFileError: the file is corrupt or of another format version.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
+            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
+            names = read_json_set(file, "sums")
+            self.ids = tuple(file["videos/id"].asstr()[:])
+            self.clips, self.sums = file["videos/clips"][:], file["videos/sums"][:]
+            self._pictures = str(file["pictures"].attrs["digest"])
+        content = _content(self.ids, self.clips, self.sums, self._pictures)
+        if names != list(Sums._fields) or self.record.get("content") != content:
+            raise CorruptFileError(path, "its tables do not agree with their digest")
+
+    def pictures(self) -> dict[str, Picture]:
+        """Load the visualization samples by video id. Raise ``CorruptFileError`` on a digest mismatch."""
+        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+            groups = (file["pictures"][name] for name in sorted(file["pictures"]))
+            samples = {
+                str(group.attrs["id"]): Picture(*(group[name][()] for name in Picture._fields)) for group in groups
+            }
+        if _samples_digest(samples) != self._pictures:
+            raise CorruptFileError(self.path, "its pictures do not agree with their digest")
+        return samples
+
+    def of(self, name: str) -> np.ndarray:
+        """Return one column of ``Sums``, float64 (num_videos,)."""
+        column: np.ndarray = self.sums[:, Sums._fields.index(name)]
+        return column
+
+    def mean(self, name: str, count: str = "positions") -> float:
+        """Return the total of column ``name`` divided by that of ``count``, or 0 if nothing was counted."""
+        return float(self.of(name).sum() / max(self.of(count).sum(), 1.0))
+
+    def of_videos(self, name: str, ids: Sequence[str] | None = None) -> np.ndarray:
+        """Return per-video means over positions, float64, ordered by ``ids`` (default: file order)."""
+        means: np.ndarray = self.of(name) / self.of("positions")
+        rows = {id: row for row, id in enumerate(self.ids)}
+        selected: np.ndarray = means[[rows[id] for id in (self.ids if ids is None else ids)]]
+        return selected
+
+
+def common_ids(scores: Sequence[FlowScores]) -> list[str]:
+    """Return the sorted ids of the videos in all files. Raise ``UserError`` if none, or if the manifests differ."""
+    manifests = {manifest_hash(run.record) for run in scores}
+    if len(manifests) > 1:
+        raise UserError(
+            f"{scores[0].path} and others were evaluated on different manifests. Evaluate all again on the same one: "
+            "snakemake does so when they are targets."
+        )
+    common = set.intersection(*(set(run.ids) for run in scores))
+    if not common:
+        raise UserError(f"{' and '.join(dict.fromkeys(str(run.path) for run in scores))} have no video in common.")
+    return sorted(common)
+
+
+def check(path: Path) -> None:
+    """Verify all digests of a file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
+    FlowScores(path).pictures()
+
+
+class PartialFlowScores(Part):
+    """A partially written file of flow errors. See ``Part``."""
+
+    def add(self, id: str, num_clips: int, sums: np.ndarray, picture: Picture | None = None) -> None:
+        """Store one video's sums so that they survive a killed process. ``picture.seconds`` holds frame indices."""
+        chunks = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if picture is None else picture.packed()]
+        self.journal.append({"id": id, "clips": num_clips}, chunks)
+
+    def write(self, ids: Iterable[str], record: Record, rates: Mapping[str, float] | None = None) -> None:
+        """Write the final file atomically and remove the partial one.
+
+        ``rates`` maps the id of each video with a visualization sample to its fps.
+        """
+        sums_of, clips_of, samples = {}, {}, {}
+        with open(self.journal.blob, "rb") as blob:
+            for entry in self.journal.entries:
+                id, content = entry.item["id"], blob.read(entry.num_bytes)
+                sums_of[id], clips_of[id] = np.frombuffer(content[:_BYTES], "<f8"), entry.item["clips"]
+                if len(content) > _BYTES:
+                    samples[id] = Picture.unpacked(content[_BYTES:])
+        ordered, string_dtype = sorted(ids), h5py.string_dtype()
+        sums, clips = np.stack([sums_of[id] for id in ordered]), np.array([clips_of[id] for id in ordered], np.int64)
+        timed = {id: samples[id]._replace(seconds=samples[id].seconds / fps) for id, fps in (rates or {}).items()}
+        samples_digest = _samples_digest(timed)
+        provenance = sealed(
+            {**record, "content": _content(ordered, clips, sums, samples_digest), "counts": {"videos": len(ordered)}}
+        )
+        num_bytes = len(ordered) * (_BYTES + 64) + 2 * sum(map(len, ordered)) + 2 * len(json.dumps(record)) + 4096
+        num_bytes += sum(array.nbytes + 4096 for sample in timed.values() for array in sample)
+        with atomic_path(self.final) as temporary, new_hdf5(temporary, num_bytes) as file:
+            group = file.create_group("videos")
+            group.create_dataset("id", data=np.array(ordered, dtype=object), dtype=string_dtype)
+            group.create_dataset("clips", data=clips)
+            group.create_dataset("sums", data=sums)
+            group = file.create_group("pictures")
+            group.attrs["digest"] = samples_digest
+            for i, (id, sample) in enumerate(timed.items()):
+                subgroup = group.create_group(f"{i:03d}")
+                subgroup.attrs["id"] = id
+                for name, array in sample._asdict().items():
+                    subgroup.create_dataset(name, data=array)
+            write_json_sets(file, {"sums": list(Sums._fields), "provenance": provenance})
+        self.journal.remove()

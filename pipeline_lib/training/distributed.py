@@ -1,0 +1,152 @@
+"""Distributed training helpers: torchrun setup and collectives that also work in a single process."""
+
+import os
+import pickle
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import TypeVar, cast
+
+import torch
+import torch.distributed as dist
+
+from pipeline_lib.utils.errors import UserError
+
+Made = TypeVar("Made")
+
+
+@dataclass(frozen=True)
+class DistContext:
+    """Distributed context: the global rank and world size, and the local rank and number of ranks on this node."""
+
+    rank: int = 0
+    world_size: int = 1
+    local_rank: int = 0
+    local_world_size: int = 1
+
+    @property
+    def is_main(self) -> bool:
+        """True on rank 0, which writes all files."""
+        return self.rank == 0
+
+    def say(self, text: str) -> None:
+        """Print a line to stderr on rank 0 only."""
+        if self.is_main:
+            print(text, file=sys.stderr)
+
+    def barrier(self) -> None:
+        """Wait for all ranks."""
+        if self.world_size > 1:
+            dist.barrier()
+
+    def sum(self, values: torch.Tensor) -> torch.Tensor:
+        """Sum a tensor across ranks in place (all-reduce)."""
+        if self.world_size > 1:
+            dist.all_reduce(values)
+        return values
+
+    def gather(self, values: torch.Tensor) -> torch.Tensor:
+        """All-gather equally shaped tensors (…) into (world_size, …), in rank order."""
+        if self.world_size == 1:
+            return values[None]
+        parts = [torch.empty_like(values) for _ in range(self.world_size)]
+        dist.all_gather(parts, values.contiguous())
+        return torch.stack(parts)
+
+    def gather_rows(self, values: torch.Tensor) -> list[torch.Tensor]:
+        """All-gather tensors whose first dimension may differ, in rank order."""
+        if self.world_size == 1:
+            return [values]
+        counts = self.gather(torch.tensor(len(values), device=values.device)).tolist()
+        padded = values.new_zeros((max(counts), *values.shape[1:]))
+        padded[: len(values)] = values
+        return [part[:count] for part, count in zip(self.gather(padded), counts, strict=True)]
+
+    def share(self, tensors: Iterable[torch.Tensor]) -> None:
+        """Broadcast tensors from rank 0 in place."""
+        if self.world_size > 1:
+            for tensor in tensors:
+                dist.broadcast(tensor, src=0)
+
+    def once_per_node(self, make: Callable[[], Made]) -> Made:
+        """Call ``make`` on local rank 0 of each node and send the pickled result to the node's other ranks.
+
+        Raises:
+            UserError: On every rank, if ``make`` raised it on any node.
+        """
+        if self.world_size == 1:
+            return make()
+        result: object = None
+        if self.local_rank == 0:
+            try:
+                result = make()
+            except UserError as error:
+                result = error
+        # Send bytes so that each object is only unpickled on its own node.
+        message = (isinstance(result, UserError), pickle.dumps(result) if self.local_rank == 0 else b"")
+        messages: list[tuple[bool, bytes]] = [(False, b"")] * self.world_size
+        dist.all_gather_object(messages, message)
+        if self.local_rank:
+            # torchrun assigns consecutive ranks within a node.
+            result = pickle.loads(messages[self.rank - self.local_rank][1])
+        # Local rank 0 must not exit before the other ranks have loaded its result.
+        self.barrier()
+        if any(failed for failed, _ in messages):
+            raise (
+                result if isinstance(result, UserError) else UserError("another machine says in its log why it stopped")
+            )
+        return cast(Made, result)
+
+    def broadcast_object(self, value: object) -> object:
+        """Broadcast a picklable object from rank 0."""
+        if self.world_size == 1:
+            return value
+        objects = [value]
+        dist.broadcast_object_list(objects, src=0)
+        return objects[0]
+
+
+def mean_in_rank_order(
+    _state: object,
+    bucket: dist.GradBucket,  # type: ignore[name-defined]
+) -> torch.futures.Future[torch.Tensor]:
+    """Average gradients in a fixed rank order (a DDP communication hook for CPU training).
+
+    The summation order of gloo's ring all-reduce depends on the position in the bucket, and DDP rebuilds its buckets
+    after the first step. A resumed run would therefore round differently from an uninterrupted one. This hook is
+    deterministic at the cost of more traffic.
+    """
+    gradients = bucket.buffer()
+    parts = [torch.empty_like(gradients) for _ in range(dist.get_world_size())]
+    work = dist.all_gather(parts, gradients, async_op=True)
+
+    def mean(_done: object) -> torch.Tensor:
+        for part in parts[1:]:
+            parts[0].add_(part)
+        return parts[0].div_(len(parts))
+
+    future: torch.futures.Future[torch.Tensor] = work.get_future().then(mean)
+    return future
+
+
+@contextmanager
+def joined(device_type: str) -> Iterator[DistContext]:
+    """Initialize the process group from torchrun's environment, with NCCL for ``cuda`` and gloo for ``cpu``.
+
+    Without torchrun, yields a single-process context.
+    """
+    world_size = int(os.environ.get("WORLD_SIZE", "1"))
+    if world_size == 1:
+        yield DistContext()
+        return
+    local_rank = int(os.environ["LOCAL_RANK"])
+    if device_type == "cuda":
+        torch.cuda.set_device(local_rank)
+    # Rank 0 can take longer than NCCL's default 10-minute timeout to index millions of videos.
+    dist.init_process_group("nccl" if device_type == "cuda" else "gloo", timeout=timedelta(minutes=30))
+    yield DistContext(dist.get_rank(), world_size, local_rank, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    # Deliberately skipped on errors: NCCL would deadlock with the ranks that are waiting in a collective. This rank
+    # should exit with its error, and torchrun then stops the others.
+    dist.destroy_process_group()

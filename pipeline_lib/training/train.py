@@ -1,0 +1,419 @@
+"""One training from its specification to the final weights: what ``train`` and the workflow's rules run."""
+
+import importlib
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.store import claim
+from pipeline_lib.config.experiments import RANDOM
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.training import Recipe
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.two_stream import TwoStreams
+from pipeline_lib.objectives.base import TrainingObjective, TrainModule
+from pipeline_lib.tasks.base import load_task
+from pipeline_lib.training import batch_norm
+from pipeline_lib.training.activation_checkpointing import apply_activation_checkpointing, fits_in_memory
+from pipeline_lib.training.batch_plan import BatchPlan, plan_batches
+from pipeline_lib.training.build_model import (
+    autocast,
+    build_network,
+    grouped,
+    initialize,
+    load_network,
+    place,
+    same_classes,
+)
+from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
+from pipeline_lib.training.checkpoints import Checkpoints
+from pipeline_lib.training.distributed import DistContext, joined
+from pipeline_lib.training.inputs import (
+    MicroBatches,
+    clip_bytes,
+    motion_start_counts,
+    open_train_index,
+    open_val_index,
+    training_clips,
+)
+from pipeline_lib.training.metrics_log import Metrics, peak_gigabytes
+from pipeline_lib.training.schedules import describe_lr
+from pipeline_lib.training.signals import EXIT_INTERRUPTED, stop_requests
+from pipeline_lib.training.stage_modules import training_modules
+from pipeline_lib.training.trainer import Losses, Runtime, Trainer
+from pipeline_lib.training.validation import Validation
+from pipeline_lib.utils.device import choose_device, loader_workers
+from pipeline_lib.utils.errors import UserError
+
+
+def train(
+    specification: TrainingSpec,
+    root: Path,
+    output: Path,
+    num_workers: int | None = None,
+    overfit: int | None = None,
+) -> int:
+    """Train one network; continue at the last checkpoint of the same origin.
+
+    Args:
+        specification: everything that determines the result.
+        root: the output root; manifest, shards, teacher and first weights are found through it.
+        output: the run's folder. Written: ``weights.safetensors`` (last), ``metrics.jsonl``, ``specification.json``;
+            ``tensorboard/`` and, until the end, ``checkpoints/``.
+        num_workers: decoding processes; None chooses. The result does not depend on it.
+        overfit: train only on the first so many videos, again and again. A network that cannot memorize them has a
+            fault. It is for trial folders; the workflow never sets it.
+
+    Returns:
+        0, or ``EXIT_INTERRUPTED`` after a signal (the state is saved; the same command continues).
+
+    Raises:
+        UserError: an input is missing or does not fit, or the loss is not finite.
+    """
+    layout, recipe = Layout(root), specification.recipe
+    device = choose_device(specification.hardware.device)
+    prepare_torch(specification.hardware, device)
+    with (
+        joined(device.type) as ranks,
+        Stage("train", training_modules(specification), output / WEIGHTS, exclusive=ranks.is_main) as stage,
+    ):
+        if device.type == "cuda":
+            device = torch.device("cuda", ranks.local_rank)
+
+        # What is read, and whether this training has been done already.
+        objective = build_objective(specification)
+        index = ranks.once_per_node(lambda: open_train_index(specification, layout, objective, overfit))
+        validation_index = ranks.once_per_node(lambda: open_val_index(specification, layout))
+        # A list that only draws a curve shapes no weights: one more video in it must not train again.
+        lists = {"clips": index}
+        if validation_index is not None and recipe.val_every:
+            lists["validation"] = validation_index
+        if ranks.broadcast_object(reuse_weights(stage, specification, layout, lists, device)):
+            return 0
+        if not recipe.steps:
+            if ranks.is_main:
+                network = first_network(specification, layout, index.classes, ranks)
+                write_artifacts(output, network, b"", specification, index, stage, {})
+                stage.finish({}, [output / TRAINING_LOG, output / SPECIFICATION])
+            ranks.barrier()
+            return 0
+        plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
+        rate = describe_lr(recipe.schedule, recipe.global_batch_size)
+        ranks.say(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
+        if recipe.schedule.warmup_steps >= recipe.steps:
+            ranks.say(f"warning: the warm-up takes all {recipe.steps} steps, so the rate never reaches its base")
+
+        # What is trained, and what it learns from.
+        network = first_network(specification, layout, index.classes, ranks)
+        module = objective.attach(network)
+        for attribute, path in further_starts(specification, layout).items():
+            initialize(getattr(network.ending, attribute), path)
+            ranks.say(f"{attribute} started from {path}")
+        module = prepare_module(module, recipe, device)
+        teacher = (
+            load_teacher(specification, layout, index.classes, device)
+            if specification.objective.needs_teacher
+            else None
+        )
+        losses = partial(objective.losses, teacher=teacher)
+        workers = loader_workers(num_workers, device, ranks.local_world_size)
+        decodes = specification.hardware.processes_decode(device.type)
+        clips = training_clips(index, objective, specification, decodes)
+        starts = motion_start_counts(clips) if ranks.is_main else None
+        if starts is not None:
+            ranks.say(
+                f"motion threshold: it allows {starts.starts_allowed} of {starts.starts} starts; "
+                f"{starts.none_allowed} of {starts.videos} videos have no start that it allows, and "
+                f"give their strongest clips; {starts.one_allowed} have one, which is both motion views"
+            )
+        batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(recipe.sampling, objective))
+        if not keeps_activations(specification, module, losses, batches, device, ranks):
+            apply_activation_checkpointing(module)
+        if recipe.sync_bn and ranks.world_size > 1:
+            batch_norm.synchronize(module, device)
+        validation = None
+        if validation_index is not None:
+            validation = Validation(
+                validation_index,
+                recipe,
+                load_task(specification.objective.task or "classification"),
+                specification.modality,
+                specification.seed,
+                plan.micro_batch,
+                ranks,
+                workers,
+                decodes,
+            )
+
+        # What is written on the way.
+        checkpoints = Checkpoints(output / "checkpoints", stage.record["digest"], recipe.keep_checkpoints)
+        if ranks.is_main:
+            claim(checkpoints.folder, checkpoints.digest)
+        ranks.barrier()
+        log = checkpoints.folder / TRAINING_LOG
+        label = f"train {specification.experiment} {specification.split}-{specification.seed}"
+        metrics = Metrics(recipe, label, device, log if ranks.is_main else None, output / "tensorboard")
+        saving = CheckpointPolicy(recipe, checkpoints, device, writes=ranks.is_main)
+
+        # From here on the running step is finished after a signal; before, there is no state to lose.
+        with stop_requests() as request:
+            runtime = Runtime(device, ranks, specification.hardware.compile, request)
+            trainer = Trainer(
+                module, losses, batches, index, recipe, specification.seed, runtime, metrics, saving, validation
+            )
+            trainer.resume()
+            if trainer.step:
+                ranks.say(f"going on after step {trainer.step}")
+            try:
+                has_ended = trainer.run()
+            except UserError as error:
+                raise UserError(f"experiment {specification.experiment}: {error}") from error
+            except torch.OutOfMemoryError as error:
+                raise UserError(memory_message(specification, plan)) from error
+            if not has_ended:
+                # torchrun and srun end every process when one ends, so none may end before the first has saved.
+                ranks.barrier()
+                is_saved = checkpoints.path(trainer.step).is_file()
+                goes_on = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
+                ranks.say(f"stopped after step {trainer.step}; the same command goes on from {goes_on}")
+                return EXIT_INTERRUPTED
+            if ranks.is_main:
+                network = trainer.final_network()
+                found = {} if starts is None else {"motion_starts": starts._asdict()}
+                write_artifacts(output, network, metrics.log, specification, index, stage, found)
+                stage.finish(figures(trainer) | found, [output / TRAINING_LOG, output / SPECIFICATION])
+                ranks.say(f"time in this run: {shares(trainer.times.summary())}")
+                checkpoints.remove()
+        ranks.barrier()
+    return 0
+
+
+def memory_message(specification: TrainingSpec, plan: BatchPlan) -> str:
+    """What to do if the device has no room for a step."""
+    remedies = ["Close what else runs on this GPU; the same command then goes on from the last checkpoint"]
+    if specification.hardware.compile:
+        remedies.append("set hardware.compile: false, which lets the backward pass compute activations again")
+    elif specification.hardware.activation_checkpointing == "never":
+        remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
+    if plan.synchronized or specification.recipe.micro_batch_size is None:
+        remedies.append("take more GPUs (hardware.gpus_per_training; on a cluster its profile)")
+    if not plan.synchronized:
+        remedies.append("set a smaller recipe.micro_batch_size, which begins the training anew and changes it a little")
+    return (
+        f"experiment {specification.experiment}: the GPU has no memory for {plan.micro_batch} clips in one pass. "
+        f"{'; or '.join(remedies)}."
+    )
+
+
+def prepare_torch(hardware: Hardware, device: torch.device) -> None:
+    """Set the process up: threads and deterministic kernels.
+
+    On the CPU the number of threads is fixed by the configuration, because the order of float sums follows from it.
+    """
+    if device.type == "cpu":
+        torch.set_num_threads(hardware.num_threads)
+        torch.use_deterministic_algorithms(True)
+    else:
+        torch.use_deterministic_algorithms(hardware.deterministic, warn_only=True)
+        torch.backends.cudnn.benchmark = not hardware.deterministic
+        torch.backends.cuda.matmul.allow_tf32 = True
+        torch.backends.cudnn.allow_tf32 = True
+    # By default deterministic mode fills every new tensor, which finds bugs but costs time.
+    torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
+
+
+def build_objective(specification: TrainingSpec) -> TrainingObjective:
+    """The objective that the specification names."""
+    module = importlib.import_module(specification.objective.module)
+    objective: TrainingObjective = module.build(specification)
+    return objective
+
+
+def reuse_weights(
+    stage: Stage,
+    specification: TrainingSpec,
+    layout: Layout,
+    lists: Mapping[str, ClipIndex],
+    device: torch.device,
+) -> bool:
+    """Describe the training by all that determines its result, and return whether that result exists.
+
+    Raises:
+        UserError: the teacher's weights or those that it starts from are missing.
+    """
+    parameters = specification.identity | {name: index.digest for name, index in lists.items()}
+    inputs = {}
+    further = further_starts(specification, layout).values()
+    teacher = teacher_path(specification, layout)
+    for path in (*([] if teacher is None else [teacher]), *start_paths(specification, layout).values(), *further):
+        if not path.is_file():
+            raise UserError(f"{path} is missing: the experiment that makes it has to be trained first")
+        inputs[path] = content_digest(path)
+    versions = torch_versions(device.type)
+    versions |= distribution_versions(["numpy", "simplejpeg", "opencv-contrib-python-headless"])
+    summary = layout.summary(specification.dataset)
+    shards = {name: value for index in lists.values() for name, value in index.inputs.items()}
+    return stage.reuse(parameters, inputs, versions, shards | {summary: content_digest(summary)})
+
+
+def teacher_path(specification: TrainingSpec, layout: Layout) -> Path | None:
+    """Weights of the teacher, if there is one."""
+    teacher = specification.teacher
+    return None if teacher is None else layout.weights(teacher.experiment, str(teacher.split), str(teacher.seed))
+
+
+def start_paths(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
+    """Weights that the network starts from, by what it sees, or each of its two; none for random ones."""
+    starts = zip(streams(specification.modality), (specification.init_from, specification.flow_init_from), strict=False)
+    return {seen: layout.start(init_from) for seen, init_from in starts if init_from not in (RANDOM, None)}
+
+
+def further_starts(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
+    """Weights that networks in the ending start from, by their attribute there."""
+    return {name: layout.start(init_from) for name, init_from in specification.objective.first_weights.items()}
+
+
+def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> nn.Module:
+    """The network with its first weights: random, or those of another run if the specification names one.
+
+    Raises:
+        UserError: the other run's weights are of another network, or a part of the network would stay random.
+    """
+    torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
+    network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
+    for seen, init_from in start_paths(specification, layout).items():
+        fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, init_from, classes)
+        ranks.say(f"started from {init_from}; random: {grouped(fresh) or 'nothing'}")
+        if fresh and not specification.recipe.steps:
+            raise UserError(
+                f"experiment {specification.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
+                "not "
+                f"hold the whole network: {grouped(fresh)} would stay random. A classifier is taken over if its "
+                f"classes are those of {specification.dataset}, in the same order."
+            )
+    return network
+
+
+def prepare_module(module: TrainModule, recipe: Recipe, device: torch.device) -> TrainModule:
+    """Move the module to its device and set up its batch normalizations as the recipe says; none is synchronized."""
+    if recipe.frozen_batch_norm:
+        batch_norm.freeze(module)
+    if recipe.batch_norm_momentum is not None:
+        batch_norm.set_momentum(module, recipe.batch_norm_momentum)
+    return place(module, device)
+
+
+def keeps_activations(
+    specification: TrainingSpec,
+    module: TrainModule,
+    losses: Losses,
+    batches: MicroBatches,
+    device: torch.device,
+    ranks: DistContext,
+) -> bool:
+    """Whether the activations of a pass are kept for its backward pass, as configured or, with ``auto``, as they fit.
+
+    A smaller pass would need less too, but change what a batch normalization sees, and with it the weights.
+    """
+    hardware = specification.hardware
+    if hardware.activation_checkpointing != "auto":
+        return hardware.activation_checkpointing == "never"
+    if hardware.compile:
+        return True
+
+    def total_loss() -> torch.Tensor:
+        clips = to_model_input(batches.largest(ranks.rank), device)
+        module.train()
+        # They are not synchronized yet, and a process may have a single clip, which has no deviation to divide by.
+        for norm in batch_norm.batch_norms(module):
+            norm.eval()
+        with autocast(device, specification.recipe.precision):
+            return losses(module, clips)["total"]
+
+    without_room = int(ranks.sum(torch.tensor(int(not fits_in_memory(module, total_loss, device)), device=device)))
+    if without_room:
+        ranks.say(
+            f"the GPU has no room for the activations of {batches.plan.micro_batch} clips: the backward pass computes "
+            "them again, which gives the same weights and takes about a third longer"
+        )
+    return not without_room
+
+
+def load_teacher(
+    specification: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device
+) -> nn.Module:
+    """A frozen teacher in eval mode.
+
+    Raises:
+        UserError: its weights are missing, or its logits teach and are of other classes than the student's.
+    """
+    path = teacher_path(specification, layout)
+    assert path is not None and specification.teacher is not None
+    network, config = load_network(path)
+    if specification.objective.distills_logits and not same_classes(config.classes or (), classes):
+        raise UserError(
+            f"experiment {specification.experiment}: the logits of its teacher {specification.teacher.experiment} are "
+            f"of the {config.num_classes} classes of {specification.teacher.dataset}, not of the {len(classes)} "
+            f"of {specification.dataset}. Set objective.endpoint to features, or name a teacher of the same classes."
+        )
+    return place(TrainModule(network), device).eval().requires_grad_(False)
+
+
+def write_artifacts(
+    output: Path,
+    network: nn.Module,
+    log: bytes,
+    specification: TrainingSpec,
+    index: ClipIndex,
+    stage: Stage,
+    found: Mapping[str, Any],
+) -> None:
+    """Write specification, log and weights. The weights come last, because they mark the training as finished.
+
+    ``found`` is what the training found out about its clips, for the weights' metadata.
+    """
+    write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
+    write_bytes(output / TRAINING_LOG, log)
+    config = InferenceConfig.from_training(specification, index.classes, index.frame_format)
+    save_weights(
+        stage.output,
+        network.state_dict(),
+        {
+            "specification": specification.model_dump(mode="json"),
+            "provenance": stage.record | beside_digests([output / TRAINING_LOG, output / SPECIFICATION]),
+            "config": config.model_dump(mode="json"),
+            **found,
+        },
+    )
+
+
+def figures(trainer: Trainer) -> dict[str, Any]:
+    """Measurements of this run, for its sidecar."""
+    device = trainer.runtime.device
+    return {
+        "seconds": trainer.times.summary(),
+        "training_seconds": round(trainer.elapsed, 3),
+        "device": str(device),
+        "processes": trainer.runtime.ranks.world_size,
+        "peak_gigabytes": round(peak_gigabytes(device), 3),
+    }
+
+
+def shares(seconds: Mapping[str, float]) -> str:
+    """Shares of the time by phase, as text."""
+    whole = sum(seconds.values()) or 1.0
+    return ", ".join(f"{name} {value / whole:.1%}" for name, value in seconds.items())

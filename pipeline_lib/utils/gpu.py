@@ -1,0 +1,167 @@
+"""The GPUs of one machine, shared out among jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
+
+Jobs of one machine would all take the first card. This command waits until ``COUNT`` cards are free, tells the command
+which they are (``CUDA_VISIBLE_DEVICES``), and becomes it. A card is held by the name of a socket, which the kernel
+frees when the command and all its children have ended, however they ended. On a cluster the scheduler shares the cards
+out.
+"""
+
+import ctypes
+import errno
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from importlib.metadata import PackageNotFoundError, version
+from itertools import takewhile
+from pathlib import Path
+from typing import NoReturn
+
+from pipeline_lib.utils.errors import UserError
+
+# Where something is computed changes no artifact.
+SHAPES_NO_ARTIFACT = True
+
+CONTROL_GROUP = Path("/sys/fs/cgroup")
+
+CORES_PER_GPU = 17
+"""More do not help a job with a card: 16 processes decode for it, and one feeds it."""
+
+
+def visible_gpus() -> dict[str, str]:
+    """The GPUs that jobs may use: name in ``CUDA_VISIBLE_DEVICES`` → UUID. Those it names already, or all.
+
+    They are asked of the driver's ``nvidia-smi``, because torch takes seconds to load.
+    """
+    try:
+        command = ["nvidia-smi", "--query-gpu=index,uuid", "--format=csv,noheader"]
+        # Its status does not count: it is 14 where a card that works has a damaged infoROM, with a warning in the list.
+        listed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
+    except (OSError, subprocess.SubprocessError):
+        listed = ""
+    installed = dict(re.findall(r"^(\d+), (\S+)$", listed, re.MULTILINE))
+    named = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if named is None:
+        return installed
+    # As CUDA reads it: nothing is visible from the first name on that no card can have, such as -1. SLURM gives a job
+    # without GPUs the name NoDevFiles.
+    names = (name.strip() for name in named.split(",") if name.strip())
+    return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
+
+
+def outdated_driver() -> str | None:
+    """What to tell the user if the driver is too old for this torch; None if it is not, or nobody knows.
+
+    torch then sees no GPU, and with ``hardware.device: auto`` the CPU computes, which only the jobs' logs would say.
+    """
+    try:
+        needed = int(version("nvidia-cuda-runtime").partition(".")[0])
+        driver = ctypes.CDLL("libcuda.so.1")
+    except (PackageNotFoundError, OSError):
+        return None
+    known = ctypes.c_int()
+    driver.cuDriverGetVersion(ctypes.byref(known))
+    major, minor = divmod(known.value // 10, 100)
+    if major >= needed:
+        return None
+    return (
+        f"torch sees no GPU here: it is built for CUDA {needed}, and the driver knows {major}.{minor} at most. "
+        f"Update the driver, or install a torch for CUDA {major}"
+    )
+
+
+def _lock(uuid: str) -> int | None:
+    """Take a card without waiting: the open socket that holds it, or None if another job has it."""
+    taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    try:
+        # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
+        # lie in the folder for temporary files, of which each user or job may have another.
+        taken.bind(f"\0pipeline_lib-gpu-{uuid}")
+    except OSError as error:
+        taken.close()
+        if error.errno != errno.EADDRINUSE:
+            raise
+        return None
+    return taken.detach()
+
+
+def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[str]:
+    """Wait until ``count`` of the cards are free, and hold them until this process and its children have ended.
+
+    Args:
+        count: how many cards are needed, at least 1.
+        of: the cards, as ``visible_gpus`` gives them. Each is locked by its UUID, because two jobs of a cluster may
+            have different cards of one machine, and each of them calls its own 0.
+        poll_seconds: pause between two looks.
+
+    Raises:
+        UserError: there are fewer cards.
+    """
+    if count > len(of):
+        raise UserError(
+            f"a job needs {count} GPUs, but {len(of)} can be used here ({', '.join(of) or 'none'}): "
+            "lower hardware.gpus_per_training"
+        )
+    began, told = time.monotonic(), False
+    while True:
+        held: dict[str, int] = {}
+        for gpu, uuid in of.items():
+            if len(held) < count and (descriptor := _lock(uuid)) is not None:
+                held[gpu] = descriptor
+        if len(held) == count:
+            for descriptor in held.values():
+                os.set_inheritable(descriptor, True)
+            return list(held)
+        # All or none: two jobs that hold a part of what they need would wait for each other for ever.
+        for descriptor in held.values():
+            os.close(descriptor)
+        if not told and time.monotonic() - began > 10:
+            told = True
+            print(f"waiting for {count} of the GPUs {', '.join(of)}: other jobs use them", file=sys.stderr, flush=True)
+        time.sleep(poll_seconds)
+
+
+def cores() -> int:
+    """How many cores this job may use: what its rule reserved beside other jobs with GPUs, or all.
+
+    A container that sees every core of its machine may have been given the time of a few (``docker run --cpus 2``).
+    """
+    reserved = int(os.environ.get("PIPELINE_CORES", 0))
+    return reserved or min(len(os.sched_getaffinity(0)), _cores_of_container() or sys.maxsize)
+
+
+def _cores_of_container() -> int | None:
+    """How many cores' time the kernel gives this container, rounded up; None if it sets no limit."""
+    # Version 2 of control groups has both numbers in one file, version 1 a file for each.
+    for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
+        try:
+            quota, period = " ".join((CONTROL_GROUP / name).read_text() for name in names).split()
+        except (OSError, ValueError):
+            continue
+        # No limit is `max` in version 2 and -1 in version 1.
+        return -(-int(quota) // int(period)) if quota.isdecimal() else None
+    return None
+
+
+def main(words: Sequence[str]) -> NoReturn:
+    """Hold as many cards as the first word says, and become the command of the others."""
+    if len(words) < 2 or not words[0].isdecimal() or words[0] == "0":
+        print("usage: python -m pipeline_lib.utils.gpu COUNT COMMAND [ARGUMENT …]", file=sys.stderr)
+        sys.exit(2)
+    count, command = int(words[0]), list(words[1:])
+    visible = visible_gpus()
+    try:
+        held = hold(count, visible)
+    except UserError as error:
+        print(f"error: {error}", file=sys.stderr)
+        sys.exit(2)
+    os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(held)
+    print(f"GPU {', '.join(held)} of {', '.join(visible)}", file=sys.stderr, flush=True)
+    os.execvp(command[0], command)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,175 @@
+"""The command line: what runs here, and a message instead of a traceback for whatever it is given."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import h5py
+import pytest
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.data.video.shards import ShardPart
+
+
+@pytest.fixture
+def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """Paths that are none of what commands want, and a working folder that may be written into."""
+    monkeypatch.chdir(tmp_path)
+    files = {
+        "empty": b"",
+        "text.txt": b"hello",
+        "random.bin": bytes(range(256)),
+        "list.json": b"[1, 2]",
+        "cut.h5": b"\x89HDF\r\n\x1a\n" + b"0" * 100,
+        "headless.safetensors": (8).to_bytes(8, "little") + b"{}      ",
+    }
+    (tmp_path / "wrong" / "folder").mkdir(parents=True)
+    for name, content in files.items():
+        (tmp_path / "wrong" / name).write_bytes(content)
+    with h5py.File(tmp_path / "wrong" / "other.h5", "w") as file:
+        file["x"] = 1
+    names = [*files, "folder", "other.h5", "absent", "text.txt/below"]
+    return [str(tmp_path / "wrong" / name) for name in names] + ["/dev/null", "a\0b"]
+
+
+def commands(path: str) -> Iterator[list[str]]:
+    """Every command that reads a path of the user, given this one."""
+    yield ["compare", path, path]
+    yield ["predictions", path, "--out", "o.csv"]
+    yield ["provenance", path]
+    yield ["manifest", "check", path]
+    yield ["flow", path, "--out", "o.mp4"]
+    yield ["flow", "compare", path]
+    yield ["weights", "import", "torchvision/s3d", path, "--out", "o.safetensors"]
+    yield ["predict", path, "--weights", path]
+    yield ["predict", path, "--experiment", "x", "--root", path]
+    yield ["export", "x", "--root", path]
+    yield ["motion-strength", "--motion", path, "--output", "o"]
+    settings = {
+        "dataset": "x",
+        "frame_format": "x",
+        "name": "x",
+        "proposals": {"source": "ground_truth"},
+        "device": "cpu",
+    }
+    yield ["propose", "--specification", json.dumps(settings), "--frames", path, "--manifest", path, "--output", "o"]
+    # Each of these reads the whole configuration first, which takes half a second.
+    if Path(path).name in ("absent", "folder", "random.bin"):
+        yield ["experiments", "--configfile", path]
+        yield ["experiments", "--project", path]
+        yield ["plan", "--profile", path]
+        yield ["results", "demo", "--configfile", path]
+        yield ["experiments", "--set", path]
+
+
+def test_no_wrong_path_ends_in_a_traceback(
+    wrong: list[str], repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # The configuration is the project's where another path is the wrong one.
+    for name in ("config.yaml", "workflow"):
+        Path(name).symlink_to(repository / name)
+    for path in wrong:
+        for command in commands(path):
+            status = main(command)
+            printed = capsys.readouterr()
+            assert status in (1, 2) and (printed.err.strip() or printed.out.strip()), command
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["flow", "film.mp4", "--out", "film.mp4"],
+        ["gradcam", "film.mp4", "--experiment", "x", "--out", "./film.mp4"],
+        ["predict-flow", "film.mp4", "--experiment", "x", "--out", "film.mp4"],
+        ["predictions", "scores.h5", "--out", "scores.h5"],
+        ["weights", "import", "torchvision/s3d", "s3d.pth", "--out", "s3d.pth"],
+    ],
+)
+def test_no_command_writes_over_what_it_reads(
+    command: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    given = Path(command[-1])
+    given.write_bytes(b"the only copy")
+    assert main(command) == 2
+    assert f"error: {given}" in capsys.readouterr().err
+    assert given.read_bytes() == b"the only copy"
+
+
+@pytest.mark.parametrize("text", ["", "{}", "[]", "x", '{"a": 1}', "null", "1" * 5000])
+def test_no_wrong_specification_ends_in_a_traceback(
+    text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    places = {
+        ("train",): ["--root", "x", "--output", "o"],
+        ("evaluate",): ["--root", "x"],
+        ("ensemble",): ["--root", "x"],
+        ("report",): ["--root", "x", "--output", "o"],
+        ("manifest", "build"): ["--output", "o"],
+        ("extract-frames",): ["--videos", "x", "--output", "o"],
+        ("download",): ["--output", "o"],
+    }
+    for command, others in places.items():
+        assert main([*command, "--specification", text, *others]) == 2, command
+        assert capsys.readouterr().err.startswith("error: --specification")
+
+
+def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> None:
+    import torch
+
+    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+
+    assert main(["--version"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[0].startswith("pipeline_lib ") and f"torch {torch.__version__}" in lines[1]
+    assert f"ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})" in lines
+    assert lines[-1].startswith("device ")
+
+
+def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "my.yaml")
+    command = [sys.executable, "-m", "pipeline_lib", "experiments", "--configfile", str(tmp_path / "my.yaml")]
+    with subprocess.Popen(
+        command,
+        cwd=repository,
+        stderr=subprocess.PIPE,
+        text=True,
+        # As a terminal starts it.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    ) as process:
+        # It has begun when it opens the file.
+        with open(tmp_path / "my.yaml", "wb"):
+            process.send_signal(signal.SIGINT)
+            assert process.communicate(timeout=60)[1] == "interrupted\n"
+        # A shell's loop ends too, because the signal ended the command.
+        assert process.returncode == -signal.SIGINT
+
+
+def test_what_holds_no_predictions_is_not_called_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    folder = Path("output/evaluations/x/1-0/one_clip")
+    folder.mkdir(parents=True)
+    for name in ("scores.h5", "metrics.json"):
+        (folder / name).touch()
+    frames = Layout(Path("output")).frames("d", "f", "000")
+    frames.parent.mkdir(parents=True)
+    with ShardPart(frames, "digest") as part:
+        part.append("v", [b"jpeg"], 8, 8, 25.0)
+        part.finish({"stage": "extract_frames", "parameters": {"dataset": "d"}}, ["v"])
+    remedies = {
+        folder: f"{folder}/scores.h5",
+        folder / "metrics.json": f"{folder}/scores.h5",
+    }
+    for path, remedy in {**remedies, frames: "scores.h5"}.items():
+        for command in (["compare", str(path), str(path)], ["predictions", str(path), "--out", "o.csv"]):
+            assert main(command) == 2
+            message = capsys.readouterr().err
+            assert str(path) in message and remedy in message

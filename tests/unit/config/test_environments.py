@@ -1,0 +1,268 @@
+"""The conda environments of the rules hold what their stages import, in the pinned versions.
+
+After a wanted change: ``PYTHONPATH=tests python tests/unit/config/test_environments.py`` writes them.
+"""
+
+import ast
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from collections.abc import Callable, Iterable
+from importlib.metadata import distribution, packages_distributions
+from pathlib import Path
+
+import pytest
+import yaml
+from golden_recipes import trained_names
+from image_in_root import instructions
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from pipeline_lib.artifacts.fingerprint import module_file, source_hashes
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.motions import METHODS
+from pipeline_lib.evaluation.stage_modules import (
+    ensemble_modules,
+    evaluation_modules,
+    features_modules,
+    gradcam_modules,
+)
+from pipeline_lib.models.registry import INCEPTION, RESNET, SLOW
+from pipeline_lib.motion.stage_modules import motion_modules
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.report.stage_modules import REPORT
+from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector
+from pipeline_lib.tasks.detection.stage_modules import proposal_modules
+from pipeline_lib.training.stage_modules import training_modules
+from pipeline_lib.utils.caches import PACKAGE
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+# In every stage: what reads the specification, and notes and draws progress.
+COMMON = ("artifacts", "configuration")
+# Optional: only on machines that have them.
+OPTIONAL = {"triton"}
+# What a library needs for its part that is used: pandas for parquet, torch.utils.tensorboard, transformers for DETR.
+BEHIND = {"training": {"pyarrow", "tensorboard"}, "report": {"pyarrow"}, "proposals": {"pyarrow", "timm"}}
+PROPOSALS = (TorchvisionDetector(source="torchvision"), HubDetector(source="hub", model="facebook/detr-resnet-50"))
+
+
+def _training() -> list[str]:
+    plan = load_plan(REPOSITORY)
+    modules = {module for name in trained_names(plan) for module in training_modules(plan.runs(name)[0].training)}
+    return [
+        *modules,
+        *evaluation_modules("s3dg_slim", "classification"),
+        *ensemble_modules("classification"),
+        *features_modules("s3dg_slim", "classification"),
+        *gradcam_modules("s3dg_slim", "classification"),
+        INCEPTION,
+        RESNET,
+        SLOW,
+        "pipeline_lib.models.pretrained.download",
+        "pipeline_lib.models.pretrained.publishers",
+    ]
+
+
+STAGES = {
+    "download": ["pipeline_lib.data.download.stage", "pipeline_lib.data.video.ffmpeg"],
+    "media": [
+        "pipeline_lib.data.synthetic.stage",
+        "pipeline_lib.data.manifest.build",
+        *(one.module for one in FORMATS.values() if one.importer is not None),
+        "pipeline_lib.data.video.extract_frames",
+    ],
+    "flow": [module for method in METHODS for module in motion_modules(Motion(method=method))],
+    "proposals": [module for source in PROPOSALS for module in proposal_modules(source)],
+    "training": _training(),
+    "report": list(REPORT),
+}
+
+
+def imported(modules: list[str]) -> set[str]:
+    """The distributions that modules import, anywhere in their text."""
+    files = {file for name in source_hashes(modules) if (file := module_file(name.partition(":")[0])) is not None}
+    for room in COMMON:
+        files.update((PACKAGE / room).glob("*.py"))
+    return imported_by(files)
+
+
+def imported_by(files: Iterable[Path]) -> set[str]:
+    """The distributions that files import, anywhere in their text."""
+    names: set[str] = set()
+    for file in files:
+        for node in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
+            if isinstance(node, ast.Import):
+                names.update(alias.name.split(".")[0] for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and node.module:
+                names.add(node.module.split(".")[0])
+    known = packages_distributions()
+    outside = names - set(sys.stdlib_module_names) - {"pipeline_lib"} - OPTIONAL
+    return {canonicalize_name(known[name][0]) for name in outside}
+
+
+def with_requirements(names: set[str]) -> set[str]:
+    """Distributions and all that they require here."""
+    found: set[tuple[str, str]] = set()
+    waiting = [(name, "") for name in names]
+    while waiting:
+        name, extra = waiting.pop()
+        if (name, extra) in found:
+            continue
+        found.add((name, extra))
+        for text in distribution(name).requires or []:
+            requirement = Requirement(text)
+            if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
+                below = canonicalize_name(requirement.name)
+                waiting += [(below, ""), *((below, one) for one in requirement.extras)]
+    return {name for name, _ in found}
+
+
+def pins() -> dict[str, str]:
+    lines = (REPOSITORY / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    return {
+        canonicalize_name(line.partition("==")[0]): line.strip()
+        for line in lines
+        if line.strip() and not line.startswith("#")
+    }
+
+
+def expected(name: str) -> list[str]:
+    constraints = pins()
+    # An environment has setuptools with pip.
+    needed = with_requirements(imported(STAGES[name]) | BEHIND.get(name, set())) - {"setuptools"}
+    assert needed <= set(constraints), f"constraints.txt does not pin {sorted(needed - set(constraints))}"
+    return sorted(constraints[one] for one in needed)
+
+
+def path(name: str) -> Path:
+    return REPOSITORY / "envs" / f"{name}.yaml"
+
+
+@pytest.mark.parametrize("name", STAGES)
+def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> None:
+    content = yaml.safe_load(path(name).read_text(encoding="utf-8"))
+    assert content["channels"] == ["conda-forge"]
+    python, pip, packages = content["dependencies"]
+    assert (python, pip) == ("python=3.11", "pip")
+    listed = packages["pip"]
+    assert listed == sorted(set(listed))
+    assert set(listed) <= set(pins().values())
+    # A build of torch for the CPU requires less than the environment holds.
+    assert set(expected(name)) <= set(listed), "see this file's head"
+
+
+def test_the_package_requires_what_it_imports() -> None:
+    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    required = {
+        canonicalize_name(Requirement(text).name)
+        for text in (*project["dependencies"], *extras["download"], *extras["export"], *extras["hub"])
+    }
+    # Parts of Jinja and pydantic, which require them in the versions that they go with.
+    parts = {"markupsafe", "pydantic-core"}
+    assert imported_by(PACKAGE.rglob("*.py")) - parts <= required
+
+
+@pytest.mark.slow
+def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:
+    shutil.copy(REPOSITORY / "Makefile", tmp_path)
+    (tmp_path / "constraints.txt").touch()
+    # Nothing is installed from it: pip ends in an error.
+    (tmp_path / "pyproject.toml").write_text("no TOML", encoding="utf-8")
+    # What Debian leaves behind that has no python3-venv.
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / ".venv"], check=True)
+    command = ["make", "install", f"PYTHON={sys.executable}"]
+    subprocess.run(command, cwd=tmp_path, env=os.environ | {"PIP_NO_INDEX": "1"}, capture_output=True, check=False)
+    subprocess.run([tmp_path / ".venv/bin/python", "-m", "pip", "--version"], check=True)
+
+
+def test_the_machine_that_only_decodes_needs_no_torch() -> None:
+    assert not any(line.startswith("torch") for line in expected("media"))
+    assert any(line.startswith("torch==") for line in expected("training"))
+
+
+def test_every_rule_with_a_command_names_an_environment_that_exists() -> None:
+    for file in (REPOSITORY / "rules").glob("*.smk"):
+        text = file.read_text(encoding="utf-8")
+        named = re.findall(r'^        "\.\./envs/(\w+)\.yaml"$', text, re.MULTILINE)
+        assert len(named) == len(re.findall(r"^    shell:$", text, re.MULTILINE)), file
+        assert set(named) <= set(STAGES), file
+
+
+PIPELINE = "/opt/pipeline/"
+
+
+def apptainer() -> tuple[str, dict[str, str], list[str]]:
+    """Base image, copied files with their targets, and commands of envs/pipeline.def."""
+    text = (REPOSITORY / "envs/pipeline.def").read_text(encoding="utf-8")
+    (base,) = re.findall(r"^From: (\S+)$", text, re.MULTILINE)
+    sections = dict(re.findall(r"^%(\w+)\n((?:    .*\n|\n)+)", text, re.MULTILINE))
+    files = dict(line.split() for line in sections["files"].strip().splitlines())
+    return base, files, [line.strip() for line in sections["post"].strip().splitlines()]
+
+
+def docker() -> tuple[str, dict[str, str], list[str]]:
+    """The same of the Dockerfile."""
+    steps = list(instructions((REPOSITORY / "Dockerfile").read_text(encoding="utf-8")))
+    (base,) = (rest for name, rest in steps if name == "FROM")
+    files = {}
+    for *sources, target in (rest.split() for name, rest in steps if name == "COPY"):
+        # Docker copies files below a target that ends in a slash, and what a folder holds into a folder.
+        files |= {source: target + source if target.endswith("/") else target for source in sources}
+    return base, files, [part.strip() for name, rest in steps if name == "RUN" for part in rest.split("&&")]
+
+
+@pytest.mark.parametrize("container", [apptainer, docker])
+def test_a_container_installs_this_project_with_the_same_pins(
+    container: Callable[[], tuple[str, dict[str, str], list[str]]],
+) -> None:
+    base, files, commands = container()
+    assert all((REPOSITORY / source).exists() and target == PIPELINE + source for source, target in files.items())
+    # What building the package needs is there, and nothing is installed but under the constraints.
+    project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))
+    assert {"constraints.txt", "pyproject.toml", "pipeline_lib", "LICENSE"} <= set(files)
+    assert project["project"].get("readme", "README.md") in files
+    (install,) = (command for command in commands if "pip install" in command)
+    assert f"--constraint {PIPELINE}constraints.txt" in install
+    (extras,) = re.findall(r"/opt/pipeline\[([\w,]+)\]", install)
+    assert set(extras.split(",")) <= set(project["project"]["optional-dependencies"])
+    python = yaml.safe_load((REPOSITORY / "envs/training.yaml").read_text(encoding="utf-8"))["dependencies"][0]
+    assert base.startswith(f"python:{python.removeprefix('python=')}-")
+
+
+def test_both_containers_say_the_same() -> None:
+    (base, _, commands), (other_base, _, other_commands) = apptainer(), docker()
+    assert base == other_base
+    # Docker has its own steps between them: the empty package, and folders that everybody may write to.
+    assert [command for command in other_commands if command in commands] == commands
+    assert not [command for command in other_commands if "install " in command and command not in commands]
+
+
+def test_the_dockerfile_copies_the_whole_project_and_runs_it_as_an_ordinary_user() -> None:
+    _, files, _ = docker()
+    assert {"Snakefile", "config.yaml", "rules", "workflow", "profiles", "pipeline_lib"} <= set(files)
+    # What is not on this list stays outside of the build, above all the output.
+    listed = (REPOSITORY / ".dockerignore").read_text(encoding="utf-8").splitlines()
+    assert "*" in listed and {line[1:] for line in listed if line.startswith("!")} == set(files)
+    steps = dict(instructions((REPOSITORY / "Dockerfile").read_text(encoding="utf-8")))
+    # A number: whoever starts the container can see that it is not root.
+    assert int(steps["USER"]) > 0
+
+
+def test_a_linter_finds_nothing_in_the_dockerfile() -> None:
+    linter = Path(sys.executable).with_name("hadolint")
+    outcome = subprocess.run([linter, REPOSITORY / "Dockerfile"], capture_output=True, text=True, check=False)
+    assert outcome.returncode == 0 and not outcome.stdout, outcome.stdout
+
+
+if __name__ == "__main__":
+    for stage in STAGES:
+        document = {
+            "channels": ["conda-forge"],
+            "dependencies": ["python=3.11", "pip", {"pip": expected(stage)}],
+        }
+        path(stage).write_text(yaml.safe_dump(document, sort_keys=False), encoding="utf-8")

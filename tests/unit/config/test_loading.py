@@ -1,0 +1,89 @@
+"""How overlays merge, and how numbers and paths in them are read."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from pipeline_lib.config.merge import read_yaml
+from pipeline_lib.config.training import merged
+from pipeline_lib.orchestration.plan import load_plan
+
+
+def test_overlays_merge_key_by_key_and_replace_lists_the_later_over_the_earlier(
+    repository: Path, tmp_path: Path
+) -> None:
+    first, second = tmp_path / "first.yaml", tmp_path / "second.yaml"
+    first.write_text("datasets: {kinetics400: {videos: [/a, /b], num_shards: 8}}\ndebug_scale: 0.5\n")
+    second.write_text("datasets: {kinetics400: {videos: [/c]}}\n")
+    configuration = load_plan(repository, [first, second], {"debug_scale": 0.25}).configuration
+    kinetics = configuration.datasets["kinetics400"]
+    assert kinetics.videos == ["/c"]
+    assert kinetics.num_shards == 8
+    assert kinetics.format == "kinetics"  # config.yaml's
+    assert "hmdb51" in configuration.datasets
+    assert configuration.debug_scale == 0.25
+
+
+def test_what_a_reader_does_to_its_values_stays_with_it(tmp_path: Path) -> None:
+    path = tmp_path / "my.yaml"
+    path.write_text("datasets: {mine: {videos: [/a], filter: {400: 1}}}\n")
+    mine = read_yaml(path)["datasets"]["mine"]
+    mine["videos"].append("/b")
+    mine["filter"]["400"] = 2
+    assert read_yaml(path) == {"datasets": {"mine": {"videos": ["/a"], "filter": {"400": 1}}}}
+
+
+plain = st.recursive(
+    st.none() | st.integers() | st.text(max_size=3),
+    lambda values: st.dictionaries(st.sampled_from("abc"), values, max_size=3),
+    max_leaves=8,
+)
+
+
+@settings(max_examples=100, deadline=None)
+@given(plain, plain)
+def test_merging_keeps_what_the_change_does_not_name(base: Any, changes: Any) -> None:
+    result = merged(base, changes)
+    assert merged(result, changes) == result
+    if isinstance(base, dict) and isinstance(changes, dict):
+        assert set(result) == set(base) | set(changes)
+        assert all(result[key] == base[key] for key in set(base) - set(changes))
+    else:
+        assert result == changes
+
+
+def test_numbers_and_paths_are_read_as_people_write_them(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "my.yaml").write_text(
+        "output: ~/results\ndatasets:\n  mine: {format: folder, videos: [~/videos]}\n"
+        "recipes:\n  demo_rgb: {schedule: {lr: 1e-3}, optimizer: {weight_decay: 1E2}}\n"
+    )
+    plan = load_plan(repository, [tmp_path / "my.yaml"])
+    assert plan.layout.root == tmp_path / "results"
+    assert plan.configuration.datasets["mine"].videos == [str(tmp_path / "videos")]
+    recipe = plan.configuration.recipes["demo_rgb"]
+    assert (recipe.schedule.lr, recipe.optimizer.weight_decay) == (0.001, 100.0)
+
+
+def test_lists_of_the_pipeline_are_found_from_another_folder(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "my.yaml").write_text("datasets: {mine: {format: table, annotations: {all: mine.csv}, videos: [.]}}\n")
+    monkeypatch.chdir(tmp_path)
+    datasets = load_plan(repository, [Path("my.yaml")]).configuration.datasets
+    brought = datasets["egogestar"].annotations["all"]
+    assert brought is not None and Path(brought).samefile(repository / "workflow" / "lists" / "egogestar.csv")
+    assert datasets["mine"].annotations == {"all": "mine.csv"}  # the user's own, below the folder of the run
+
+
+@pytest.mark.parametrize("probe", ["decode", "headers", "none"])
+def test_no_data_set_may_lose_half_of_a_shard(repository: Path, probe: str) -> None:
+    mine = {"format": "folder", "videos": ["videos"], "probe": probe}
+    datasets = load_plan(repository, [], {"datasets": {"mine": mine}}).configuration.datasets
+    assert datasets["mine"].max_failed_fraction == 0.05
+    assert max(dataset.max_failed_fraction for dataset in datasets.values()) <= 0.1

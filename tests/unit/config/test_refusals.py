@@ -1,0 +1,573 @@
+"""What a wrong configuration says: the file, the key, the value, the nearest valid name."""
+
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+import warm
+import yaml
+
+from pipeline_lib.config.load import load
+from pipeline_lib.models.registry import resolve
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.utils.errors import UserError
+
+
+def one(experiment: str, **values: Any) -> dict[str, Any]:
+    return {"experiments": {experiment: values}}
+
+
+def demo(**values: Any) -> dict[str, Any]:
+    return one("d3d_demo", **values)
+
+
+# Overlay → the key that the message names, and the values and suggestions that it names too.
+MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
+    # unknown keys
+    ({"debug_scael": 0.5}, "debug_scael", ("`debug_scale`",)),
+    ({"frame_formats": {"short64_native": {"short_sid": 64}}}, "short_sid", ("`short_side`",)),
+    (demo(objective={"wieght": 2.0}), "experiments.d3d_demo.objective.wieght", ("`weight`",)),
+    (demo(overrides={"stpes": 3}), "experiments.d3d_demo.overrides.stpes", ("`steps`",)),
+    (
+        demo(overrides={"sampling": {"num_frame": 3}}),
+        "experiments.d3d_demo.overrides.sampling.num_frame",
+        ("`num_frames`",),
+    ),
+    (
+        demo(model={"options": {"depth_multiplierr": 0.5}}),
+        "experiments.d3d_demo.model.options.depth_multiplierr",
+        ("s3dg_slim", "`depth_multiplier`"),
+    ),
+    # wrong types and values
+    ({"frame_formats": {"short64_native": {"short_side": "64"}}}, "short_side", ("'64'", "integer")),
+    ({"debug_scale": 0}, "debug_scale", ("0",)),
+    ({"debug_scale": True}, "debug_scale", ("True", "number")),
+    ({"hardware": {"device": "gpu"}}, "hardware.device", ("'gpu'", "`cpu`", "auto, cpu, cuda")),
+    ({"motions": {"tvl1": {"bound": -1}}}, "motions.tvl1.bound", ("-1", "0")),
+    ({"motions": {"tvl1": {"frame_offset": 0}}}, "motions.tvl1.frame_offset", ("0", "1")),
+    (
+        {"datasets": {"generated": {"horizontal_flip": "never"}}},
+        "horizontal_flip",
+        ("'never'", "allowed, by_label, forbidden"),
+    ),
+    ({"datasets": {"my set": {"format": "folder"}}}, "datasets.my set", ()),
+    (demo(objective={"name": "distilation"}), "objective.name", ("'distilation'", "`distillation`")),
+    (one("baseline_demo", objective={"frozen": True}), "experiments.baseline_demo.objective.name", ("required",)),
+    (demo(stage="distil"), "experiments.d3d_demo.stage", ("'distil'", "`distill`")),
+    (demo(overrides={"steps": "3"}), "experiments.d3d_demo.overrides.steps", ("'3'", "integer")),
+    (
+        one("teacher_k400", overrides={"steps": 9000}),
+        "experiments.teacher_k400.overrides",
+        ("schedule.milestones", "[105000, 122500]", "9000", "`debug_scale`"),
+    ),
+    ({"recipes": {"demo_rgb": {"sampling": {"crop": 100}}}}, "recipes.demo_rgb.sampling", ("100", "short_side")),
+    (
+        {"targets": {"ensemble": {"description": "", "experiments": ["d3d_demo"]}}},
+        "targets.ensemble",
+        (),
+    ),
+    (
+        {"datasets": {"images": {"format": "rawframes"}}}
+        | one("baseline_demo", dataset="images", overrides={"sampling": {"fps": 30.0}}),
+        "experiments.baseline_demo.dataset",
+        ("30", "datasets.images.fps"),
+    ),
+    (
+        {"recipes": {"s3dg": {"schedule": {"name": "cosine"}}}},
+        "recipes.s3dg.schedule",
+        ("milestones", "cosine"),
+    ),
+    ({"recipes": {"demo_rgb": {"sampling": {"area": [0.3, 2]}}}}, "recipes.demo_rgb.sampling", ("area", "2.0")),
+    (
+        {"downloads": {name: {"kind": "archives", "urls": name, "destination": "k400"} for name in "ab"}},
+        "downloads",
+        (),
+    ),
+    # names that do not exist
+    (demo(teacher="teacher_dmo"), "experiments.d3d_demo.teacher", ("`teacher_dmo`", "`teacher_demo`")),
+    (demo(recipe="demo_rbg"), "experiments.d3d_demo.recipe", ("`demo_rbg`", "`demo_rgb`")),
+    (demo(dataset="kinetic400"), "experiments.d3d_demo.dataset", ("`kinetic400`", "`kinetics400`")),
+    (demo(frame_format="short64"), "experiments.d3d_demo.frame_format", ("`short64`", "`short64_8fps`")),
+    (demo(protocols=["two_clip"]), "experiments.d3d_demo.protocols", ("`two_clip`", "`two_clips`")),
+    (demo(model={"name": "s3dg_slm"}), "experiments.d3d_demo.model.name", ("`s3dg_slm`", "`s3dg_slim`")),
+    ({"experiments": {"teacher_demo": {"motion": "tvl1_smal"}}}, "motion", ("`tvl1_smal`", "`tvl1_small`")),
+    ({"select": ["dmo"]}, "select", ("`dmo`", "`demo`")),
+    (
+        {"targets": {"distill_k400": {"experiments": ["d3d_k40"]}}},
+        "targets.distill_k400.experiments",
+        ("`d3d_k40`", "`d3d_k400`"),
+    ),
+    (
+        {"experiments": {"rgb_rgb_demo": {"members": ["baseline_demo@0", "baselin_demo@1"]}}},
+        "experiments.rgb_rgb_demo.members",
+        ("`baselin_demo`", "`baseline_demo`"),
+    ),
+    # what does not fit together
+    ({"experiments": {"rgb_rgb_demo": {"members": ["baseline_demo@0", "baseline_demo@7"]}}}, "members", ("[0, 1]",)),
+    (
+        one("rgb_rgb_demo", members=["baseline_demo", "baseline_demo@1"]),
+        "experiments.rgb_rgb_demo.members",
+        ("`baseline_demo@0`",),
+    ),
+    (one("rgb_rgb_demo", protocols=[]), "experiments.rgb_rgb_demo.protocols", ()),
+    (one("rgb_rgb_demo", members=["baseline_demo@1"] * 2), "experiments.rgb_rgb_demo.members", ()),
+    ({"experiments": {"d3d_ucf101": {"splits": [1, 4]}}}, "experiments.d3d_ucf101.splits", ("4", "3")),
+    (demo(teacher="modist_demo", objective={"endpoint": "logits"}), "experiments.d3d_demo.teacher", ("classes",)),
+    (
+        demo(objective={"ce_weight": 0.0}, protocols=["two_clips"]),
+        "experiments.d3d_demo.protocols",
+        ("[]",),
+    ),
+    (demo(teacher=None), "experiments.d3d_demo.teacher", ()),
+    (demo(motion="tvl1"), "experiments.d3d_demo.motion", ("`tvl1`", "`tvl1_small`")),
+    ({"experiments": {"teacher_demo": {"motion": None}}}, "experiments.teacher_demo.motion", ("modality: flow",)),
+    # motion methods and their parameters
+    ({"motions": {"tvl1": {"method": "tvl"}}}, "motions.tvl1.method", ("'tvl'", "`tvl1`", "frame_difference")),
+    ({"motions": {"tvl1": {"parameters": {"lamda": 0.1}}}}, "motions.tvl1.parameters.lamda", ("`lambda`",)),
+    (
+        {"motions": {"tvl1": {"parameters": {"iterations": "30"}}}},
+        "motions.tvl1.parameters.iterations",
+        ("integer", "'auto'"),
+    ),
+    ({"motions": {"tvl1": {"parameters": {"tau": 0}}}}, "motions.tvl1.parameters.tau", ("0",)),
+    (
+        {"motions": {"flow_edges": {"parameters": {"source": "rat"}}}},
+        "motions.flow_edges.parameters.source",
+        ("`raft`",),
+    ),
+    (
+        {"motions": {"flow_edges": {"parameters": {"source_parameters": {"itrations": 3}}}}},
+        "motions.flow_edges.parameters.source_parameters",
+        ("`iterations`",),
+    ),
+    (demo(frame_format="short64_8fps"), "experiments.d3d_demo.frame_format", ("8", "teacher_demo")),
+    (
+        one("teacher_demo", motion="raft_back5"),
+        "experiments.teacher_demo.motion",
+        ("motions.raft_back5.training_videos_only",),
+    ),
+    (one("teacher_demo", motion="flow_edges"), "experiments.teacher_demo.motion", ("flow_edges", "flow")),
+    (
+        one("baseline_demo", objective={"name": "flow_regression"}, motion="frame_difference"),
+        "experiments.baseline_demo.motion",
+        ("frame_difference", "`flow_regression`"),
+    ),
+    (
+        one("baseline_demo", retrieval="memorized") | {"protocols": {"memorized": {"subset": "train"}}},
+        "experiments.baseline_demo.retrieval",
+        ("`memorized`", "`subset`"),
+    ),
+    (
+        {
+            "experiments": {
+                "baseline_demo": {"dataset": "generated_boxes", "protocols": ["one_clip"]},
+                "d3d_demo_boxes": {"protocols": ["one_clip"]},
+                "rgb_rgb_demo": {"members": ["baseline_demo@0", "d3d_demo_boxes"], "protocols": ["one_clip"]},
+            }
+        },
+        "experiments.rgb_rgb_demo.members",
+        (),
+    ),
+    # networks, their clips and their starts
+    (
+        demo(model={"options": {"depth_multiplier": "wide"}}),
+        "experiments.d3d_demo.model.options.depth_multiplier",
+        ("s3dg_slim", "'wide'", "number"),
+    ),
+    (
+        demo(model={"options": {"convolution": "seperable"}}),
+        "experiments.d3d_demo.model.options.convolution",
+        ("`separable`",),
+    ),
+    (
+        one("modist_demo", objective={"motion_network": {"options": {"widht": 8}}}),
+        "experiments.modist_demo.objective.motion_network.options.widht",
+        ("modist_motion_r50_stacked", "`width`"),
+    ),
+    (
+        one("modist_demo", objective={"motion_frames": 4, "motion_network": {"options": {"num_frames": 8}}}),
+        "experiments.modist_demo.objective.motion_network.options.num_frames",
+        ("8", "4"),
+    ),
+    (
+        one(
+            "r2d_18_8f_k400",
+            model={"options": {"num_frames": 8}},
+            overrides={"sampling": {"num_frames": 16}},
+        ),
+        "experiments.r2d_18_8f_k400.model.options.num_frames",
+        ("8", "16"),
+    ),
+    (one("r2d_18_8f_k400", protocols=["all_frames"]), "experiments.r2d_18_8f_k400.protocols", ("`all_frames`", "8")),
+    (
+        one("mvit_v2_s_k400", protocols=["small"]) | {"protocols": {"small": {"crop": 112}}},
+        "experiments.mvit_v2_s_k400.protocols",
+        ("`small`", "112", "224"),
+    ),
+    (
+        {
+            "experiments": {
+                "d3d_demo": {"teacher": "flow_mvit", "objective": {"endpoint": "logits"}},
+                "flow_mvit": {
+                    "description": "A teacher for 16 frames of 224 pixels",
+                    "stage": "train_teacher",
+                    "dataset": "generated",
+                    "frame_format": "short64_native",
+                    "modality": "flow",
+                    "motion": "tvl1_small",
+                    "model": {"name": "torchvision/mvit_v2_s"},
+                    "recipe": "transformer",
+                },
+            }
+        },
+        "experiments.d3d_demo.teacher",
+        ("flow_mvit", "56"),
+    ),
+    (
+        one("d3d_demo", objective={"endpoint": "logits", "teacher_endpoint": "Mixed_4f"}),
+        "experiments.d3d_demo.objective",
+        (),
+    ),
+    (
+        one("d3d_demo_transfer", model={"options": {"depth_multiplier": 0.5}}, init_from="d3d_demo"),
+        "experiments.d3d_demo_transfer.init_from",
+        ("depth_multiplier", "0.25", "0.5"),
+    ),
+    (
+        one("d3d_demo_transfer", model={"options": {"norm_scale": True}}, init_from="d3d_demo"),
+        "experiments.d3d_demo_transfer.init_from",
+        ("norm_scale", "False", "True"),
+    ),
+    (
+        one("d3d_demo_transfer", model={"options": {"gate_bias": True}}, init_from="d3d_demo"),
+        "experiments.d3d_demo_transfer.init_from",
+        ("gate_bias", "False", "True"),
+    ),
+    (
+        one("d3d_demo_transfer", model={"name": "r3d_18", "options": None}),
+        "experiments.d3d_demo_transfer.model.options",
+        (),
+    ),
+    (
+        one("d3d_demo_transfer", init_from="modist_demo"),
+        "experiments.d3d_demo_transfer.init_from",
+        ("modist_r18", "s3dg_slim"),
+    ),
+    (
+        one("d3d_demo_transfer", init_from="teacher_demo"),
+        "experiments.d3d_demo_transfer.init_from",
+        ("flow", "rgb"),
+    ),
+    # what an objective asks of the rest
+    (one("modist_demo", motion=None), "experiments.modist_demo.motion", ("`modist`",)),
+    (
+        {
+            "experiments": {
+                "modist_demo": {"modality": "flow"},
+                "modist_demo_linear": {"modality": "flow", "motion": "tvl1_small"},
+            }
+        },
+        "experiments.modist_demo.modality",
+        ("`modist`", "rgb"),
+    ),
+    (one("modist_demo", protocols=["one_clip"]), "experiments.modist_demo.protocols", ("[]",)),
+    (one("modist_demo", objective={"losses": ["motion"]}), "experiments.modist_demo.objective", ("losses", "cross")),
+    (
+        one("modist_demo", objective={"motion_network": {"name": "modist_motion_r5"}}),
+        "experiments.modist_demo.objective.motion_network.name",
+        ("`modist_motion_r5`", "`modist_motion_r50`"),
+    ),
+    (
+        one("modist_demo", overrides={"sync_bn": False}),
+        "experiments.modist_demo.overrides.sync_bn",
+        ("`modist`",),
+    ),
+    (
+        one("modist_demo", overrides={"val_every": 5}),
+        "experiments.modist_demo.overrides.val_every",
+        ("0",),
+    ),
+    (
+        one(
+            "baseline_demo",
+            objective={"name": "classification", "frozen": True},
+            overrides={"precise_bn_batches": 5},
+        ),
+        "experiments.baseline_demo.overrides.precise_bn_batches",
+        ("frozen", "0"),
+    ),
+    (
+        one("baseline_demo", objective={"name": "classification", "normalize_features": True}),
+        "experiments.baseline_demo.objective",
+        ("normalize_features", "frozen"),
+    ),
+    (
+        one(
+            "baseline_demo",
+            objective={"name": "classification", "frozen": True, "normalize_features": True},
+            recipe="demo_linear",
+        ),
+        "experiments.baseline_demo.objective.normalize_features",
+        ("s3dg_slim",),
+    ),
+    (
+        one("modist_demo_linear", overrides={"global_batch_size": 5, "micro_batch_size": 2}),
+        "experiments.modist_demo_linear.overrides.global_batch_size",
+        ("5", "2", "`normalize_features`"),
+    ),
+    (one("baseline_demo", teacher="teacher_demo"), "experiments.baseline_demo.teacher", ()),
+    (
+        one("d3d_demo", modality="rgb+flow", motion="tvl1_small"),
+        "experiments.d3d_demo.modality",
+        ("`distillation`", "rgb", "flow"),
+    ),
+    (
+        one(
+            "baseline_demo",
+            modality="rgb+flow",
+            motion="tvl1_small",
+            objective={"name": "classification", "frozen": True},
+            overrides={"precise_bn_batches": 0},
+        ),
+        "experiments.baseline_demo.modality",
+        ("frozen",),
+    ),
+    (
+        one("baseline_demo", flow_init_from="teacher_demo"),
+        "experiments.baseline_demo.flow_init_from",
+        ("`modality: rgb+flow`",),
+    ),
+    (one("d3d_demo_boxes", modality="rgb+flow"), "experiments.d3d_demo_boxes.motion", ()),
+    (
+        one("d3d_demo_boxes", modality="rgb+flow", motion="tvl1_small", flow_init_from="baseline_demo"),
+        "experiments.d3d_demo_boxes.flow_init_from",
+        ("rgb", "flow"),
+    ),
+    (
+        one("s3dg_own_boxes_jhmdb", flow_init_from=None),
+        "experiments.s3dg_own_boxes_jhmdb.flow_init_from",
+        ("`frozen_batch_norm`",),
+    ),
+    (
+        {"init_from": "random", **one("s3dg_ava", init_from="imagenet")},
+        "experiments.s3dg_ava.init_from",
+        ("`frozen_batch_norm`",),
+    ),
+    (
+        {
+            "experiments": {
+                "teacher_demo": {"modality": "rgb+flow"},
+                "d3d_demo": {"overrides": {"sampling": {"rand_augment": {}}}},
+            }
+        },
+        "experiments.d3d_demo.overrides.sampling",
+        ("`all`",),
+    ),
+    (
+        one("baseline_demo", overrides={"steps": 0, "schedule": {"milestones": []}}),
+        "experiments.baseline_demo.init_from",
+        ("`steps: 0`", "`random`", "weights list"),
+    ),
+    (
+        one(
+            "baseline_demo",
+            modality="rgb+flow",
+            motion="tvl1_small",
+            init_from="torchvision/s3d",
+            overrides={"steps": 0, "schedule": {"milestones": []}},
+        ),
+        "experiments.baseline_demo.flow_init_from",
+        ("flow",),
+    ),
+    (
+        one("d3d_demo", overrides={"steps": 0, "schedule": {"milestones": []}}, init_from="baseline_demo"),
+        "experiments.d3d_demo.overrides.steps",
+        ("0", "`distillation`"),
+    ),
+    (
+        one("baseline_demo", objective={"name": "flow_regression"}),
+        "experiments.baseline_demo.motion",
+        ("`flow_regression`",),
+    ),
+    (
+        one("baseline_demo", objective={"name": "flow_regression", "endpoint": "logits"}),
+        "experiments.baseline_demo.objective",
+        ("endpoint",),
+    ),
+    (
+        one("baseline_demo", motion="tvl1_small", objective={"name": "flow_regression", "freeze": True}),
+        "experiments.baseline_demo.objective",
+        ("ce_weight", "0"),
+    ),
+    (demo(objective={"temperature": 4.0}), "experiments.d3d_demo.objective", ("`mse`",)),
+    (
+        one("d3d_demo", objective={"name": "distillation", "endpoint": "mixed_4f"}),
+        "experiments.d3d_demo.objective.endpoint",
+        ("s3dg_slim", "`mixed_4f`", "`Mixed_4f`"),
+    ),
+    (
+        one("d3d_demo", objective={"name": "distillation", "endpoint": "Mixed_4f", "teacher_endpoint": "res4"}),
+        "experiments.d3d_demo.objective.teacher_endpoint",
+        ("s3dg_slim", "`res4`"),
+    ),
+    # An ensemble has no seeds of its own, its members have (NAME@SEED); an experiment's keys are no help.
+    (one("rgb_flow_demo", seeds=[1]), "experiments.rgb_flow_demo.seeds", ("`members`",)),
+    (one("rgb_flow_demo", protocol=["x"]), "experiments.rgb_flow_demo.protocol", ("`protocols`",)),
+    (one("d3d_demo", features=["Mixed_9z"]), "experiments.d3d_demo.features", ("`Mixed_9z`",)),
+    (
+        {"datasets": {"mine": {"format": "folder", "videos": ["x"], "annotations": {"train": "a.csv"}}}},
+        "datasets.mine.annotations",
+        ("`format: table`",),
+    ),
+    (
+        {"targets": {"selected": {"description": "x", "experiments": ["d3d_demo"]}}},
+        "targets.selected",
+        (),
+    ),
+]
+
+
+# Each case loads the whole configuration, so only every third is in the fast set.
+@pytest.mark.parametrize(
+    ("overlay", "key", "said"),
+    [
+        pytest.param(*case, id=case[1], marks=pytest.mark.slow if index % 3 else ())
+        for index, case in enumerate(MISTAKES)
+    ],
+)
+def test_a_mistake_is_one_line_with_file_key_and_remedy(
+    planned: Any, overlay: dict[str, Any], key: str, said: tuple[str, ...]
+) -> None:
+    with pytest.raises(UserError) as problem:
+        planned(overlay)
+    text = str(problem.value)
+    assert re.match(r"\S*my\.yaml: ", text), text
+    assert f"{key}: " in text
+    for part in said:
+        assert part in text
+    assert "\n" not in text
+
+
+def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, tmp_path: Path) -> None:
+    shutil.copy2(repository / "config.yaml", tmp_path)
+    shutil.copytree(repository / "workflow", tmp_path / "workflow")
+    path = tmp_path / "workflow" / "experiments" / "demo.yaml"
+    path.write_text(path.read_text().replace("teacher: teacher_demo", "teacher: teacher_dmeo"))
+    with pytest.raises(UserError, match=r"demo\.yaml: experiments\.d3d_demo\.teacher: .*`teacher_dmeo`"):
+        load(tmp_path / "config.yaml")
+
+
+@pytest.mark.parametrize(
+    ("init_from", "ring"),
+    [
+        ("d3d_demo_transfer", "d3d_demo → teacher_demo → d3d_demo_transfer → d3d_demo"),
+        ("teacher_demo", "teacher_demo → teacher_demo"),
+    ],
+)
+def test_a_ring_of_experiments_is_shown(planned: Any, init_from: str, ring: str) -> None:
+    with pytest.raises(UserError, match=ring):
+        planned({"experiments": {"teacher_demo": {"init_from": init_from}}})
+
+
+def test_all_problems_are_said_at_once(planned: Any) -> None:
+    with pytest.raises(UserError) as problem:
+        planned({"debug_scael": 1, "hardware": {"num_threads": 0}})
+    assert "debug_scael" in str(problem.value)
+    assert "hardware.num_threads: " in str(problem.value)
+
+
+def test_a_new_experiment_is_told_what_it_lacks(planned: Any) -> None:
+    with pytest.raises(UserError) as problem:
+        planned({"experiments": {"mine": {"stage": "distill"}}})
+    for key in ("description", "dataset", "frame_format", "model", "recipe"):
+        assert f"experiments.mine.{key}: " in str(problem.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("debug_scale: [", r"my\.yaml:\d+: .*YAML"),
+        ("debug_scale: 1\ndebug_scale: 0.5\n", r"my\.yaml:2: .*'trial'"),
+        ("- trial\n", r"my\.yaml: .*mapping"),
+    ],
+)
+def test_a_malformed_file_is_named_with_its_line(repository: Path, tmp_path: Path, text: str, said: str) -> None:
+    path = tmp_path / "my.yaml"
+    path.write_text(text)
+    with pytest.raises(UserError, match=said):
+        load_plan(repository, [path])
+
+
+def test_a_missing_file_and_a_second_definition_are_named(repository: Path, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"gone\.yaml"):
+        load_plan(repository, [tmp_path / "gone.yaml"])
+    with pytest.raises(UserError, match=r"config\.yaml"):
+        load_plan(tmp_path)
+    shutil.copy2(repository / "config.yaml", tmp_path)
+    shutil.copytree(repository / "workflow", tmp_path / "workflow")
+    (tmp_path / "workflow" / "experiments" / "zz.yaml").write_text("d3d_demo: {description: again}\n")
+    with pytest.raises(UserError, match=r"zz\.yaml: experiments\.d3d_demo.*demo\.yaml"):
+        load(tmp_path / "config.yaml")
+
+
+def test_a_value_of_the_command_line_is_named_as_such(planned: Any) -> None:
+    with pytest.raises(UserError, match=r"--config or --configfile: debug_scale: the value 3 "):
+        planned(changes={"debug_scale": 3})
+
+
+def test_a_network_and_its_start_may_differ_in_what_has_no_weights(planned: Any) -> None:
+    options = {"depth_multiplier": 0.25, "dropout": 0.5, "batch_norm_momentum": 0.1, "padding": "symmetric"}
+    plan = planned(one("d3d_demo_transfer", model={"options": options}))
+    specification = plan.runs("d3d_demo_transfer")[0].training
+    # A specification holds every option of the family.
+    assert specification.model.options == resolve("s3dg_slim")[1] | {"temporal_init": "random"} | options
+    assert specification.model.options["min_depth"] == 16
+
+
+def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
+    options = {"depth_multiplier": 0.25}
+    own = {"name": "s3dg_predicted_flow", "options": options}
+    planned(one("d3d_demo_transfer", model=own, init_from="teacher_demo"))
+    with pytest.raises(UserError, match=r"teacher_demo.*stem_kernel.*3.*7"):
+        wide = {"name": "s3dg_predicted_flow", "options": options | {"stem_kernel": 7}}
+        planned(one("d3d_demo_transfer", model=wide, init_from="teacher_demo"))
+    with pytest.raises(UserError, match=r"\.init_from: .*rgb.*flow"):
+        planned(one("d3d_demo_transfer", model=own, init_from="baseline_demo"))
+
+
+def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) -> None:
+    overlay = tmp_path / "my.yaml"
+    overlay.write_text("debug_scael: 0.5\n")
+    command = [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "demo", "--configfile", str(overlay)]
+    outcome = subprocess.run(
+        [*command, "--snakefile", str(repository / "Snakefile"), "--directory", str(repository)],
+        cwd=repository,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert outcome.returncode != 0
+    text = outcome.stdout + outcome.stderr
+    assert "my.yaml: debug_scael: " in text and "`debug_scale`" in text
+    assert "Traceback" not in text
+
+
+def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: Path) -> None:
+    overlay = tmp_path / "my.yaml"
+    small = {"model": {"options": {"depth_multiplier": 0.125}}}
+    overlay.write_text(yaml.safe_dump({"experiments": {"baseline_k400": small}, "init_from": "random"}))
+    plan = load_plan(Path(__file__).resolve().parents[3], [overlay])
+    assert plan.datasets_behind("baseline_k400") == ["kinetics400"]
+    with pytest.raises(UserError, match=r"baseline_flow_probe_pwc_k400\.init_from: .*depth_multiplier.*0\.125"):
+        plan.datasets_behind("baseline_flow_probe_pwc_k400")
+
+
+def test_an_ensemble_that_lost_a_member_is_refused_when_it_is_asked_for(planned: Any) -> None:
+    plan = planned(one("baseline_demo", seeds=[0], protocols=["ten_clips"]))
+    assert plan.datasets_behind("baseline_demo") == ["generated"]
+    with pytest.raises(UserError, match=r"baseline_demo@1.*\[0\]") as problem:
+        plan.datasets_behind("rgb_rgb_demo")
+    assert str(problem.value).count("ten_clips") == 1

@@ -1,0 +1,209 @@
+"""What each stage must not depend on, since a stray import makes a local edit redo weeks of work."""
+
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+from golden_recipes import trained_names
+
+from pipeline_lib.artifacts.fingerprint import module_file, package_hashes, read_lock, source_hashes
+from pipeline_lib.config.data import DatasetConfig, Motion
+from pipeline_lib.config.motions import METHODS
+from pipeline_lib.data.manifest.stage_modules import manifest_modules
+from pipeline_lib.evaluation.stage_modules import (
+    ensemble_modules,
+    evaluation_modules,
+    features_modules,
+    gradcam_modules,
+    retrieval_modules,
+)
+from pipeline_lib.models.registry import INCEPTION, RESNET, SLOW, resolve
+from pipeline_lib.motion.stage_modules import STRENGTH, motion_modules
+from pipeline_lib.orchestration.plan import Plan, load_plan
+from pipeline_lib.report.stage_modules import REPORT
+from pipeline_lib.tasks.detection.proposals_config import AnnotatedBoxes, HubDetector, TorchvisionDetector
+from pipeline_lib.tasks.detection.stage_modules import proposal_modules
+from pipeline_lib.training.stage_modules import training_modules
+from pipeline_lib.utils.caches import PACKAGE
+
+REPOSITORY = Path(__file__).resolve().parents[3]
+TRAININGS = ("baseline_demo", "d3d_demo", "s3dg_flow_loss_k400", "r2plus1d_18_8f_k400", "slow_r50_k400", "modist_demo")
+
+
+def closure(modules: Iterable[str]) -> list[str]:
+    """Return the modules that a stage hashes in whole or in part."""
+    return sorted({name.partition(":")[0] for name in source_hashes(modules)})
+
+
+def _training_roots(plan: Plan, name: str) -> list[str]:
+    return training_modules(plan.runs(name)[0].training)
+
+
+def roots() -> dict[str, list[str]]:
+    """What each stage names as its own code."""
+    plan = load_plan(REPOSITORY)
+    found = {
+        "generate": ["pipeline_lib.data.synthetic.stage"],
+        "frames": ["pipeline_lib.data.video.extract_frames"],
+        "strength": STRENGTH,
+        "ensemble": ensemble_modules("classification"),
+        "report": REPORT,
+    }
+    found |= {f"manifest {name}": manifest_modules(DatasetConfig(format=name)) for name in ("kinetics", "table", "ava")}
+    found |= {f"motion {method}": motion_modules(Motion(method=method)) for method in METHODS}
+    hub = HubDetector(source="hub", model="facebook/detr-resnet-50")
+    for proposals in (AnnotatedBoxes(source="ground_truth"), TorchvisionDetector(source="torchvision"), hub):
+        found[f"propose {proposals.source}"] = proposal_modules(proposals)
+    found |= {f"train {name}": _training_roots(plan, name) for name in TRAININGS}
+    for network in ("s3dg_slim", "r3d_18"):
+        modules = evaluation_modules(network, "classification")
+        found[f"evaluate {modules[-1].rsplit('.', 1)[1]}"] = modules
+    found["evaluate flow"] = evaluation_modules("s3dg_slim", "flow")
+    found["retrieve slow_resnet"] = retrieval_modules("slow_r50", "classification")
+    found["features slow_resnet"] = features_modules("slow_r50", "classification")
+    found["explain slow_resnet"] = gradcam_modules("slow_r50", "classification")
+    return found
+
+
+def current() -> dict[str, list[str]]:
+    """The closure of every stage, names without the package's."""
+    return {
+        stage: [name.removeprefix("pipeline_lib.") for name in closure(modules)] for stage, modules in roots().items()
+    }
+
+
+@pytest.fixture(scope="module")
+def closures() -> dict[str, list[str]]:
+    return current()
+
+
+def rooms(modules: list[str]) -> set[str]:
+    """The first part of each module's name, leaving out configuration, which every stage reads."""
+    return {module.split(".")[0] for module in modules if not module.startswith(("configuration", "models.options"))}
+
+
+def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
+    found = {stage: modules for stage, modules in closures.items() if stage.split()[0] == kind}
+    assert found
+    return found
+
+
+def test_the_lock_is_up_to_date() -> None:
+    stale = sorted({name for name, _ in package_hashes().items() ^ read_lock()["sources"].items()})
+    assert not stale, f"Run `make lock`, and raise the version of each stage whose results change. Edited: {stale}"
+
+
+def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -> None:
+    text = "".join(path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py"))
+    stages, versions = set(re.findall(r'\bStage\(\s*"(\w+)"', text)), read_lock()["versions"]
+    assert {"train", "report"} <= stages == {name for name in versions if module_file(name) is None}
+    assert all(isinstance(version, int) and version >= 1 for version in versions.values())
+
+
+def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
+    assert rooms(closures["frames"]) <= {"artifacts", "containers", "manifests", "media"}
+    # Of the manifests, only the list of videos, their bytes, which images are a video, and what a gap of a clock is.
+    known = [name for name in closures["frames"] if name.startswith("manifests")]
+    assert known == [f"manifests.{name}" for name in ("content", "damage", "frame_folders", "shard_lists")]
+    assert "generation.videos" not in closures["frames"]
+    assert "media.shards" in closures["frames"]
+
+
+def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str, list[str]]) -> None:
+    for name, modules in of_kind(closures, "manifest").items():
+        assert rooms(modules) <= {"artifacts", "containers", "manifests"}
+        importers = {"kinetics": "kinetics", "table": "tables", "ava": "ava"}
+        own = f"manifests.{importers[name.split()[1]]}"
+        assert {f"manifests.{module}" for module in importers.values()} & set(modules) == {own}
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
+    modules = closures[f"motion {method}"]
+    # Only flow that is read from files needs to know where they lie.
+    assert rooms(modules) <= {"artifacts", "media", "flow", *(["manifests"] if METHODS[method].reads_files else [])}
+    assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
+    assert "media.frames_stage" not in modules
+    others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS if other != method}
+    # Flow edges are made from a flow; RAFT's by default.
+    assert others & set(modules) == ({"flow.raft.method"} if method == "flow_edges" else set())
+
+
+def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
+    modules = closure(motion_modules(Motion(method="flow_edges", parameters={"source": "farneback"})))
+    assert "pipeline_lib.motion.farneback" in modules
+    assert "pipeline_lib.motion.tvl1.method" not in modules
+
+
+@pytest.mark.parametrize(
+    ("stage", "network"),
+    [
+        ("train baseline_demo", INCEPTION),
+        ("train d3d_demo", INCEPTION),
+        ("evaluate inception3d", INCEPTION),
+        ("train r2plus1d_18_8f_k400", RESNET),
+        ("evaluate resnet3d", RESNET),
+        ("train slow_r50_k400", SLOW),
+    ],
+)
+def test_an_edit_to_one_network_leaves_the_others_trained(
+    closures: dict[str, list[str]], stage: str, network: str
+) -> None:
+    names = {module.removeprefix("pipeline_lib.") for module in (INCEPTION, RESNET, SLOW)}
+    assert names & set(closures[stage]) == {network.removeprefix("pipeline_lib.")}
+
+
+@pytest.mark.slow
+def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_objective() -> None:
+    plan = load_plan(REPOSITORY)
+    for name in trained_names(plan):
+        run = plan.runs(name)[0]
+        modules = _training_roots(plan, name)
+        networks = {resolve(one.trained.model.name)[0] for one in (run, run.teacher) if one is not None}
+        objective = f"pipeline_lib.objectives.{run.trained.objective.name}"
+        assert networks | {objective} <= set(closure(modules))
+
+
+def test_an_objective_is_covered_only_where_it_is_used(closures: dict[str, list[str]]) -> None:
+    assert "training.objectives.distillation" in closures["train d3d_demo"]
+    assert "training.objectives.distillation" not in closures["train baseline_demo"]
+    assert "models.decoders" in closures["train s3dg_flow_loss_k400"]
+    assert "models.decoders" not in closures["train d3d_demo"]
+
+
+def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]]) -> None:
+    for stage, modules in (of_kind(closures, "train") | of_kind(closures, "evaluate")).items():
+        assert not rooms(modules) & {"manifests", "flow", "reporting"}, stage
+        assert "media.frames_stage" not in modules
+    for stage, modules in of_kind(closures, "train").items():
+        assert "evaluation" not in rooms(modules), stage
+
+
+def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict[str, list[str]]) -> None:
+    for stage, modules in of_kind(closures, "evaluate").items():
+        assert not {"training.trainer", "training.run", "training.optimizers"} & set(modules), stage
+
+
+def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
+    assert rooms(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
+    assert "tasks.outputs" not in closures["ensemble"]
+
+
+def test_the_reports_code_is_in_no_other_stage(closures: dict[str, list[str]]) -> None:
+    assert "reporting.report" in closures["report"]
+    assert not rooms(closures["report"]) & {"training", "models"}
+    for stage, modules in closures.items():
+        assert stage == "report" or "reporting" not in rooms(modules), stage
+
+
+def test_no_stage_covers_commands_or_planning(closures: dict[str, list[str]]) -> None:
+    for stage, modules in closures.items():
+        assert not rooms(modules) & {"cli", "planning", "errors"}, stage
+
+
+def test_no_data_stage_depends_on_the_configuration_of_training() -> None:
+    for stage, modules in roots().items():
+        if stage.split()[0] in ("generate", "manifest", "frames", "motion", "strength"):
+            sources = " ".join(source_hashes(modules))
+            assert not re.findall(r"configuration\.(?:objectives|training:Recipe)\S*", sources), stage

@@ -1,0 +1,29 @@
+"""A decoder that some files hang, abort or end; in a module of its own, which a probing process imports quickly."""
+
+import os
+import signal
+import time
+from pathlib import Path
+
+from pipeline_lib.data.manifest.probe import Probe
+
+
+def hostile_probe(path: Path, decode: bool) -> Probe:
+    """Stands in for ``probe_file``: what becomes of a file stands in its name."""
+    if "stall" in path.name and not path.exists():
+        path.touch()
+        time.sleep(60)
+    if "pause" in path.name and not path.exists():
+        path.touch()
+        signal.raise_signal(signal.SIGALRM)
+    if "hang" in path.name:
+        time.sleep(60)
+    if "long" in path.name:
+        if not decode:
+            return Probe(seconds=1.0)
+        time.sleep(6)
+    if "crash" in path.name:
+        os.abort()
+    if "exit" in path.name:
+        os._exit(3)
+    return Probe(num_frames=len(path.name))

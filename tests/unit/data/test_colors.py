@@ -1,0 +1,67 @@
+import numpy as np
+import pytest
+import torch
+from packed_set import MODIST_COLORS
+
+from pipeline_lib.config.training import Colors, SamplingConfig
+from pipeline_lib.data.loading.color_jitter import augment_colors, sample_colors
+from pipeline_lib.data.loading.sampling import COLORS, generator
+
+CLIPS = torch.randint(0, 256, (3, 2, 24, 32, 3), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+
+
+def drawn(settings: Colors) -> np.ndarray:
+    return np.array([sample_colors(generator(0, COLORS, sample), settings) for sample in range(4000)])
+
+
+def test_draws_follow_the_pretrainings_probabilities():
+    found = drawn(Colors(**MODIST_COLORS))
+    assert abs((found[:, 3] == 1).mean() - 0.2) < 0.03
+    assert abs((found[:, 4] > 0).mean() - 0.5) < 0.03
+    jittered = found[:, 0] != 1
+    assert abs(jittered.mean() - 0.8) < 0.03
+    assert 0.6 <= found[:, :3].min() < 0.62
+    assert 1.38 < found[:, :3].max() <= 1.4
+    assert found[:, 4].max() <= 2.0
+
+
+def test_each_probability_and_ratio_is_a_key():
+    # The release's full fine-tuning: gray half of the time, no blur.
+    found = drawn(Colors(brightness=0.1, contrast=0.4, jitter=0.6, grayscale_prob=0.5))
+    assert abs((found[:, 0] != 1).mean() - 0.6) < 0.03
+    assert abs((found[:, 3] == 1).mean() - 0.5) < 0.03
+    assert (found[:, 4] == 0).all() and (found[:, 2] == 1).all()
+    spread = np.abs(found[:, :2] - 1).max(axis=0)
+    assert spread == pytest.approx([0.1, 0.4], abs=0.01)
+    assert (drawn(Colors()) == [1, 1, 1, 0, 0]).all()
+
+
+@pytest.mark.parametrize("values", [{"jitter": 0.5}, {"contrast": 0.4}])
+def test_a_ratio_without_a_probability_is_refused_and_the_other_way_round(values):
+    with pytest.raises(ValueError, match="ratio"):
+        Colors(**values)
+    with pytest.raises(ValueError, match="colors: "):
+        SamplingConfig(augmentation="none", color_jitter=Colors(grayscale_prob=0.5))
+
+
+def test_nothing_drawn_changes_nothing():
+    assert torch.equal(augment_colors(CLIPS, torch.tensor([[1.0, 1, 1, 0, 0]] * 3)), CLIPS)
+
+
+def test_each_clip_gets_its_own_change_in_all_its_frames():
+    changed = augment_colors(CLIPS, torch.tensor([[1.0, 1, 1, 0, 0], [1, 1, 1, 1, 0], [0.6, 1, 1, 0, 0]]))
+    assert torch.equal(changed[0], CLIPS[0])
+    luma = (CLIPS[1].float() @ torch.tensor([0.2989, 0.587, 0.114])).unsqueeze(-1)
+    assert (changed[1].float() - luma).abs().max() <= 1
+    assert (changed[2].float() - 0.6 * CLIPS[2].float()).abs().max() <= 1
+
+
+def test_blur_smooths_space_and_not_time():
+    clip = torch.zeros(1, 3, 25, 25, 3, dtype=torch.uint8)
+    clip[0, 1, 12, 12] = 255
+    blurred = augment_colors(clip, torch.tensor([[1.0, 1, 1, 0, 1.0]]))
+    assert blurred[0, 0].max() == 0
+    assert blurred[0, 2].max() == 0
+    # Three weights of a Gaussian of σ = 1 px: 1 in the middle, exp(−1/2) beside it.
+    assert abs(int(blurred[0, 1, 12, 12, 0]) - 255 / (1 + 2 * np.exp(-0.5)) ** 2) < 1.5
+    assert blurred[0, 1].count_nonzero() == 9 * 3

@@ -1,0 +1,76 @@
+"""A small CNN on single frames stays at chance on validation, and is tempted by the misleading cue where it is on."""
+
+import cv2
+import numpy as np
+import pytest
+import torch
+from scipy import stats
+
+from pipeline_lib.config.data import Generated
+from pipeline_lib.data.synthetic.motion_classes import CLASSES
+from pipeline_lib.data.synthetic.videos import label_index, render_frame, sample_scene
+
+SIDE = 40
+Labeled = tuple[torch.Tensor, torch.Tensor]
+
+
+def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labeled]:
+    pictures: dict[int, list[np.ndarray]] = {frame: [] for frame in frames}
+    for index in range(num_videos):
+        scene = sample_scene(generated, subset, index)
+        for frame in frames:
+            small = cv2.resize(render_frame(scene, frame), (SIDE, SIDE), interpolation=cv2.INTER_AREA)
+            pictures[frame].append(small)
+    labels = torch.tensor([label_index(generated, index) for index in range(num_videos)])
+    return {
+        frame: (torch.from_numpy(np.stack(many)).permute(0, 3, 1, 2).float() / 127.5 - 1, labels)
+        for frame, many in pictures.items()
+    }
+
+
+def _train(num_classes: int, samples: list[Labeled], num_epochs: int) -> torch.nn.Module:
+    torch.manual_seed(0)
+    layers: list[torch.nn.Module] = []
+    for before, after in ((3, 16), (16, 32), (32, 64)):
+        convolution = torch.nn.Conv2d(before, after, 3, stride=2, padding=1, bias=False)
+        layers += [convolution, torch.nn.BatchNorm2d(after), torch.nn.ReLU()]
+    network = torch.nn.Sequential(*layers, torch.nn.Flatten(), torch.nn.Linear(64 * (SIDE // 8) ** 2, num_classes))
+    pictures, labels = (torch.cat(parts) for parts in zip(*samples, strict=True))
+    optimizer = torch.optim.Adam(network.parameters(), 1e-3)
+    for _ in range(num_epochs):
+        for chosen in torch.randperm(len(labels)).split(64):
+            optimizer.zero_grad()
+            torch.nn.functional.cross_entropy(network(pictures[chosen]), labels[chosen]).backward()
+            optimizer.step()
+    return network.eval()
+
+
+def _num_correct(network: torch.nn.Module, sample: Labeled) -> int:
+    with torch.no_grad():
+        return int((network(sample[0]).argmax(1) == sample[1]).sum())
+
+
+@pytest.mark.parametrize("family", CLASSES)
+def test_single_frames_carry_no_information_about_the_class(family: str) -> None:
+    generated, num_classes = Generated(family=family), len(CLASSES[family])
+    frames = (0, generated.num_frames // 2, generated.num_frames - 1)
+    num_train, num_validation = 100 * num_classes, 75 * num_classes
+    train = _frames(generated, "train", num_train, frames)
+    validation = _frames(generated, "validation", num_validation, frames)
+    network = _train(num_classes, list(train.values()), num_epochs=4)
+    assert sum(_num_correct(network, sample) for sample in train.values()) > 0.5 * 3 * num_train  # it did learn
+    low, high = stats.binom.interval(0.999, num_validation, 1 / num_classes)
+    for frame in frames:
+        assert low <= _num_correct(network, validation[frame]) <= high, frame
+
+
+def test_misleading_hue_tempts_in_training_and_misleads_in_validation() -> None:
+    misleading = Generated(misleading_fraction=0.8)
+    train = _frames(misleading, "train", 480, (10,))
+    same = _frames(misleading.model_copy(update={"seed": 1}), "train", 240, (10,))
+    honest = _frames(misleading, "validation", 240, (10,))
+    network = _train(8, list(train.values()), num_epochs=15)
+    low, high = stats.binom.interval(0.999, 240, 1 / 8)
+    # The same network and frames find the cue where it is: the test above has the power to see one.
+    assert _num_correct(network, same[10]) > 1.5 * high
+    assert low <= _num_correct(network, honest[10]) <= high

@@ -1,0 +1,111 @@
+"""Public networks that predict as they are: imported from a file where downloads lie, refused with the ways out."""
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torchvision
+from small_tree import HEIGHT, WIDTH, frames_of, write_video
+
+from pipeline_lib import create_model, load_model
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.models.pretrained import download as availability
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.run import Run
+from pipeline_lib.utils.errors import UserError
+
+NAME = "torchvision/r2plus1d_18"
+
+
+@pytest.fixture(scope="module")
+def network() -> torch.nn.Module:
+    """torchvision's R(2+1)D with random weights, and statistics under which its logits differ."""
+    torch.manual_seed(3)
+    found = torchvision.models.video.r2plus1d_18(weights=None)
+    with torch.no_grad():
+        found.fc.weight.mul_(40)
+    return found.eval()
+
+
+@pytest.fixture
+def root(tmp_path: Path, network: torch.nn.Module, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An output root in which the file lies where downloads lie, under the name that its digest gives it."""
+    folder = Layout(tmp_path / "output").public_checkpoints()
+    folder.mkdir(parents=True)
+    torch.save(network.state_dict(), folder / "x.pth")
+    digits = hashlib.sha256((folder / "x.pth").read_bytes()).hexdigest()[:8]
+    url = f"https://download.pytorch.org/models/r2plus1d_18-{digits}.pth"
+    (folder / "x.pth").rename(folder / url.rpartition("/")[2])
+    source = SOURCES[NAME]
+    monkeypatch.setitem(SOURCES, NAME, type(source)(**{**vars(source), "url": url}))
+    monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
+    return tmp_path / "output"
+
+
+def test_a_public_network_predicts_as_its_publishers_code_does(
+    root: Path, network: torch.nn.Module, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # 16 frames of 15 a second: one clip is the whole video.
+    frames = frames_of(1, 16, 128, 171)
+    public = load_model(NAME, root, device="cpu")
+    names = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.meta["categories"]
+    assert public.classes == tuple(names)
+    found = public.features(frames, "logits", fps=15.0)
+    preset = torchvision.models.video.R2Plus1D_18_Weights.DEFAULT.transforms()
+    with torch.no_grad():
+        expected = network(preset(torch.from_numpy(frames).permute(0, 3, 1, 2))[None])
+    # Ours went through a JPEG of quality 95.
+    assert float((found - expected).abs().max()) < 0.1 * float(expected.std())
+    assert int(found.argmax()) == int(expected.argmax())
+    assert Layout(root).imported(NAME).is_file()
+    trainable = create_model(NAME, pretrained=True, root=root)
+    torch.testing.assert_close(trainable.state_dict(), public.model.state_dict())
+    assert trainable.training and all(parameter.requires_grad for parameter in trainable.parameters())
+    write_video(frames, 15.0, tmp_path / "x.mkv")
+    words = ["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(root), "--clips", "1"]
+    assert main([*words, "--device", "cpu"]) == 0
+    assert names[int(expected.argmax())] in capsys.readouterr().out.splitlines()[2]
+    np.testing.assert_allclose(next(public.stream(frames)).probabilities.sum(), 1.0, atol=1e-6)
+
+
+def test_without_file_and_network_the_three_ways_out_are_said(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
+    write_video(frames_of(1, 8, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")
+    assert main(["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(tmp_path / "output")]) == 2
+    message = capsys.readouterr().err
+    assert "https://download.pytorch.org" in message and "no network" in message
+    assert f"python -m pipeline_lib weights import {NAME} FILE --root {tmp_path}/output" in message
+
+
+def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) -> None:
+    torch.manual_seed(0)
+    torch.save(torchvision.models.resnet18(weights=None).state_dict(), tmp_path / "mine.pth")
+    root = str(tmp_path / "output")
+    assert main(["weights", "import", "torchvision/resnet18", str(tmp_path / "mine.pth"), "--root", root]) == 0
+    with pytest.raises(UserError, match="has no video classifier"):
+        load_model("torchvision/resnet18", root)
+
+
+def test_torchvisions_networks_are_judged_as_torchvision_says(repository: Path) -> None:
+    plan = load_plan(repository)
+    names = plan.configuration.targets["public_k400"].experiments
+    assert {f"torchvision/{name.removeprefix('public_')}" for name in names} == {
+        name for name, source in SOURCES.items() if source.torchvision and source.clip
+    }
+    for name in names:
+        run = Run(name, 1, 0, plan.configuration)
+        source = SOURCES[run.first_weights.removeprefix("imported/")]
+        assert source.clip is not None and source.torchvision is not None
+        taken = run.recipe.sampling.model_dump()
+        assert {key: taken[key] for key in source.clip} == source.clip
+        entry = torchvision.models.get_model_weights(source.torchvision).DEFAULT.meta
+        (protocol,) = run.trained.protocols
+        assert f"`clips_per_video={plan.configuration.protocols[protocol].num_clips}`" in entry["_docs"]
+        printed = entry["_metrics"]["Kinetics-400"]["acc@1"]
+        assert run.trained.description.endswith(f", published with {printed:.1f} %")

@@ -1,0 +1,134 @@
+"""The command line: films, numbers and comparisons of real videos, and its messages."""
+
+import subprocess
+from fractions import Fraction
+from pathlib import Path
+
+import av
+import cv2
+import h5py
+import numpy as np
+import pytest
+import torch
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.config.data import Motion
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.frame_difference import FrameDifference
+from pipeline_lib.motion.visualize import compute, read_video, side_by_side, write_video
+from pipeline_lib.utils.errors import UserError
+
+CLIP = Path("clips") / "flipping_a_pancake.mkv"
+SMALL = ["--short-side", "64", "--frames", "5"]
+
+
+@pytest.mark.media
+@pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
+def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
+    out = tmp_path / "flow.mp4"
+    assert main(["flow", str(media / CLIP), "--method", method, "--out", str(out), *SMALL]) == 0
+    with av.open(str(out)) as container:
+        frames = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
+    assert len(frames) == 4 and frames[0].shape[0] == 64 and frames[0].shape[1] > 128
+    left = frames[0][:, : frames[0].shape[1] // 2].astype(int)
+    capture = cv2.VideoCapture(str(media / CLIP))
+    source = cv2.resize(capture.read()[1][..., ::-1], left.shape[1::-1], interpolation=cv2.INTER_AREA).astype(int)
+    assert np.abs(left - source).mean() < 12
+
+
+@pytest.mark.parametrize("rate", ["25/2", "30000/1001", "1/2"])
+def test_a_film_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
+    pictures = np.zeros((6, 64, 64, 3), np.uint8)
+    write_video(tmp_path / "film.mp4", iter(pictures), float(Fraction(rate)))
+    with av.open(str(tmp_path / "film.mp4")) as container:
+        assert container.streams.video[0].average_rate == Fraction(rate)
+
+
+@pytest.mark.media
+def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
+    out = tmp_path / "flow.h5"
+    assert main(["flow", str(media / CLIP), "--gap", "-2", "--out", str(out), *SMALL]) == 0
+    with h5py.File(out) as file:
+        assert file["motion"].shape[:2] == (3, 2) and file.attrs["frame_offset"] == -2
+        assert np.isfinite(file["motion"][:]).all() and np.abs(file["motion"][:]).max() > 0.05
+
+
+@pytest.mark.media
+def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    out = tmp_path / "compare.png"
+    words = ["flow", "compare", str(media / CLIP), "--methods", "tvl1:library,tvl1:opencv,farneback", "--out", str(out)]
+    assert main([*words, *SMALL]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    means = [float(line.split("mean ")[1].split(" px")[0]) for line in lines[:2]]
+    assert means[0] < 0.05 < means[1]
+    image = cv2.imread(str(out))
+    assert image.shape[0] == 128 and image[64:, : image.shape[1] // 4].max() == 0
+
+
+@pytest.mark.media
+def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    out = tmp_path / "inputs.png"
+    methods = "frame_difference,farneback,flow_edges"
+    words = ["flow", "compare", str(media / CLIP), "--methods", methods, "--out", str(out), *SMALL]
+    assert main([*words, "--parameters", '{"flow_edges": {"source": "farneback"}}']) == 0
+    told = capsys.readouterr().out
+    assert "frame_difference: mean" in told and "flow_edges: mean" in told and "against" not in told
+    # The frame and three pictures in a row; the difference is gray, flow has colors.
+    panels = np.split(cv2.imread(str(out)).astype(int), 4, axis=1)
+    assert panels[0].shape[0] == 64
+    colorful = [np.ptp(panel, axis=2).max() > 30 for panel in panels]
+    assert colorful == [True, False, True, False]
+    assert abs(np.median(panels[1]) - 128) < 10 and np.median(panels[3]) < 64
+
+
+@pytest.mark.media
+def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    clip = str(media / CLIP)
+    cases = [
+        (["flow", clip], "--out"),
+        (["flow", str(tmp_path / "none.mp4"), "--out", str(tmp_path / "a.mp4")], "none.mp4"),
+        (["flow", clip, "--gap", "0", "--out", str(tmp_path / "a.mp4")], "--gap"),
+        (["flow", clip, "--parameters", '{"lamda": 1}', "--out", str(tmp_path / "a.mp4"), *SMALL], "`lambda`"),
+        (["flow", "compare", clip, "--methods", "tvl1,trl1"], "--methods"),
+        (["flow", "compare", "none.mp4", "--out", str(tmp_path / "a.jpg")], ".png"),
+        (["flow", clip, "--gap", "9", "--out", str(tmp_path / "a.mp4"), *SMALL], "gap of 9 needs 10"),
+        (["flow", clip, "--short-side", "0", "--out", str(tmp_path / "a.mp4")], "--short-side is 0"),
+        (["flow", clip, "--threads", "-2", "--out", str(tmp_path / "a.mp4")], "--threads is -2"),
+        (["flow", "compare", clip, "--parameters", '{"iterations": 20}', *SMALL], "by method"),
+        (["flow", "compare", clip, "--parameters", '{"tvl1": 20}', *SMALL], "by method"),
+    ]
+    for words, expected in cases:
+        assert main(words) == 2
+        assert expected in capsys.readouterr().err
+
+
+def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path) -> None:
+    """As broadcasts and joined recordings do."""
+    parts = []
+    for size in ("64x48", "80x40"):
+        part = tmp_path / f"{size}.ts"
+        source = ["-f", "lavfi", "-i", f"testsrc2=size={size}:rate=25", "-frames:v", "6"]
+        subprocess.run([str(ffmpeg_executable()), "-v", "error", *source, "-c:v", "mpeg2video", str(part)], check=True)
+        parts.append(part.read_bytes())
+    video = tmp_path / "joined.ts"
+    video.write_bytes(b"".join(parts))
+    frames, _ = read_video(video, 48, 100)
+    assert len(frames) > 6 and frames.shape[1:] == (48, 64, 3)
+
+
+def test_no_motion_keeps_its_gray_in_a_film_of_differences() -> None:
+    fields = np.zeros((3, 1, 16, 16), np.float32)
+    fields[1, 0, 0, 0], fields[2, 0, 0, 0] = -9.0, 9.0
+    pictures = side_by_side(np.zeros((4, 16, 16, 3), np.uint8), fields, 1)
+    assert [int(image[-1, -1, 0]) for image in pictures] == [128, 128, 128]
+
+
+def test_a_gpu_without_room_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    def motion(*_: object) -> torch.Tensor:
+        raise torch.OutOfMemoryError("CUDA out of memory")
+
+    monkeypatch.setattr(FrameDifference, "motion", motion)
+    method = create_method(Motion(method="frame_difference"), torch.device("cpu"), 1)
+    with pytest.raises(UserError, match=r"40×30.*--device cpu"):
+        compute(method, np.zeros((3, 30, 40, 3), np.uint8), 1)

@@ -1,0 +1,394 @@
+"""The plan: what each job gets, and that an edit reaches exactly the jobs that it concerns."""
+
+import inspect
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from golden_recipes import trained_names
+from ledger_entries import decide, run_jobs, scheduled
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.experiments import Ensemble
+from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.config.training import MIN_BATCH_SIZE, MIN_SYNC_BN_BATCH_SIZE
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.inference.load import find_weights
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.reruns import Reruns, differences
+from pipeline_lib.training import inputs
+from pipeline_lib.training.train import build_objective
+from pipeline_lib.utils.errors import UserError
+
+
+def trainings(plan: Plan) -> dict[str, str]:
+    """The specification of every training run."""
+    return {str(run): run.training.model_dump_json() for run in plan.runs(*trained_names(plan))}
+
+
+def evaluations(plan: Plan) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for name, entry in plan.configuration.experiments.items():
+        for run in plan.runs(name):
+            for protocol in entry.protocols:
+                made = run.ensemble if isinstance(entry, Ensemble) else run.evaluation
+                found[f"{run}/{protocol}"] = made(protocol).model_dump_json()
+    return found
+
+
+def shards(plan: Plan) -> dict[str, str]:
+    """What the stages before the training get."""
+    configuration = plan.configuration
+    found = {f"manifest {name}": plan.manifest(name).model_dump_json() for name in configuration.datasets}
+    for name in configuration.datasets:
+        for frames in configuration.frame_formats:
+            found[f"frames {name} {frames}"] = plan.frames(name, frames).model_dump_json()
+            for motion in configuration.motions:
+                found[f"motion {name} {frames} {motion}"] = plan.motion(name, frames, motion).model_dump_json()
+    return found
+
+
+def differing(first: dict[str, str], second: dict[str, str]) -> set[str]:
+    assert set(first) == set(second)
+    return {key for key, value in first.items() if second[key] != value}
+
+
+def test_another_device_computes_nothing_again_that_needs_none(planned: Any) -> None:
+    first, second = planned(), planned({"hardware": {"device": "cpu"}})
+    kinds = {key.rpartition(" ")[2] for key in differing(shards(first), shards(second))}
+    assert "tvl1" in kinds and not {"farneback", "frame_difference"} & kinds
+    place = ("generated_boxes", "short64_native")
+    assert first.proposals(*place, "jittered") == second.proposals(*place, "jittered")
+    assert first.proposals(*place, "persons") != second.proposals(*place, "persons")
+
+
+def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any) -> None:
+    name = "d3d_flow_probe_3a_demo"
+    assert planned().run(name, 1, 0).evaluation("one_clip").generated is not None
+    of_all_videos = {"motions": {"raft_back5": {"training_videos_only": False}}}
+    changed = planned({"experiments": {name: {"motion": "raft_back5"}}} | of_all_videos)
+    assert changed.run(name, 1, 0).evaluation("one_clip").generated is None
+
+
+def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(planned: Any) -> None:
+    full, trial = (planned(changes).run("d3d_demo", 1, 0) for changes in ({}, {"debug_scale": 0.1}))
+    assert full.training.identity != trial.training.identity
+
+
+def test_a_detector_is_not_judged_backwards(planned: Any) -> None:
+    changes = {"protocols": {"backwards": {"num_clips": "all_frames", "reverse": True}}}
+    with pytest.raises(UserError, match="`backwards` sets `reverse`, and a detector is judged on whole frames"):
+        planned(changes | {"experiments": {"d3d_demo_boxes": {"protocols": ["backwards"]}}})
+
+
+def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: Any) -> None:
+    specification = planned().run("d3d_demo", 1, 0).training
+    assert specification.stage == "distill"
+    assert specification.dataset == "generated"
+    assert specification.horizontal_flip == "forbidden"
+    assert (specification.modality, specification.motion) == ("rgb", "tvl1_small")
+    assert specification.motion_kind.bound == 8.0
+    assert specification.model.name == "s3dg_slim"
+    # The catalog's options of the name beside the experiment's own.
+    assert specification.model.options["gates"] == "branches"
+    assert specification.model.options["depth_multiplier"] == 0.25
+    assert (specification.objective.endpoint, specification.objective.weight) == ("Mixed_4f", 100.0)
+    assert specification.teacher.experiment == "teacher_demo"
+    assert specification.teacher.modality == "flow"
+    assert specification.recipe.steps == planned().configuration.recipes["demo_rgb"].steps
+
+
+def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
+    before = planned()
+    after = planned({"experiments": {"d3d_k400": {"objective": {"weight": 10.0}}}})
+    assert differing(trainings(before), trainings(after)) == {"d3d_k400/1-0"}
+    # What starts from its weights has them as inputs, and runs again when they change; its own text stays.
+    assert after.run("d3d_ucf101", 1, 0).source_weights == [after.run("d3d_k400", 1, 0).weights]
+    assert differing(evaluations(before), evaluations(after)) == {"d3d_k400/1-0/all_frames_250"}
+    assert differing(shards(before), shards(after)) == set()
+
+
+def test_a_teachers_recipe_changes_its_students_too(planned: Any) -> None:
+    before = planned()
+    after = planned({"experiments": {"teacher_demo": {"overrides": {"steps": 30}}}})
+    assert differing(trainings(before), trainings(after)) == {"teacher_demo/1-0", "d3d_demo/1-0", "d3d_demo/1-1"}
+
+
+def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> None:
+    before = planned()
+    after = planned({"experiments": {"d3d_demo": {"description": "Other words"}}})
+    assert trainings(before) == trainings(after)
+    assert evaluations(before) == evaluations(after)
+    assert shards(before) == shards(after)
+    assert before.report("demo") != after.report("demo")
+    assert before.report("distill_k400") == after.report("distill_k400")
+
+
+def test_flips_reach_the_trainer_and_no_earlier_stage(planned: Any) -> None:
+    before = planned()
+    after = planned({"datasets": {"generated": {"horizontal_flip": "allowed"}}})
+    assert differing(shards(before), shards(after)) == set()
+    changed = {run.split("/")[0] for run in differing(trainings(before), trainings(after))}
+    entries = after.configuration.experiments
+    assert changed >= {"teacher_demo", "baseline_demo", "d3d_demo"}
+    assert changed == {name for name in trained_names(after) if entries[name].dataset == "generated"}
+
+
+@pytest.mark.parametrize(
+    ("overlay", "expected"),
+    [
+        ({"motions": {"tvl1_small": {"bound": 16.0}}}, "motion generated short64_native tvl1_small"),
+        ({"frame_formats": {"short64_native": {"jpeg_quality": 80}}}, "frames generated short64_native"),
+        ({"datasets": {"generated": {"min_frames": 9}}}, "manifest generated"),
+    ],
+)
+def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str, Any], expected: str) -> None:
+    changed = differing(shards(planned()), shards(planned(overlay)))
+    assert expected in changed
+    kind = expected.split()[0]
+    assert {key.split()[0] for key in changed} == {kind}
+    assert all(key.split()[-1] == expected.split()[-1] for key in changed)
+
+
+def test_the_trial_factor_shrinks_every_recipe_in_proportion(planned: Any) -> None:
+    full, trial = planned(), planned(changes={"debug_scale": 0.01})
+    for name in trained_names(full):
+        whole, part = (plan.runs(name)[0].recipe for plan in (full, trial))
+        assert part.steps == (max(1, round(whole.steps * 0.01)) if whole.steps else 0)
+        assert part.schedule.milestones == [max(1, round(step * 0.01)) for step in whole.schedule.milestones]
+        assert min(MIN_BATCH_SIZE, whole.global_batch_size) <= part.global_batch_size
+        assert part.global_batch_size <= max(MIN_SYNC_BN_BATCH_SIZE, round(whole.global_batch_size * 0.01))
+        assert part.micro_batch_size is None or part.micro_batch_size <= part.global_batch_size
+
+
+def test_flow_is_an_input_only_where_it_is_seen(planned: Any) -> None:
+    plan = planned()
+
+    def seen(paths: list[Path]) -> set[str]:
+        return {path.relative_to(plan.layout.root).parts[0] for path in paths}
+
+    student, baseline, teacher = (plan.run(name, 1, 0) for name in ("d3d_demo", "baseline_demo", "teacher_demo"))
+    assert seen(student.training_shards) == {"frames", "motion"}
+    assert seen(student.evaluation_shards) == {"frames"}
+    assert seen(baseline.training_shards) == {"frames"}
+    assert seen(teacher.evaluation_shards) == {"frames", "motion"}
+
+
+def test_runs_meet_the_run_that_they_start_from(planned: Any) -> None:
+    plan = planned(
+        {
+            "experiments": {
+                "baseline_demo": {"seeds": [3, 4]},
+                "rgb_rgb_demo": {"members": ["baseline_demo@3", "baseline_demo@4"]},
+                "d3d_demo": {"init_from": "baseline_demo", "seeds": [0, 4]},
+                "d3d_ucf101": {"splits": [1, 2, 3]},
+            }
+        }
+    )
+    assert plan.run("d3d_demo", 1, 4).training.init_from == "baseline_demo/1-4"
+    assert plan.run("d3d_demo", 1, 0).training.init_from == "baseline_demo/1-3"
+    # Another dataset: its only split, whatever the follower's.
+    assert plan.run("d3d_ucf101", 3, 0).training.init_from == "d3d_k400/1-0"
+    with pytest.raises(UserError, match=r"no run d3d_ucf101/4-0"):
+        plan.run("d3d_ucf101", 4, 0)
+
+
+def test_a_source_that_has_seen_the_validation_clips_is_refused(planned: Any) -> None:
+    plan = planned({"experiments": {"d3d_k600_ucf101": {"splits": [1, 2], "init_from": "d3d_ucf101"}}})
+    assert plan.run("d3d_k600_ucf101", 1, 0).training.init_from == "d3d_ucf101/1-0"
+    with pytest.raises(UserError, match="has no split 2"):
+        plan.run("d3d_k600_ucf101", 2, 0)
+    # A part of a dataset has the lists of the whole.
+    part = {"datasets": {"ucf101_small": {"subset_of": "ucf101", "filter": {"per_class": {"train": 5}}}}}
+    tuned = {"dataset": "ucf101_small", "splits": [1, 2], "init_from": "d3d_ucf101"}
+    with pytest.raises(UserError, match="has no split 2"):
+        planned(part | {"experiments": {"d3d_k600_ucf101": tuned}}).run("d3d_k600_ucf101", 2, 0)
+
+
+def test_a_network_on_flow_can_learn_from_one_on_rgb(planned: Any) -> None:
+    student = {"modality": "flow", "motion": "tvl1_small", "teacher": "baseline_demo", "recipe": "demo_flow"}
+    run = planned({"experiments": {"d3d_demo": student}}).run("d3d_demo", 1, 0)
+    assert (run.training.motion, run.training.teacher.modality) == ("tvl1_small", "rgb")
+
+
+def test_who_has_a_teacher_is_no_baseline(planned: Any) -> None:
+    plan = planned({"experiments": {"d3d_demo": {"stage": "train_baseline"}}})
+    assert plan.reported("baseline_demo").is_baseline
+    assert not plan.reported("d3d_demo").is_baseline
+
+
+def test_what_is_taken_away_is_a_change_too() -> None:
+    few, all = {"per_class": {"train": 5}}, {"per_class": {}}
+    (difference,) = differences({"filter": few}, {"filter": all})
+    assert difference.startswith("filter.per_class.train: 5")
+    assert not list(differences({"filter": all}, {"filter": all}))
+
+
+def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
+    planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    plan = planned({"output": str(tmp_path / "output"), "experiments": {"teacher_demo": {"seeds": [5]}}})
+    plan.layout.evaluations_of("rgb_flow_demo").mkdir(parents=True)
+    plan.layout.report("demo").parent.mkdir()
+    plan.layout.report("demo").touch()
+    assert scheduled(plan, plan.layout.report("baseline_demo"))
+    with pytest.raises(UserError, match="rgb_flow_demo: its members have no seed in common"):
+        plan.datasets_behind("rgb_flow_demo")
+
+
+def test_an_ensemble_combines_the_runs_that_its_members_share(planned: Any) -> None:
+    plan = planned({"experiments": {name: {"splits": [1, 2]} for name in ("d3d_ucf101", "d3d_k600_ucf101")}})
+    assert [str(run) for run in plan.runs("d3d_d3d_ucf101")] == ["d3d_d3d_ucf101/1-0", "d3d_d3d_ucf101/2-0"]
+    specification = plan.run("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
+    assert specification.members == ["d3d_ucf101/2-0", "d3d_k600_ucf101/2-0"]
+    assert planned().run("rgb_rgb_demo", 1, 0).ensemble("two_clips").members == [
+        "baseline_demo/1-0",
+        "baseline_demo/1-1",
+    ]
+    with pytest.raises(UserError, match="an ensemble, which has no network of its own"):
+        planned().run("rgb_rgb_demo").evaluation("two_clips")
+
+
+def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(planned: Any) -> None:
+    assert planned().datasets_behind("finetune_ucf101") == ["ucf101", "kinetics400"]
+    assert planned().datasets_behind("demo") == ["generated", "generated_transfer"]
+
+
+def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
+    planned: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pipeline_lib.orchestration.jobs.check_data", lambda *_: None)
+    plan = planned()
+    reruns = Reruns(plan)
+    names = reruns.closure([reruns.jobs.name(plan.run("d3d_ucf101", 1, 0).weights)])
+    found = {name for name in names if not name.startswith("manifests/")}
+    found |= {str(plan.layout.key(Path(path))) for name in found for path in reruns.job(name).files.values()}
+    weights = {name for name in found if name.startswith("experiments/")}
+    assert weights == {
+        f"experiments/{name}/1-0/weights.safetensors" for name in ("d3d_ucf101", "d3d_k400", "teacher_k400")
+    }
+    folders = {name.rsplit("/", 1)[0] for name in found - weights}
+    assert folders == {
+        "frames/ucf101/short256_25fps",
+        "frames/kinetics400/short256_25fps",
+        "motion/kinetics400/short256_25fps/tvl1",
+        "imported/torchvision",
+    }
+    # Nothing is listed here, so that each has the most shards.
+    assert len(found) == 3 + 256 + 256 + 256 + 1
+    members = set(reruns.closure(map(reruns.jobs.name, plan.results("rgb_rgb_demo"))))
+    assert {plan.layout.key(plan.run("baseline_demo", 1, seed).weights) for seed in (0, 1)} <= members
+
+
+def test_rewording_a_recipes_source_trains_nothing_again(planned: Any) -> None:
+    first, second = planned(), planned()
+    recipe = second.configuration.recipes["demo_rgb"]
+    second.configuration.recipes["demo_rgb"] = recipe.model_copy(update={"source": "Other words."})
+    assert trainings(first) == trainings(second)
+
+
+def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
+    care = {"save_every_minutes": 3.0, "keep_checkpoints": 5, "max_skipped_steps": 7}
+    before, after = planned(), planned({"recipes": {"demo_rgb": care}})
+    assert trainings(before) == trainings(after)
+    assert after.run("d3d_demo", "1", "0").recipe.care == care
+    changed = planned({"recipes": {"demo_rgb": care}, "experiments": {"d3d_demo": {"overrides": {"steps": 20}}}})
+    assert changed.run("d3d_demo", "1", "0").recipe.care == care
+
+
+def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:
+    report = planned().report("demo")
+    # Of a long target only what differs from the defaults fits onto a command line.
+    written = report.model_dump_json(exclude_defaults=True)
+    assert ReportSpec.model_validate_json(written) == report
+
+
+def test_an_unknown_name_in_a_path_is_told_with_the_nearest(planned: Any) -> None:
+    """Snakemake's rules take any name, and ask these for it."""
+    plan = planned()
+    with pytest.raises(UserError, match=r"There is no experiment `d3d_dmo`\. Did you mean `d3d_demo`\?"):
+        plan.run("d3d_dmo", 1, 0)
+    with pytest.raises(UserError, match=r"There is no target `distil_k400`\. Did you mean `distill_k400`\?"):
+        plan.datasets_behind("distil_k400")
+
+
+def test_public_weights_in_an_experiments_place_are_told_what_takes_them(planned: Any, tmp_path: Path) -> None:
+    for name in ("torchvision/r2plus1d_18", "imported/mine"):
+        with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
+            planned().run(name)
+        with pytest.raises(UserError, match=f"`predict VIDEO --weights {name}`"):
+            find_weights(Layout(tmp_path), name, 1, 0)
+
+
+@pytest.mark.slow
+def test_a_manifest_of_another_list_is_made_again(
+    planned: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    first, other = tmp_path / "first.csv", tmp_path / "other.csv"
+    for path, subsets in ((first, ("train", "validation")), (other, ("train", "train"))):
+        rows = "".join(f"{name},{name},{subset}\n" for name, subset in zip("ab", subsets, strict=True))
+        path.write_text(f"path,label,subset\n{rows}", encoding="utf-8")
+
+    def reading(path: Path) -> Any:
+        dataset = {"format": "table", "annotations": {"train": str(path)}, "probe": "none", "num_shards": 1}
+        return planned({"output": str(tmp_path / "output"), "datasets": {"mine": dataset}})
+
+    plan = reading(first)
+    summary = plan.layout.summary("mine")
+    run_jobs(plan, summary)
+    assert decide(plan, summary).action == "done"
+    assert decide(reading(other), summary).action == "run"
+    first.write_bytes(other.read_bytes())
+    decision = decide(plan, summary)
+    assert decision.action == "run" and "first.csv" in decision.reason
+
+
+@pytest.mark.slow
+def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
+    planned: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read: list[dict[str, Any]] = []
+    wanted = inspect.signature(build_index)
+
+    def note(*arguments: Any, **named: Any) -> None:
+        bound = wanted.bind(*arguments, **named)
+        bound.apply_defaults()
+        read.append(bound.arguments)
+        raise UserError("only the arguments are wanted")
+
+    monkeypatch.setattr(inputs, "build_index", note)
+    plan = planned({"recipes": {"demo_rgb": {"val_every": 5}}})
+    kinds = {}
+    for run in plan.runs(*trained_names(plan)):
+        one, recipe = run.trained, run.recipe
+        kinds[one.objective.name, one.modality, recipe.val_every, one.train_fraction, recipe.steps > 0] = run
+    for run in kinds.values():
+        read.clear()
+        with suppress(UserError):
+            inputs.open_train_index(run.training, plan.layout, build_objective(run.training))
+        if run.training.recipe.val_every:
+            with suppress(UserError):
+                inputs.open_val_index(run.training, plan.layout)
+        declared = Reruns(plan).job(plan.layout.key(run.weights)).inputs
+        assert {source.part for source in declared if source.name.startswith("manifests/")} == {
+            f"{index['subset']} videos of split {index['split']}" for index in read
+        }, run
+        names = {name for source in declared for name in source.names}
+        for index in read:
+            place, motion = (index["dataset"], index["frame_format"]), index["motion"]
+            shards = [plan.layout.frames(*place, "000")]
+            shards += [plan.layout.motion(*place, motion, "000")] if motion else []
+            shards += [plan.layout.strength(*place, motion, "000")] if index["with_strengths"] else []
+            shards += [plan.layout.proposals(*place, index["proposals"], "000")] if index["proposals"] else []
+            assert set(map(plan.layout.key, shards)) <= names, run
+
+
+def test_a_report_reads_the_pictures_of_the_run_that_has_them(planned: Any) -> None:
+    """That is the first seed as written, which need not be the lowest."""
+    plan = planned({"experiments": {"baseline_demo": {"seeds": [42, 0, 1]}}})
+    assert plan.reported("baseline_demo").seeds == [42, 0, 1]
+    made = [path for path in plan.report_inputs("demo") if path.name in ("features.parquet", "gradcam.json")]
+    assert {path.parts[-3] for path in made if "baseline_demo" in path.parts} == {"1-42"}

@@ -1,0 +1,297 @@
+"""``plan``: counts against what the configuration and the sidecars say, and days against the limits."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import yaml
+from documents import rule_names
+from fake_gpus import pretend_gpus
+from snakemake.cli import get_argument_parser
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.stage import sidecar_path
+from pipeline_lib.config.root import Hardware
+from pipeline_lib.orchestration.estimate import (
+    Speeds,
+    StageCost,
+    frames_per_video,
+    num_videos,
+    required_trainings,
+    workload,
+)
+from pipeline_lib.orchestration.limits import Limits
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.report.paper_tables.complexity import count
+
+
+@pytest.fixture
+def overlay(tmp_path: Path) -> Path:
+    """Lists of 1,300 videos, 1,200 of them for training, and an empty output root."""
+    lists = {}
+    for name, first, size in (("train", 0, 1200), ("validation", 5000, 100)):
+        path = tmp_path / f"{name}.csv"
+        rows = "".join(f"a,{index:011d},0,10,{name}\n" for index in range(first, first + size))
+        path.write_text("label,youtube_id,time_start,time_end,split\n" + rows)
+        lists[name] = str(path)
+    path = tmp_path / "my.yaml"
+    dataset = {"annotations": lists, "videos": [str(tmp_path)], "num_shards": 8}
+    path.write_text(yaml.safe_dump({"output": str(tmp_path / "output"), "datasets": {"kinetics400": dataset}}))
+    return path
+
+
+def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay: Path) -> None:
+    plan = load_plan(repository, [overlay])
+    stages = workload(plan, "distill_k400", Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0))
+    by_stage = {name: [stage for stage in stages if stage.stage == name] for name in ("frames", "motion", "training")}
+    (frames,) = by_stage["frames"]
+    assert frames.jobs == 8 and frames.cpu_hours == pytest.approx(
+        1300 * 250 / (250 / (256 * 256 * 4 / 3 / (340 * 256))) / 3600
+    )
+    (motion,) = by_stage["motion"]
+    assert motion.gpu_hours == pytest.approx(1300 * 250 * (256 * 256 * 4 / 3 / (340 * 256)) / 1000 / 3600)
+    runs = required_trainings(plan.runs(*plan.experiments_of("distill_k400")))
+    # Each experiment once, a teacher before its student.
+    names = [run.experiment for run in runs]
+    assert len(set(runs)) == len(runs) == len(by_stage["training"])
+    assert names.index("teacher_k400") < names.index("d3d_k400")
+    specification = runs[names.index("d3d_k400")].training
+    forward = [count("s3dg_slim", 64, 224, in_channels=channels).gmacs for channels in (3, 2)]
+    clips = specification.recipe.steps * specification.recipe.global_batch_size
+    hours = 2e9 * (3 * forward[0] + forward[1]) * clips / 100e12 / 3600
+    (student,) = (stage for stage in by_stage["training"] if stage.what == "d3d_k400")
+    assert student.gpu_hours == pytest.approx(hours) and student.cpu_hours == 0
+
+
+def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(repository: Path, overlay: Path) -> None:
+    speeds = Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0)
+    stages = workload(load_plan(repository, [overlay]), "modist_k400", speeds)
+    assert {stage.stage for stage in stages} == {"manifest", "frames", "motion", "training"}
+    assert all(Limits.of_machine(8, Hardware()).days(stage) for stage in stages)
+    select = yaml.safe_load(overlay.read_text()) | {"select": ["modist_mini", "modist_flow_mini"]}
+    overlay.write_text(yaml.safe_dump(select))
+    plan = load_plan(repository, [overlay])
+    hours = {stage.what: stage.gpu_hours for stage in workload(plan, plan.selected, speeds)}
+    place = "kinetics400/short256_native"
+    assert hours[f"{place}/flow_edges"] and hours[f"{place}/raft_back5"] == 0
+
+
+def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay: Path) -> None:
+    assumed = load_plan(repository, [overlay])
+    summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
+    write_sealed_json(assumed.layout.summary("kinetics400"), summary)
+    (frames,) = (stage for stage in workload(assumed, "distill_k400", Speeds()) if stage.stage == "frames")
+    assumed.layout.summary("kinetics400").unlink()
+    (before,) = (stage for stage in workload(assumed, "distill_k400", Speeds()) if stage.stage == "frames")
+    assert frames.gigabytes == pytest.approx(2.5 * before.gigabytes)
+
+
+def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_path: Path) -> None:
+    lists = {name: str(tmp_path / f"{name}.txt") for name in ("train", "validation")}
+    for name, path in lists.items():
+        urls = (f"http://www.youtube.com/watch?v={name[0]}{number:010d} 1\n" for number in range(100))
+        Path(path).write_text("".join(urls))
+    sports = {"annotations": lists, "videos": [str(tmp_path)]}
+    for probe, hours in (("headers", 200 / 250 / 3600), ("decode", 200 * 336 * 25 / 600 / 3600), ("none", 0.0)):
+        datasets = {"sports1m": sports | {"probe": probe}}
+        plan = load_plan(repository, [], {"output": str(tmp_path / "output"), "datasets": datasets})
+        # Only a probe that decodes takes as long as the videos are.
+        manifest, frames, *_ = workload(plan, "r2plus1d_34_8f_rgb_sports1m", Speeds())
+        assert manifest.cpu_hours == pytest.approx(hours)
+        assert frames_per_video(plan, "sports1m", frames.what.split("/")[1]) == 336 * 25
+    # Something-Something v1 has 12 images a second, and those are stored.
+    assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
+
+
+def test_parts_of_films_last_as_long_as_their_table_says(repository: Path, tmp_path: Path) -> None:
+    rows = [f"{film}.mp4,{label},{start},{start + 4}" for film in "abc" for label, start in (("x", 10), ("y", 3596))]
+    (tmp_path / "list.csv").write_text("\n".join(["path,label,start,end", *rows]) + "\n")
+    films = {"format": "table", "annotations": {"train": str(tmp_path / "list.csv")}, "videos": [str(tmp_path)]}
+    overlay = {
+        "output": str(tmp_path / "output"),
+        "datasets": {"films": films},
+        "experiments": {"baseline_demo": {"dataset": "films"}},
+    }
+    plan = load_plan(repository, [], overlay)
+    manifest, frames, *_ = workload(plan, "baseline_demo", Speeds())
+    assert frames_per_video(plan, "films", frames.what.split("/")[1]) == 4 * 25
+    # Three films of an hour are decoded to find damage.
+    assert manifest.cpu_hours == pytest.approx(3 * 3600 * 25 / 600 / 3600)
+
+
+def test_a_part_is_counted_within_its_reduced_whole(repository: Path, overlay: Path) -> None:
+    reduced = {"kinetics400": {"filter": {"total": {"train": 30, "validation": 5}}}}
+    part = {"kinetics400_mini": {"filter": {"total": {"train": 20}}}}
+    plan = load_plan(repository, [overlay], {"datasets": reduced | part})
+    assert num_videos(plan, "kinetics400_mini") == (25, 20, "the lists and the filter")
+    plan = load_plan(repository, [overlay], {"datasets": reduced | {"kinetics400_mini": {"filter": {"total": {}}}}})
+    assert num_videos(plan, "kinetics400_mini")[0] == 35
+
+
+def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp_path: Path) -> None:
+    table = tmp_path / "list.csv"
+    # As `init` names it: one list, which is divided here.
+    table.write_text("path,label\n" + "".join(f"{number}.mp4,{'ab'[number % 2]}\n" for number in range(20)))
+    lists = {}
+    for subset, numbers in (("train", range(7)), ("validation", range(7, 10))):
+        entry = {"annotations": {"label": "a", "segment": [0, 10]}, "subset": subset}
+        lists[subset] = str(tmp_path / f"{subset}.json")
+        Path(lists[subset]).write_text(json.dumps({f"{number:011d}": entry for number in numbers}))
+    mine = {"format": "table", "annotations": {"train": str(table)}, "videos": [str(tmp_path)]}
+    kinetics = {"annotations": lists, "videos": [str(tmp_path)]}
+    output = str(tmp_path / "output")
+    plan = load_plan(repository, [], {"output": output, "datasets": {"mine": mine, "kinetics400": kinetics}})
+    assert num_videos(plan, "mine") == (20, 16, "the lists")
+    assert num_videos(plan, "kinetics400") == (10, 7, "the lists")
+    # The validation list alone, to judge networks of others.
+    alone = tmp_path / "validation.csv"
+    alone.write_text("label,youtube_id,time_start,time_end,split\n" + "a,00000000000,0,10,validate\n" * 4)
+    judged = kinetics | {"annotations": {"validation": str(alone)}}
+    plan = load_plan(repository, [], {"output": output, "datasets": {"kinetics400": judged}})
+    assert num_videos(plan, "kinetics400")[:2] == (4, 0)
+
+
+def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path) -> None:
+    def training(seeds: list[int]) -> StageCost:
+        settings = {"output": str(tmp_path), "experiments": {"baseline_demo": {"seeds": seeds}}}
+        stages = workload(load_plan(repository, [], settings), "baseline_demo", Speeds())
+        (found,) = (stage for stage in stages if stage.stage == "training")
+        return found
+
+    one, three = training([0]), training([0, 1, 2])
+    assert (one.jobs, three.jobs) == (1, 3) and three.cpu_hours == pytest.approx(3 * (one.cpu_hours or 0.0))
+
+
+def test_a_detector_is_judged_at_every_second_of_avas_films(repository: Path, tmp_path: Path) -> None:
+    actions = tmp_path / "actions.pbtxt"
+    actions.write_text('label {\n  name: "sit"\n  label_id: 11\n  label_type: PERSON_MOVEMENT\n}\n')
+    annotations = {"actions": str(actions)}
+    for subset, films in (("train", 235), ("validation", 64)):
+        rows = [f"{subset}{film},0902,0.1,0.1,0.5,0.9,11,0\n" for film in range(films)]
+        annotations[subset] = str(tmp_path / f"{subset}.csv")
+        Path(annotations[subset]).write_text("".join(rows))
+    path = tmp_path / "ava.yaml"
+    datasets = {"ava": {"annotations": annotations, "videos": [str(tmp_path)]}}
+    path.write_text(yaml.safe_dump({"output": str(tmp_path / "output"), "datasets": datasets}))
+    stages = workload(load_plan(repository, [path]), "scratch_ava", Speeds(gpu_teraflops=100.0))
+    (judged,) = (stage for stage in stages if stage.stage == "evaluation")
+    # 897 seconds of each film, whole frames of 256 × 341 pixels.
+    assert judged.basis.startswith("57,408 keyframes of 64 videos")
+    gmacs = count("modist_r50", 8, 224, in_channels=3, options={"dilated_res5": True}).gmacs
+    hours = 2e9 * gmacs * 57408 * (256 * 256 * 4 / 3 / 224**2) / 100e12 / 3600
+    assert judged.gpu_hours == pytest.approx(hours)
+    (looked,) = (stage for stage in stages if stage.stage == "proposals")
+    assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
+
+
+def test_rates_come_from_finished_shards(repository: Path, overlay: Path, tmp_path: Path) -> None:
+    plan = load_plan(repository, [overlay])
+    shard = plan.layout.frames("kinetics400", "short256_25fps", "000")
+    shard.parent.mkdir(parents=True)
+    sidecar = {"figures": {"frames": 5000, "bytes": 100_000_000}, "seconds": 50.0}
+    write_sealed_json(sidecar_path(shard), sidecar)
+    (frames,) = (stage for stage in workload(plan, "distill_k400", Speeds()) if stage.stage == "frames")
+    assert frames.basis == "measured here"
+    assert frames.cpu_hours == pytest.approx(1300 * 250 / 100 / 3600)
+    assert frames.gigabytes == pytest.approx(1300 * 250 * 20_000 / 1e9)
+    # A cluster's jobs have several cores each. What a killed job had done is in the bytes alone.
+    write_sealed_json(sidecar_path(shard), sidecar | {"command": ["extract-frames", "--threads", "8"]})
+    resumed = {"figures": {"frames": 10, "bytes": 100_000_000, "videos_resumed": 99}, "seconds": 1.0}
+    write_sealed_json(sidecar_path(shard.with_name("001.h5")), resumed)
+    flow = plan.layout.motion("kinetics400", "short256_25fps", "tvl1", "000")
+    flow.parent.mkdir(parents=True)
+    write_sealed_json(sidecar_path(flow), {"gpu": "NVIDIA H100", "figures": {"pairs": 5000}, "seconds": 10.0})
+    stages = {stage.stage: stage for stage in workload(plan, "distill_k400", Speeds())}
+    assert stages["frames"].cpu_hours == pytest.approx(8 * 1300 * 250 / 100 / 3600)
+    assert stages["frames"].gigabytes == pytest.approx(1300 * 250 * 20_000 / 1e9)
+    assert (stages["motion"].cpu_hours, stages["motion"].gpu_hours) == (0.0, pytest.approx(1300 * 250 / 500 / 3600))
+    assert stages["motion"].basis == "measured here on NVIDIA H100"
+
+
+def test_days_follow_from_the_profiles_limits(repository: Path, tmp_path: Path) -> None:
+    stage = StageCost("frames", "d/f", jobs=256, cpu_hours=4800.0, rule="extract_frames")
+    # Few jobs share the cores of one machine.
+    for jobs in (256, 4, 2):
+        assert Limits.of_machine(8, Hardware()).days(replace(stage, jobs=jobs)) == pytest.approx(4800 / 8 / 24)
+    limits = Limits.of_profile(repository / "profiles/slurm")
+    # 100 jobs at a time, 8 cores each.
+    assert limits.days(stage) == pytest.approx(4800 / 800 / 24)
+    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="train_teacher")
+    assert limits.days(training) == pytest.approx(1920 / 8 / 24)
+    motion = StageCost("motion", "m", jobs=256, cpu_hours=0.0, gpu_hours=2400.0, rule="extract_motion")
+    assert limits.days(motion) == pytest.approx(2400 / 100 / 24)
+    # Four jobs at a time, four cores each; a training has one GPU.
+    small = Limits.of_profile(repository / "profiles/small")
+    assert small.days(stage) == pytest.approx(4800 / 16 / 24)
+    assert small.days(training) == pytest.approx(1920 / 24)
+
+
+def test_the_gpus_of_this_machine_are_shared_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    motion = StageCost("motion", "m", jobs=256, cpu_hours=0.0, gpu_hours=2400.0, rule="extract_motion")
+    training = StageCost("training", "t", jobs=1, cpu_hours=0.0, gpu_hours=1920.0, rule="distill")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert Limits.of_machine(16, Hardware()).days(motion) == pytest.approx(2400 / 24)
+    pretend_gpus(tmp_path, monkeypatch, *(f"{number}, GPU-{number}" for number in range(4)))
+    for num_gpus in (1, 2):
+        limits = Limits.of_machine(16, Hardware(gpus_per_training=num_gpus))
+        assert limits.about == "one machine of 16 cores and 4 GPUs"
+        assert limits.days(motion) == pytest.approx(2400 / 4 / 24)
+        # The runs of an experiment have cards of their own, and each as many as it is given.
+        assert limits.days(training) == pytest.approx(1920 / num_gpus / 24)
+        assert limits.days(replace(training, jobs=9)) == pytest.approx(1920 / 4 / 24)
+
+
+def test_gpus_of_a_job_are_counted_whatever_their_type_is_called(tmp_path: Path) -> None:
+    asked = {"a": "gpu:8", "b": "gpu:a100:4", "c": "gpu:4090:2", "d": "gpu", "e": "gpu:h100", "f": "license:3"}
+    resources = {rule: {"gres": gres, "nodes": 2} for rule, gres in asked.items()}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump({"jobs": 8, "set-resources": resources}))
+    assert Limits.of_profile(tmp_path).gpus == {"a": 16, "b": 8, "c": 4, "d": 2, "e": 2, "f": 0}
+
+
+@pytest.mark.parametrize("name", ["slurm", "small"])
+def test_a_profile_names_rules_that_exist_and_options_of_snakemake(repository: Path, name: str) -> None:
+    folder = repository / "profiles" / name
+    profile = yaml.safe_load((folder / "config.yaml").read_text(encoding="utf-8"))
+    assert {*profile["set-threads"], *profile["set-resources"]} <= rule_names()
+    options = get_argument_parser([str(folder)]).parse_args([])
+    assert options.executor == "slurm"
+    # The executor forgets the jobs of an array if more are ready than `jobs` allows.
+    assert "slurm-array-jobs" not in profile
+    # A training is retried after each time limit, and no node has three times the memory.
+    assert isinstance(profile["set-resources"]["distill"]["mem_mb"], int)
+
+
+def test_command_prints_a_table_and_json(
+    repository: Path, overlay: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(repository)
+    assert (
+        main(
+            ["plan", str(overlay), "--target", "distill_k400", "--profile", "profiles/slurm", "--gpu-teraflops", "100"]
+        )
+        == 0
+    )
+    text = capsys.readouterr().out
+    assert "1,300 videos by the lists' lines" in text and "teacher_k400" in text and "100 jobs at a time" in text
+    # Without a target it is what `report` would make.
+    assert main(["plan", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
+    rows = json.loads(capsys.readouterr().out)
+    assert {row["stage"] for row in rows} == {"manifest", "frames", "motion", "training", "evaluation"}
+    assert main(["plan", "--target", "distil_k400"]) == 2
+    assert "distill_k400" in capsys.readouterr().err
+    assert main(["plan", "--target", "distill_k400"]) == 2
+    assert "no list to count the videos of" in capsys.readouterr().err
+
+
+def test_speeds_and_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
+    for option in ("--cores", "--gpu-teraflops", "--gpu-pairs", "--core-gigaflops"):
+        for value in ("0", "-2"):
+            assert main(["plan", option, value]) == 2
+            assert capsys.readouterr().err == f"error: {option} {value}: give more than 0.\n"
+
+
+def test_a_target_in_place_of_a_file_is_told_how_to_name_it(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["plan", "distill_k400"]) == 2
+    assert capsys.readouterr().err.endswith("A target is named by --target distill_k400.\n")

@@ -1,0 +1,181 @@
+"""Imported first weights: what does not fit, and what cannot be fetched, is said before anything runs."""
+
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from pipeline_lib.data.download.reachability import _unreachable, unreachable
+from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.pretrained import check as starts
+from pipeline_lib.models.pretrained import download as availability
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.orchestration.run import with_sources
+from pipeline_lib.utils.errors import UserError
+
+GOOGLENET = "torchvision/googlenet"
+
+
+def check_fetchable(plan: Plan, target: str, *, is_dry: bool) -> None:
+    """Check the trainings behind a target, as the workflow does while none has finished."""
+    starts.check_fetchable(with_sources(plan.runs(*plan.experiments_of(target))), is_dry=is_dry)
+
+
+@pytest.fixture
+def offline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(availability, "unreachable", lambda host: "no network")
+    starts._warn.cache_clear()
+
+
+def starting(init_from: str, name: str = "baseline_demo", **more: Any) -> dict[str, Any]:
+    return {"experiments": {name: {"init_from": init_from, **more}}}
+
+
+def full(**options: Any) -> dict[str, Any]:
+    """The demo's network at full width."""
+    return {"name": "s3dg_slim", "options": {"depth_multiplier": 1.0, **options}}
+
+
+def imported(plan: Plan, name: str, **config: Any) -> Path:
+    path = plan.layout.imported(name)
+    save_weights(path, {"stages.conv1.conv.weight": torch.zeros(1)}, {"config": config} if config else {})
+    return path
+
+
+def test_a_public_source_is_compared_with_the_network_before_it_is_fetched(planned: Any) -> None:
+    with pytest.raises(
+        UserError, match=r"experiments\.baseline_demo\.init_from: .*norm_scale is True there and False here"
+    ):
+        planned(starting(GOOGLENET, model=full())).datasets_behind("baseline_demo")
+    with pytest.raises(UserError, match=r"depth_multiplier is 1\.0 there and 0\.25 here"):
+        planned(starting("imagenet")).datasets_behind("baseline_demo")
+    with pytest.raises(UserError, match="no relative of an image network of the kind ResNet"):
+        planned(starting("torchvision/resnet50", model=full())).datasets_behind("baseline_demo")
+    with pytest.raises(UserError, match="modist_r50 is of another family than s3dg_slim"):
+        planned(starting("maclr/slow_r50", model=full())).datasets_behind("baseline_demo")
+    planned(starting(GOOGLENET, model=full(norm_scale=True))).datasets_behind("baseline_demo")
+    planned(starting("imagenet", model=full())).datasets_behind("baseline_demo")
+
+
+def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(planned: Any) -> None:
+    own = {"name": "s3dg_predicted_flow", "options": {"depth_multiplier": 1.0}}
+    overlay = starting("imagenet", "teacher_demo", model=full())
+    overlay["experiments"] |= starting("teacher_demo", "d3d_demo_transfer", model=own)["experiments"]
+    plan = planned(overlay)
+    plan.datasets_behind("d3d_demo_transfer")
+    for name in ("teacher_demo", "d3d_demo_transfer"):
+        assert plan.run(name).training.model.options["norm_scale"] is True
+    assert plan.run("teacher_demo").first_weights == f"imported/{GOOGLENET}"
+
+
+def test_a_file_that_is_there_is_judged_by_its_header(planned: Any, tmp_path: Path) -> None:
+    plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path / "output")})
+    image = {"two_dimensional": True, "modality": "rgb"}
+    for model, words in (
+        ({"name": "i2d", "options": {"norm_scale": True}}, "norm_scale is True there and False here"),
+        ({"name": "i2d", "options": {"depth_multiplier": 0.5}}, "depth_multiplier is 0.5 there and 1.0 here"),
+        ({"name": "resnet_50", "options": {}}, "no relative of an image network of the kind ResNet"),
+        ({"name": "s3dg_old", "options": {}}, r"mine\.safetensors.*s3dg_old"),
+    ):
+        imported(plan, "mine", model=model, **image)
+        with pytest.raises(UserError, match=words):
+            plan.datasets_behind("baseline_demo")
+    imported(plan, "mine", model={"name": "i2d", "options": {}}, **image)
+    plan.datasets_behind("baseline_demo")
+    imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="flow")
+    with pytest.raises(UserError, match="it sees flow, not rgb"):
+        plan.datasets_behind("baseline_demo")
+    path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb")
+    plan.datasets_behind("baseline_demo")
+    path.write_bytes(path.read_bytes()[:20])
+    with pytest.raises(UserError, match=r"mine\.safetensors is damaged"):
+        plan.datasets_behind("baseline_demo")
+
+
+def test_the_switch_for_all_starts_is_the_key_that_is_named(planned: Any, tmp_path: Path) -> None:
+    plan = planned(starting("imagenet", model=full()), changes={"init_from": "imported/mine", "output": str(tmp_path)})
+    imported(plan, "mine", model={"name": "resnet_50", "options": {}}, two_dimensional=True)
+    with pytest.raises(UserError, match=r"init_from: the weights of `imported/mine`") as caught:
+        plan.datasets_behind("baseline_demo")
+    assert "experiments.baseline_demo.init_from" not in str(caught.value)
+
+
+def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
+    planned: Any, tmp_path: Path, offline: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    plan = planned(starting("imagenet", model=full()) | {"output": str(tmp_path)})
+    with pytest.raises(UserError) as caught:
+        check_fetchable(plan, "baseline_demo", is_dry=False)
+    text = str(caught.value)
+    for words in (
+        "experiments.baseline_demo.init_from",
+        "download.pytorch.org cannot be reached (no network)",
+        "https://download.pytorch.org/models/googlenet-1378be20.pth",
+        f"python -m pipeline_lib weights import torchvision/googlenet FILE --root {tmp_path}",
+        "--config init_from=imported/NAME",
+        "--config init_from=random",
+    ):
+        assert words in text
+    for _ in range(2):
+        check_fetchable(plan, "baseline_demo", is_dry=True)
+    assert capsys.readouterr().err.count("warning: experiments.baseline_demo.init_from") == 1
+    # A target that does not need the file, a file that lies where it would be downloaded, and an imported one.
+    check_fetchable(plan, "teacher_demo", is_dry=False)
+    place = plan.layout.public_checkpoints() / "googlenet-1378be20.pth"
+    place.parent.mkdir(parents=True)
+    place.touch()
+    check_fetchable(plan, "baseline_demo", is_dry=False)
+    place.unlink()
+    imported(plan, GOOGLENET, model={"name": "i2d", "options": {"norm_scale": True}}, two_dimensional=True)
+    check_fetchable(plan, "baseline_demo", is_dry=False)
+
+
+def test_a_file_that_no_address_leads_to_is_said_to_be_absent(planned: Any, tmp_path: Path, offline: None) -> None:
+    for init_from, words in (
+        (
+            "slim/inception_v1",
+            "only a web page leads to them.*inception_v1_2016_08_28.*`init_from: imported/NAME` in the exp",
+        ),
+        ("imported/mine", r"mine\.safetensors is to be made: .*weights import SOURCE FILE --out"),
+    ):
+        plan = planned(starting(init_from, model=full()) | {"output": str(tmp_path)})
+        with pytest.raises(UserError, match=words):
+            check_fetchable(plan, "baseline_demo", is_dry=False)
+
+
+def test_who_trains_nothing_is_not_told_to_start_from_random_weights(
+    planned: Any, tmp_path: Path, offline: None
+) -> None:
+    with pytest.raises(UserError, match="or leave out the experiment") as caught:
+        check_fetchable(planned({"output": str(tmp_path)}), "public_s3d", is_dry=False)
+    assert "random" not in str(caught.value)
+
+
+def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: Path, offline: None) -> None:
+    both = starting("imagenet", model=full())
+    both["experiments"] |= starting("imagenet", "teacher_demo", model=full())["experiments"]
+    plan = planned(both | {"output": str(tmp_path)})
+    with pytest.raises(UserError) as caught:
+        check_fetchable(plan, "rgb_flow_demo", is_dry=False)
+    assert "experiments.baseline_demo.init_from, experiments.teacher_demo.init_from: the weights" in str(caught.value)
+    assert str(caught.value).count("three ways out") == 1
+
+
+def test_a_file_of_an_older_version_is_to_be_imported_again(planned: Any, tmp_path: Path) -> None:
+    plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path)})
+    imported(plan, "mine", model={"name": "s3dg_slim", "options": {"gating": True}})
+    with pytest.raises(UserError, match=r"mine\.safetensors .*gating"):
+        plan.datasets_behind("baseline_demo")
+
+
+def test_a_host_is_reached_through_the_proxy_that_the_environment_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{server.getsockname()[1]}")
+        monkeypatch.delenv("no_proxy", raising=False)
+        _unreachable.cache_clear()
+        assert unreachable("weights.example.org") is None
+    _unreachable.cache_clear()
+    assert "refused" in str(unreachable("weights.example.org"))
+    _unreachable.cache_clear()

@@ -1,0 +1,76 @@
+"""Weights of RAFT and of detectors of people are fetched before anything runs, and only where they will be used."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from ledger_entries import run_jobs, scheduled
+
+from pipeline_lib.models.pretrained.prefetch import fetch_named_weights
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.utils.errors import UserError
+
+PERSONS = "fasterrcnn_mobilenet_v3_large_320_fpn"
+
+
+@pytest.fixture
+def asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The addresses that are asked for; each gives a file of weights."""
+    addresses: list[str] = []
+
+    def download(url: str, file: str, *_: object, **__: object) -> None:
+        addresses.append(url.rpartition("/")[2].rpartition("-")[0])
+        torch.save({}, file)
+
+    monkeypatch.setattr(torch.hub, "_hub_dir", str(tmp_path / "hub"))
+    monkeypatch.setattr(torch.hub, "download_url_to_file", download)
+    return addresses
+
+
+def _overlay(tmp_path: Path) -> dict[str, Any]:
+    return {
+        "output": str(tmp_path / "output"),
+        "experiments": {"modist_demo": {"motion": "flow_edges"}},
+        "proposals": {"persons": {"model": PERSONS}},
+        "protocols": {"keyframes": {"proposals": "persons"}},
+    }
+
+
+def fetch(plan: Plan, target: str) -> None:
+    fetch_named_weights(plan.configuration, scheduled(plan, plan.layout.report(target)))
+
+
+def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tmp_path: Path, asked: list[str]) -> None:
+    plan = planned(_overlay(tmp_path))
+    fetch(plan, "baseline_demo")
+    assert not asked
+    for _ in range(2):
+        fetch(plan, "modist_demo")
+    assert asked == ["raft_large_C_T_V2"]
+    fetch(plan, "random_demo_boxes")
+    assert asked[1:] == [PERSONS]
+
+
+@pytest.mark.slow
+def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: Any, tmp_path: Path) -> None:
+    videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
+    overlay = {"datasets": {"generated": {"generated": videos, "num_shards": 1}}}
+    overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
+    plan = planned(overlay, {"output": str(tmp_path / "output")})
+    run = plan.run("teacher_demo")
+    assert any(name.startswith("motion/") for name in scheduled(plan, run.weights))
+    run_jobs(plan, run.motion_shards[0])
+    assert scheduled(plan, run.weights) == [plan.layout.key(run.weights)]
+
+
+def test_what_cannot_be_fetched_is_refused_with_its_key(
+    planned: Any, tmp_path: Path, asked: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def unreachable(*_: object, **__: object) -> None:
+        raise OSError("no route to host")
+
+    monkeypatch.setattr(torch.hub, "download_url_to_file", unreachable)
+    plan = planned(_overlay(tmp_path))
+    with pytest.raises(UserError, match=r"motions\.flow_edges: The weights C_T_V2 of raft_large are not in .*hub"):
+        fetch(plan, "modist_demo")

@@ -1,0 +1,292 @@
+"""Drawings from results whose pictures are known."""
+
+import dataclasses
+from itertools import pairwise
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+import pyarrow as pa
+import pytest
+from matplotlib.container import ErrorbarContainer
+from matplotlib.figure import Figure
+from report_tree import reported
+from scipy.stats import ttest_rel
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
+from pipeline_lib.evaluation.results import MAP
+from pipeline_lib.inference.gradcam.maps import GradCam
+from pipeline_lib.inference.gradcam.plots import Row
+from pipeline_lib.report.collect import Curve, DatasetSummary, Report
+from pipeline_lib.report.compare import Comparison
+from pipeline_lib.report.paper_tables.complexity import count
+from pipeline_lib.report.plots import learning_gap as leads
+from pipeline_lib.report.plots import tsne
+from pipeline_lib.report.plots.clips import by_length, by_number, num_clips
+from pipeline_lib.report.plots.cost import draw, families, family
+from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.report.plots.registry import plots
+from pipeline_lib.report.results_table import input_suffix
+from pipeline_lib.tasks.classification import plots as of_classes
+from pipeline_lib.tasks.classification.comparison import ClassDifference
+from pipeline_lib.tasks.classification.plots import class_accuracy, counts
+from pipeline_lib.tasks.classification.presentation import _class_tables
+from pipeline_lib.tasks.detection.presentation import _class_tables as tables_of_actions
+from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.plotting import STYLE, svg
+from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
+
+PROTOCOLS = {f"clips_{n}": EvalConfig(num_clips=n) for n in (1, 5, 10)} | {"whole": EvalConfig(num_clips="all_frames")}
+
+
+def result(one: ReportedExperiment, protocol: str, *shares: float) -> Result:
+    """An experiment's result: a run per share of videos that are recognized."""
+    runs = [
+        EvaluatedRun(
+            1, seed, {"task": "classification", "metrics": {"video_top1": share, "clip_top1": share / 2}}, Path()
+        )
+        for seed, share in enumerate(shares)
+    ]
+    return Result(one, protocol, runs)
+
+
+def report(*results: Result) -> Report:
+    specification = ReportSpec(name="x", title="x", experiments=[], protocols=PROTOCOLS)
+    tiny = DatasetSummary("tiny", "d", ["a", "b", "c"], {}, [], [], 0)
+    return Report(specification, Layout(Path()), list(results), {}, [tiny], {})
+
+
+def network(name: str, length: int = 8, **options: object) -> ReportedExperiment:
+    trained = {"network": {"name": name, "options": options}, "clip": [length, 32]}
+    return reported(f"{name}_{length}f", "train_baseline", **trained)
+
+
+def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> None:
+    assert (
+        family("top_heavy_s3d_k10") == "top_heavy_s3d_k*" and family("rmc3_18") == "rmc*_18" and family("i3d") == "i3d"
+    )
+    shares = {"mc5_18": (0.5, 0.7), "mc2_18": (0.4,), "r3d_18": (0.3,)}
+    results = [result(network(name), "clips_1", *own) for name, own in shares.items()]
+    found = families(report(*results), results)
+    assert {name: [point.number for point in points] for name, points in found.items()} == {
+        "mc*_18": ["2", "5"],
+        "r3d_18": [""],
+    }
+    dearest = found["mc*_18"][-1]
+    assert dearest.gmacs == pytest.approx(count("mc5_18", 8, 32, num_classes=3, counting="weights").gmacs)
+    assert (dearest.share, dearest.spread) == pytest.approx((60.0, 100 * np.std([0.5, 0.7], ddof=1)))
+    (drawn,) = draw(PlotInputs(report(*results), []))
+    bars = [one for one in drawn.figure.axes[0].containers if isinstance(one, ErrorbarContainer)]
+    assert [len(one.lines[0].get_xydata()) for one in bars] == [2, 1]
+    # Clips of another length, or one network under two names, are nothing to compare.
+    assert draw(PlotInputs(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5)), [])) == []
+    assert draw(PlotInputs(report(results[0], results[0]), [])) == []
+
+
+def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
+    assert [input_suffix(modality) for modality in ("rgb", "flow", "rgb+flow")] == ["", " on flow", " on RGB + flow"]
+
+
+def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alone() -> None:
+    one = network("r3d_18")
+    judged = report(
+        *(result(one, name, share) for name, share in [("clips_10", 0.7), ("clips_1", 0.5), ("whole", 0.9)])
+    )
+    lines = by_number(judged)
+    assert [(clips, own.mean("video_top1")) for clips, own in lines["r3d_18_8f"].items()] == [(1, 0.5), (10, 0.7)]
+    (drawn,) = num_clips(PlotInputs(judged, []))
+    videos, clips = (one.lines[0].get_xydata() for one in drawn.figure.axes[0].containers)
+    np.testing.assert_allclose(videos, [[1, 50], [10, 70]])
+    np.testing.assert_allclose(clips, [[1, 25], [10, 35]])
+
+
+def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several() -> None:
+    lengths = {8: 0.5, 32: 0.7, 16: 0.6}
+    results = [result(network("r2d_18", n, num_frames=n), "clips_1", share) for n, share in lengths.items()]
+    lines = by_length(report(*results, result(network("r3d_18", 8), "clips_1", 0.9)))
+    assert {name: list(own) for name, own in lines.items()} == {"r2d_18": [8, 16, 32]}
+
+
+def test_a_network_that_is_judged_in_two_ways_has_two_lines() -> None:
+    results = [result(network("r2d_18", n), name, 0.5) for name in ("clips_1", "clips_5") for n in (8, 16)]
+    assert list(by_length(report(*results))) == ["r2d_18, tiny, clips_1", "r2d_18, tiny, clips_5"]
+
+
+def test_a_class_is_better_or_worse_by_more_than_a_tenth_of_a_point() -> None:
+    changes = (0.002, 0.0005, 0.0, -0.0005, -0.002, -0.5)
+    rows = [ClassDifference(str(place), 9, 0.5 + change, 0.5, 0, 0) for place, change in enumerate(changes)]
+    assert counts(rows) == (1, 3, 2)
+
+
+def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = {1: ClassDifference("a", 9, 1.0, 0.5, 0.2, 0.8), 2: ClassDifference("a", 3, 0.0, 0.5, -0.8, -0.2)}
+    monkeypatch.setattr(of_classes, "ScoreFile", lambda path: int(path.name))
+    monkeypatch.setattr(of_classes, "per_class_differences", lambda ours, _theirs, _paired: [rows[ours[0]]])
+    tables = {split: [{"class": "a", "num_videos": row.num_videos, "num_correct": 0}] for split, row in rows.items()}
+    runs = [EvaluatedRun(split, 0, {"per_class": tables[split]}, Path(str(split))) for split in rows]
+    both = Result(network("r3d_18"), "clips_1", runs)
+    (row,) = of_classes._differences(both, both)
+    assert (row.num_videos, row.first, row.second) == (12, 0.75, 0.5)
+    assert of_classes.accuracies(both)["a"] == (0.0, 12)
+
+
+@pytest.mark.parametrize(
+    ("runs", "mean", "expected"),
+    [
+        ((5, 5), 0.2, "better"),
+        ((5, 5), -0.2, "worse"),
+        ((5, 5), 0.01, "no clear difference"),
+        ((1, 1), 0.2, "better in this run"),
+        ((5, 1), -0.2, "worse in this run"),
+    ],
+)
+def test_a_single_training_tells_no_methods_apart(runs: tuple[int, int], mean: float, expected: str) -> None:
+    both = result(network("r3d_18"), "clips_1", 0.5)
+    found = Difference(mean, 0.1, 0.1, 100, num_first=runs[0], num_second=runs[1], error=0.01, degrees=8.0)
+    assert Comparison(both, both, found).verdict == expected
+
+
+def test_one_video_of_each_split_tells_nothing() -> None:
+    both = result(network("r3d_18"), "clips_1", 0.5)
+    alone = Difference(0.2, 0.0, 0.0, 1, num_first=5, num_second=5, error=0.01, degrees=8.0)
+    assert Comparison(both, both, alone).verdict == "too few videos"
+    assert Comparison(both, both, Difference.of_splits([alone, alone])).verdict == "too few videos"
+
+
+def test_the_videos_of_a_result_are_those_of_all_its_splits() -> None:
+    metrics = {1: {"num_videos": 59, "counts": {"listed": 60}}, 2: {"num_videos": 54, "counts": {"listed": 54}}}
+    runs = [EvaluatedRun(split, seed, metrics[split], Path()) for split in (1, 2) for seed in (0, 1)]
+    found = Result(network("r3d_18"), "clips_1", runs)
+    assert (found.num_videos, found.counts) == (113, {"listed": 114})
+
+
+def test_of_many_classes_the_25_best_and_the_25_worst_are_drawn() -> None:
+    def classes(num_classes: int) -> Result:
+        per_class = [
+            {"class": f"c{place:02d}", "num_videos": 100, "num_correct": place} for place in range(num_classes)
+        ]
+        return Result(network("r3d_18"), "clips_1", [EvaluatedRun(1, 0, {"per_class": per_class}, Path())])
+
+    def names(num_classes: int) -> list[list[str]]:
+        (drawn,) = class_accuracy(TaskResults([classes(num_classes)], []))
+        return [[label.get_text().split()[0] for label in axes.get_yticklabels()] for axes in drawn.figure.axes]
+
+    best, worst = names(60)
+    assert best == [f"c{place:02d}" for place in range(59, 34, -1)]
+    assert worst == [f"c{place:02d}" for place in range(24, -1, -1)]
+    assert [len(panel) for panel in names(30)] == [25, 5] and [len(panel) for panel in names(4)] == [4]
+
+
+def test_long_names_of_classes_leave_room_for_the_bars() -> None:
+    # As long as those of Something-something.
+    name = "Putting something that can't roll onto a slanted surface, so it stays where it is"
+    per_class = [{"class": f"{name} {place}", "num_videos": 100, "num_correct": place} for place in range(60)]
+    shown = Result(network("r3d_18"), "clips_1", [EvaluatedRun(1, 0, {"per_class": per_class}, Path())])
+    (drawn,) = class_accuracy(TaskResults([shown], []))
+    with mpl.rc_context(STYLE):
+        drawn.figure.draw_without_rendering()
+    best, worst = drawn.figure.axes
+    names = [label.get_window_extent() for label in worst.get_yticklabels()]
+    assert min(name.x0 for name in names) > best.get_window_extent().x1
+    assert all(below.y1 < above.y0 for above, below in pairwise(names))
+
+
+@pytest.mark.parametrize("tables", [_class_tables, tables_of_actions], ids=["classification", "detection"])
+def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(tables: Any) -> None:
+    def judged(shares: list[int]) -> Result:
+        boxes = {"num_videos": 100, "num_boxes": 100, "share": 0.1}
+        per_class = [
+            {"class": f"c{n:02d}", "num_correct": share, "average_precision": share / 100, **boxes}
+            for n, share in enumerate(shares)
+        ]
+        return Result(network("r3d_18"), "clips_1", [EvaluatedRun(1, 0, {"per_class": per_class}, Path())])
+
+    rising = judged(list(range(60)))
+    (alone,) = tables([rising])
+    assert [row["name"] for row in alone["rows"]] == [f"c{place:02d}" for place in range(40)]
+    (falling,) = tables([judged(list(range(60, 0, -1)))])
+    assert [row["name"] for row in falling["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
+    (both,) = tables([rising, judged([0] * 60)])
+    assert [row["name"] for row in both["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
+
+
+def curves_of(shares: np.ndarray, split: int = 1, steps: tuple[int, int] = (10, 20)) -> list[Curve]:
+    return [Curve(np.array(steps), {"validation_top1": own}, split, seed) for seed, own in enumerate(shares)]
+
+
+def test_a_lead_has_the_interval_of_a_paired_t_test_and_splits_count_alike() -> None:
+    ours, theirs = np.random.default_rng(0).uniform(0.4, 0.6, (2, 5, 2))
+    found = leads.leads(curves_of(ours), curves_of(theirs)[::-1])
+    expected = ttest_rel(ours, theirs).confidence_interval()
+    assert np.allclose([[found[step].low, found[step].high] for step in (10, 20)], np.transpose(expected))
+    both = leads.leads(curves_of(ours) + curves_of(ours[:2] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
+    assert both[20].mean == pytest.approx((found[20].mean + 0.1) / 2)
+
+
+def test_leads_are_drawn_of_several_seeds_with_one_schedule() -> None:
+    shares = np.array([[0.2, 0.6], [0.3, 0.7]])
+    curves = {
+        "student": curves_of(shares + [0.25, 0.0]),
+        "baseline": curves_of(shares),
+        "single": curves_of(shares[:1]),
+        "longer": curves_of(shares, steps=(20, 40)),
+    }
+    first, *others = (result(reported(name, "train_baseline"), "clips_1", 0.5) for name in (*curves, "ensemble"))
+    compared = [Comparison(first, other, Difference(0, 0, 0, 10)) for other in others]
+    (drawn,) = plots()["leads"].draw(PlotInputs(dataclasses.replace(report(), curves=curves), compared))
+    (axes,) = drawn.figure.axes
+    assert axes.get_title("left") == "student\n− baseline"
+    assert np.allclose(axes.lines[0].get_xydata(), [[10, 25], [20, 0]])
+
+
+def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
+    """A video of two frames in a clip of six: each time comes three times, with maps of its own."""
+    random = np.random.default_rng(0)
+    first, second = (
+        GradCam(name, "Mixed_5c", "run", 0.5, random.random((1, 6, 4, 4), np.float32),
+                np.full((1, 6, 4, 4, 3), 99, np.uint8), np.array([[0.0, 0.1] * 3]), 10.0, "clip")
+        for name in ("ours", "theirs")
+    )  # fmt: skip
+    row = Row("theirs", second, True)
+    assert all(np.array_equal(row.beside(first, 0, frame), row.at(0, frame)) for frame in range(6))
+    shorter = dataclasses.replace(first, seconds=first.seconds[:, :2])
+    assert np.array_equal(row.beside(shorter, 0, 1), row.at(0, 1))
+
+
+def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
+    layout, count = Layout(tmp_path), 12
+    one = reported("net", "train_baseline", features="two")
+    table = pa.table(
+        {
+            "labels": [[f"class {n % count}"] for n in range(5 * count)],
+            f"{MAP}x": [[n, n % 7] for n in range(5 * count)],
+        }
+    )
+    write_table(layout.features("net", "1", "0", "two"), table, {})
+    asked = ReportSpec(name="x", title="x", experiments=[one], protocols=PROTOCOLS)
+    (drawn,) = tsne.draw(SimpleNamespace(report=SimpleNamespace(specification=asked, layout=layout)))  # type: ignore[arg-type]
+    lines = drawn.figure.axes[0].lines
+    assert sum(len(line.get_xdata()) for line in lines) == 5 * count
+    assert lines[0].get_label() == "other classes" and len(lines) == 11
+
+
+def test_the_command_lists_what_the_document_describes(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["figure"]) == 0
+    listed = {line.split()[0] for line in capsys.readouterr().out.splitlines()[2:]}
+    document = Path("docs/figures.md").read_text(encoding="utf-8")
+    assert listed == set(plots()) and not [name for name in listed if f"`{name}`" not in document]
+    assert main(["figure", "costs", "demo", "--out", "x.png"]) == 2
+    assert "`costs`" in capsys.readouterr().err
+
+
+def test_dollar_signs_in_names_make_no_formulas() -> None:
+    with mpl.rc_context(STYLE):
+        figure = Figure()
+        figure.subplots().set_title("take_$5_of_$10")
+    assert "take_$5_of_$10" in svg(figure, "name", "description")

@@ -1,0 +1,469 @@
+"""The report from real small artifacts: self-contained, deterministic, and saying what the artifacts say."""
+
+import dataclasses
+import json
+import re
+import shutil
+import subprocess
+import sys
+from html.parser import HTMLParser
+from pathlib import Path
+
+import numpy as np
+import pytest
+from report_tree import SPECIFICATION, copy_folder, printed, reported, text_of
+from small_tree import CLASSES
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import beside_digests, content_digest, read_record
+from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.tables import read_table, write_table
+from pipeline_lib.config.job_specs import (
+    ReportedExperiment,
+    ReportSpec,
+)
+from pipeline_lib.models.io import load_weights, save_weights
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.report.build import _tiles, page, write_report
+from pipeline_lib.report.collect import Curve, Report, collect
+from pipeline_lib.report.compare import compare, mean_distance, pair_labels, teacher_distances
+from pipeline_lib.report.provenance import chain_of
+from pipeline_lib.report.results_table import reported_for, result_tables, results_text
+from pipeline_lib.report.run_records import run_records
+from pipeline_lib.tasks.classification import presentation
+from pipeline_lib.tasks.classification.comparison import paired_difference
+from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.scores import ScoreFile, pieces, write_scores
+from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.tasks.results import EvaluatedRun, Result
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.text import text_table
+
+
+class Checker(HTMLParser):
+    """Collects what a page refers to, and that its tags are closed in order."""
+
+    VOID = frozenset({"meta", "img", "br", "link", "input", "hr", "path", "use", "rect", "line", "circle", "stop"})
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.open: list[str] = []
+        self.targets: list[str] = []
+        self.tags: list[str] = []
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append(tag)
+        self.targets += [value or "" for name, value in attrs if name in ("src", "href", "xlink:href", "srcset")]
+        if tag not in self.VOID:
+            self.open.append(tag)
+
+    def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.handle_starttag(tag, attrs)
+        if tag not in self.VOID:
+            self.open.pop()
+
+    def handle_endtag(self, tag: str) -> None:
+        if tag not in self.VOID:
+            assert self.open.pop() == tag, f"</{tag}> closes another tag"
+
+
+def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path) -> None:
+    write_report(SPECIFICATION, tree.root, tmp_path / "demo.html")
+    content = (tmp_path / "demo.html").read_text(encoding="utf-8")
+    checker = Checker()
+    checker.feed(content)
+    assert checker.open == []
+    assert all(target.startswith(("#", "data:image/")) for target in checker.targets)
+    assert "url(http" not in content
+    assert "@import" not in content
+    # The one script is the page's record, which no browser runs.
+    assert checker.tags.count("script") == 1 and content.count('<script type="application/json"') == 1
+    assert {"svg", "img", "table", "details"} <= set(checker.tags)
+    # Every anchor of the navigation exists.
+    for anchor in set(re.findall(r'<a href="#(\w+)"', content)):
+        assert f'id="{anchor}"' in content
+    assert "&lt;d3d&gt; &amp; co" in content
+
+
+def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+    output = tree.report("demo")
+    ending = SPECIFICATION.model_copy(update={"title": "</script><script>alert(1)</script>"})
+    write_report(ending, tree.root, output)
+    record = read_record(output)
+    assert record is not None and record["stage"] == "report"
+    assert record["parameters"]["title"] == ending.title
+    assert output.read_text(encoding="utf-8").count("<script") == 1
+    for path in (
+        tree.scores("d3d", "1", "0", "two_clips"), tree.metrics("d3d", "1", "0", "two_clips"),
+        tree.weights("d3d", "1", "0"), tree.summary("tiny"), tree.motion("tiny", "small", "tvl1", "000"),
+    ):  # fmt: skip
+        assert record["inputs"][tree.key(path)] == content_digest(path), path
+    written = output.stat().st_mtime_ns
+    write_report(ending, tree.root, output)
+    assert output.stat().st_mtime_ns == written and "is up to date" in capsys.readouterr().err
+    write_report(SPECIFICATION, tree.root, output)
+    assert output.stat().st_mtime_ns > written
+    # The walk back begins at the page too.
+    link = chain_of(output)
+    assert {one.name.partition("/")[0] for one in link.inputs} >= {"evaluations", "experiments", "manifests", "motion"}
+    assert link.problems() == []
+
+
+@pytest.mark.slow
+def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
+    write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
+    # Another process, with another hash seed.
+    command = [sys.executable, "-m", "pipeline_lib", "report", "--specification", SPECIFICATION.model_dump_json()]
+    command += ["--root", str(tree.root), "--output", str(tmp_path / "two.html")]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert (tmp_path / "one.html").read_bytes() == (tmp_path / "two.html").read_bytes()
+    assert "two.html" in done.stdout
+    assert "rgb_flow" in done.stdout
+
+
+def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    text = text_of(page(report))
+    scores = ScoreFile(tree.scores("d3d", "1", "0", "two_clips"))
+    value = 100 * Evaluation(scores).video_top1
+    assert f"{value:.1f}" in text
+    assert f"{value - 75.9:+.1f}".replace("-", "−") in text
+    baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))
+    difference = paired_difference([scores], [baseline])
+    assert "d3d baseline two_clips " + f"{100 * difference.mean:+.1f}".replace("-", "−") in text
+    # What was not used, and why.
+    assert "gone" in text
+    assert "absent" in text
+    assert "1 frame" in text
+    assert manifest_hash(baseline.record)[:12] in text
+    assert "ffmpeg" in text
+    assert "A tiny run." in text
+    for name in CLASSES:
+        assert name in text
+
+
+def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
+    (table,) = result_tables(collect(SPECIFICATION, tree.root))
+    rows = {row.name: row for row in table.rows}
+    assert rows["d3d"].paper == {"video_top1": 75.9}
+    assert rows["d3d"].marks == ["1"]
+    assert table.notes == [
+        (
+            "1",
+            "Differs from the paper: random first weights; 2 of 10 listed videos could not be evaluated.",
+        )
+    ]
+    assert rows["baseline"].num_runs == 2
+    assert rows["baseline"].spread["video_top1"] is not None
+    assert rows["teacher"].marks == []
+    assert rows["rgb_flow"].modality == "RGB + Flow"
+    shortened = of_one("distill", [printed("D3D, Table 2", differs="generated videos", video_top1=75.9)])
+    assert result_tables(collect(shortened, tree.root))[0].rows[0].compared == "video_top1"
+    ((_, note),) = result_tables(collect(shortened, tree.root))[0].notes
+    assert note.startswith("Differs from the paper: generated videos; ")
+
+
+def of_one(stage: str, numbers: list[dict[str, object]], **more: object) -> ReportSpec:
+    """A report of the experiment of this stage alone, beside these numbers."""
+    (found,) = (one for one in SPECIFICATION.experiments if one.stage == stage)
+    experiment = ReportedExperiment.model_validate(found.model_dump() | {"reported": numbers} | more)
+    return SPECIFICATION.model_copy(update={"experiments": [experiment]})
+
+
+def test_a_papers_number_stands_beside_its_own_protocol_alone() -> None:
+    numbers = [printed("A", "all_frames", video_top1=71.1), printed("B", "reversed", video_top1=15.2)]
+    (experiment,) = of_one("train_baseline", numbers).experiments
+    assert [(one.source, one.figures) for one in reported_for(experiment, "all_frames")] == [
+        ("A", {"video_top1": 71.1})
+    ]
+    assert [(one.source, one.figures) for one in reported_for(experiment, "reversed")] == [("B", {"video_top1": 15.2})]
+    assert reported_for(experiment, "ten_clips") == []
+
+
+def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) -> None:
+    numbers = [printed("S3D-G, Table 2", video_top1=71.1), printed("D3D, Table 2", video_top1=70.6)]
+    report = collect(of_one("distill", numbers), tree.root)
+    (row,) = result_tables(report)[0].rows
+    assert (row.paper_source, row.paper, row.paper_lines) == (
+        "S3D-G, Table 2",
+        {"video_top1": 71.1},
+        ["D3D, Table 2: Video@1 70.6"],
+    )
+    # The number, its own table, then the other one's.
+    assert re.search(r"71\.1 1 S3D-G, Table 2 D3D, Table 2: Video@1 70\.6", text_of(page(report)))
+
+
+def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
+    numbers = [printed("R(2+1)D, Table 2", clip_top1=52.8, video_top5=99.1)]
+    report = collect(of_one("train_baseline", numbers), tree.root)
+    (row,) = result_tables(report)[0].rows
+    text = text_of(page(report))
+    assert row.compared == "video_top5"
+    assert "Video@5 99.1" in text
+    assert "Clip@1 52.8" in text
+    assert f"{row.figures['video_top5'] - 99.1:+.1f}".replace("-", "−") in text
+    assert "Video@5 99.1 [1]" in results_text(report)
+
+
+def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_prints() -> None:
+    probe = load_plan(Path()).reported("baseline_flow_probe_pwc_k400")
+    figures = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
+    run = EvaluatedRun(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": figures}, Path())
+    specification = ReportSpec(name="x", title="x", experiments=[probe])
+    report = Report(specification, Layout(Path()), [Result(probe, "one_clip", [run])], {}, [], {})
+    ((row,),) = (table.rows for table in result_tables(report))
+    # Table 1 begins with the error of no motion, which is not what a probe is about.
+    assert (row.compared, row.reported, row.difference) == ("end_point_error", "2.08", "+0.33")
+    assert row.paper_lines[0] == "D3D, Table 1: No motion 2.92"
+    assert results_text(report).endswith(" 2.08")
+
+
+def test_rows_of_another_manifest_are_marked_and_not_compared(
+    tree: Layout, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    layout = Layout(tmp_path / "copy")
+    for folder in ("manifests", "evaluations", "experiments"):
+        copy_folder(tree, layout, folder)
+    path = layout.scores("d3d", "1", "0", "two_clips")
+    old = ScoreFile(path)
+    record = json.loads(json.dumps(old.record))
+    record["inputs"]["manifests/tiny/summary.json"] = "f" * 64
+    clips = list(pieces(old))
+    write_scores(path, old.videos, old.classes, old.counts, clips, record)
+    metrics = layout.metrics("d3d", "1", "0", "two_clips")
+    write_sealed_json(metrics, json.loads(metrics.read_text()) | {"manifest": "f" * 64})
+    report = collect(SPECIFICATION, layout.root)
+    (table,) = result_tables(report)
+    rows = {row.name: row for row in table.rows}
+    assert {name: row.manifest_marks for name, row in rows.items() if row.manifest_marks} == {"d3d": ["m1"]}
+    # In the terminal and on the page, at the name: also where no paper's number stands in the row.
+    for shown in (results_text(report), text_of(page(report))):
+        assert re.search(r"d3d ?\[?m1\b", shown), shown[:2000]
+    without = SPECIFICATION.model_copy(
+        update={"experiments": [e.model_copy(update={"reported": []}) for e in SPECIFICATION.experiments]}
+    )
+    assert "d3d [m1]" in results_text(collect(without, layout.root))
+    assert not rows["d3d"].best and f"manifests {table.manifests[0][:12]}, ffffffffffff" in results_text(report)
+    assert any("another manifest (ffffffffffff)" in text for _, text in table.notes)
+    entry = next(entry for entry in compare(report) if entry.first.name == "d3d")
+    assert entry.difference is None
+    assert "different manifests" in entry.problem
+    assert "different manifests" in text_of(page(report))
+    assert main(["compare", str(path), str(layout.scores("baseline", "1", "0", "two_clips"))]) == 2
+    assert "different manifests" in capsys.readouterr().err
+
+
+def test_the_record_of_a_run_has_its_own_curve_and_all_its_mistakes(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    values = {"total": np.array([2.0, 1.0]), "validation_top1": np.array([np.nan, 0.5])}
+    report.curves = {"baseline": [Curve(np.array([10, 20]), values, seed=1)]}
+    records = json.loads(json.dumps(list(run_records(report))))
+    assert [record["curves"] for record in records] == [{}, {}, {"validation_top1": {"20": 0.5}}, {}, {}]
+    for record in records:
+        scores = ScoreFile(tree.scores(*(record[key] for key in ("experiment", "split", "seed", "protocol"))))
+        wrong = [video.id for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True) if not right]
+        assert wrong and record["mistaken"] == sorted(wrong)
+        assert record["metrics"]["video_top1"] == pytest.approx(1 - len(wrong) / record["num_videos"])
+
+
+def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "output")
+    shutil.copytree(tree.root, layout.root)
+    path = layout.manifest(SPECIFICATION.experiments[0].dataset)
+    table = read_table(path)
+    groups = {id: f"film{place // 2}" for place, id in enumerate(table["id"].to_pylist())}
+    write_table(path, table.set_column(table.column_names.index("group"), "group", [list(groups.values())]))
+    report = collect(SPECIFICATION, layout.root)
+    for record in run_records(report):
+        scores = ScoreFile(layout.scores(*(record[key] for key in ("experiment", "split", "seed", "protocol"))))
+        expected = {groups[video.id]: [0, 0] for video in scores.videos}
+        for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True):
+            expected[groups[video.id]][not right] += 1
+        assert record["groups"] == expected
+    assert "groups of videos" in text_of(page(report))
+    assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
+
+
+def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    student = report.results[2]
+    student.runs[0].metrics["metrics"]["video_top1"] = 1.0
+    assert result_tables(report)[0].rows[2].best
+    student.runs = [dataclasses.replace(run, split=2) for run in student.runs]
+    (table,) = result_tables(report)
+    assert [row.name for row in table.rows if row.manifest_marks] == ["d3d"] and not table.rows[2].best
+    assert "d3d [s1]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
+
+
+def test_what_is_judged_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
+    layout = Layout(tmp_path / "copy")
+    for folder in ("manifests", "evaluations", "experiments"):
+        copy_folder(tree, layout, folder)
+    for folder in (layout.root / "evaluations").glob("*/*/two_clips"):
+        shutil.copytree(folder, folder.with_name("reversed"))
+    experiments = [one.model_copy(update={"protocols": ["two_clips", "reversed"]}) for one in SPECIFICATION.experiments]
+    report = collect(SPECIFICATION.model_copy(update={"experiments": experiments}), layout.root)
+    comparisons = compare(report)
+    assert pair_labels(comparisons)[:2] == ["d3d − baseline, two_clips", "d3d − baseline, reversed"]
+    assert pair_labels(comparisons[::2]) == ["d3d − baseline", "rgb_flow − baseline"]
+    content = page(report)
+    tiles = re.findall(r'<div class="card">.*?</div>', content, re.DOTALL)
+    assert "two_clips" in tiles[0] and "reversed" in tiles[1]
+    matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("<h2")[0], re.DOTALL)
+    assert len(matrices) == len(set(matrices)) == 8
+    text = text_of(content)
+    assert "d3d teacher two_clips" in text and "d3d teacher reversed" in text
+
+
+def test_cards_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    names = [result.name for result in report.results]
+    assert not any(" on " in card["label"] for card in _tiles(report, []))
+    for result in report.results[1:]:
+        result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
+        result.runs[0].metrics["metrics"]["video_top1"] = 1.0
+        result.runs = result.runs[:1] * 2
+    report.results[0].runs = report.results[0].runs[:1]
+    labels = [card["label"] for card in _tiles(report, [])]
+    assert labels[0] == f"{names[0]}, Video@1 on {report.results[0].experiment.dataset} (one run)"
+    assert all(label.endswith(" on easier (mean of 2 runs)") for label in labels[1:])
+
+
+def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
+    text = text_of(page(report))
+    assert matrix in text and pairs not in text
+    monkeypatch.setattr(presentation, "MAX_CONFUSION_CLASSES", 2)
+    text = text_of(page(report))
+    assert pairs in text and matrix not in text
+
+
+def test_on_paper_tables_are_whole() -> None:
+    # What scrolls on a screen is cut off on paper.
+    on_paper = Path("pipeline_lib/report/page.css").read_text(encoding="utf-8").partition("@media print")[2]
+    assert ".scroll { overflow: visible; }" in on_paper
+    assert "h2, h3 { break-after: avoid; }" in on_paper
+
+
+def test_grids_are_no_wider_than_a_phone() -> None:
+    widths = re.findall(r"minmax\((.*?), 1fr\)", Path("pipeline_lib/report/page.css").read_text(encoding="utf-8"))
+    assert [width for width in widths if "100%" not in width and int(width.removesuffix("px")) > 300] == []
+
+
+def test_numbers_on_color_are_readable_in_both_themes() -> None:
+    style = Path("pipeline_lib/report/page.css").read_text(encoding="utf-8")
+    themes = [dict(re.findall(r"--(\w+): (#\w{6})", part)) for part in style.split("@media (prefers-color")[:2]]
+    written = re.search(r"\.heat td\.strong { color: ([^;]*); }", style)
+    assert written is not None
+
+    def color(text: str) -> np.ndarray:
+        return np.array([int(text[place : place + 2], 16) for place in (1, 3, 5)]) / 255
+
+    def luminance(rgb: np.ndarray) -> float:
+        """WCAG's relative luminance."""
+        return float(np.where(rgb <= 0.04045, rgb / 12.92, ((rgb + 0.055) / 1.055) ** 2.4) @ [0.2126, 0.7152, 0.0722])
+
+    for theme in themes:
+        text = luminance(color(theme.get(written[1].removeprefix("var(--").removesuffix(")"), written[1])))
+        for share in (0.8, 1.0):
+            mixed = 0.78 * share * color(theme["accent"]) + (1 - 0.78 * share) * color(theme["panel"])
+            low, high = sorted((text, luminance(mixed)))
+            assert (high + 0.05) / (low + 0.05) > 3.5
+
+
+def test_default_comparisons_and_distances(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    assert [entry.label for entry in compare(report)] == ["d3d − baseline", "rgb_flow − baseline"]
+    rows = {row.student: row for row in teacher_distances(report)}
+    # One teacher has taught all seeds: the two runs of the baseline count, too.
+    assert {name: row.distance and row.distance["Clips"] for name, row in rows.items()} == {"d3d": 16, "baseline": 32}
+
+
+def test_the_distance_from_a_teacher_is_the_mean_over_all_runs() -> None:
+    runs = [{"Mean squared error": 4.412, "Clips": 59}, {"Mean squared error": 1.0, "Clips": 53}]
+    assert mean_distance(runs[:1]) == runs[0]
+    assert mean_distance(runs) == {"Mean squared error": 2.71, "Clips": 112}
+
+
+def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
+    unprinted = SPECIFICATION.model_copy(update={"experiments": [reported("d3d", "distill", init_from="random")]})
+    report = collect(unprinted, tree.root)
+    (table,) = result_tables(report)
+    # Three classes: the five most probable ones hold every label.
+    assert "video_top5" not in table.labels and "Video@5" not in results_text(report) + text_of(page(report))
+    (run,) = report.results[0].runs
+    report.results[0].runs = [dataclasses.replace(run, metrics={**run.metrics, "num_classes": 6})]
+    assert "video_top5" in result_tables(report)[0].labels
+
+
+def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> None:
+    report = collect(SPECIFICATION, tree.root)
+    result = next(one for one in report.results if one.name == "baseline")
+    for place, run in enumerate(result.runs):
+        metrics = {name: value for name, value in run.metrics["metrics"].items() if name != "clip_top1"}
+        result.runs[place] = dataclasses.replace(run, metrics={**run.metrics, "metrics": metrics})
+    assert re.search(r"^baseline .* –( |$)", results_text(report), re.MULTILINE)
+    # Nothing to judge by at all, as where nobody is annotated.
+    result.runs = [dataclasses.replace(run, metrics={**run.metrics, "metrics": {}}) for run in result.runs]
+    assert any(row.best for row in result_tables(report)[0].rows)
+    assert not re.search(r"\bnan\b", text_of(page(report)))
+
+
+def test_the_start_of_a_network_stands_in_its_row(tree: Layout) -> None:
+    starting = [
+        reported("d3d", "distill", init_from="imagenet (torchvision/r3d_18)"),
+        reported("baseline", "train_baseline", init_from="random"),
+    ]
+    report = collect(SPECIFICATION.model_copy(update={"experiments": starting}), tree.root)
+    text = text_of(page(report))
+    assert "s3dg_slim from imagenet (torchvision/r3d_18)" in text and "s3dg_slim from random weights" in text
+    assert re.search(r"baseline +RGB +random", results_text(report))
+    plan = load_plan(Path())
+    names = ("baseline_k400", "flow_predictor_k400", "d3d_demo")
+    assert [plan.reported(name).init_from for name in names] == [
+        "imagenet (torchvision/googlenet)", "teacher_k400", "random",
+    ]  # fmt: skip
+    assert load_plan(Path(), (), {"init_from": "random"}).reported("baseline_k400").init_from == "random"
+
+
+def test_a_missing_evaluation_is_named(tree: Layout) -> None:
+    missing = SPECIFICATION.model_copy(update={"experiments": [reported("absent", "train_baseline")]})
+    with pytest.raises(UserError, match="absent"):
+        collect(missing, tree.root)
+
+
+def test_terminal_tables_are_aligned(tree: Layout) -> None:
+    text = text_table(["name", "value"], [["a", "1.0"], ["longer", "10.0"]])
+    assert text.splitlines() == ["name      value", "------  -------", "a           1.0", "longer     10.0"]
+    shown = results_text(collect(SPECIFICATION, tree.root))
+    assert "75.9 [1]" in shown
+    assert len({len(line.split("  ")[0]) for line in shown.splitlines()[2:3]}) == 1
+
+
+def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_path: Path) -> None:
+    layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
+    log = layout.experiment("baseline", "1", "0") / "metrics.jsonl"
+    log.write_text("".join(json.dumps({"step": n, "total": 1.0 / n, "knn_top1": 0.01 * n}) + "\n" for n in range(1, 9)))
+    weights = layout.weights("baseline", "1", "0")
+    tensors, metadata = load_weights(weights)
+    save_weights(weights, tensors, metadata | {"provenance": metadata["provenance"] | beside_digests([log])})
+    figures = {"recall_at_1": 0.5, "recall_at_5": 0.75, "recall_at_10": 1.0, "knn_top1": 0.625}
+    record = {
+        "experiment": "baseline", "split": 1, "seed": 0, "protocol": "two_clips", "num_queries": 8, "num_gallery": 9,
+        "metrics": figures, "provenance": {"stage": "retrieve", "digest": "r" * 64, "versions": {"torch": "7.7.7"}},
+    }  # fmt: skip
+    write_sealed_json(layout.retrieval("baseline", "1", "0", "two_clips"), record)
+    alone = SPECIFICATION.model_copy(
+        update={"experiments": [reported("baseline", "pretrain", protocols=[], retrieval="two_clips")]}
+    )
+    content = page(collect(alone, layout.root))
+    checker = Checker()
+    checker.feed(content)
+    assert checker.open == []
+    assert "50.0 75.0 100.0 62.5 8 9" in text_of(content)
+    assert "training clips, k-NN" in content and "7.7.7" in content
+    layout.retrieval("baseline", "1", "0", "two_clips").unlink()
+    with pytest.raises(UserError, match=r"retrieval\.json"):
+        collect(alone, layout.root)

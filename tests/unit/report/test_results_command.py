@@ -1,0 +1,114 @@
+"""The commands ``results``, ``compare``, ``evaluate``, ``ensemble`` and ``report`` as a user types them."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+from small_tree import make_run, make_tree, training_specification
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.job_specs import (
+    EnsembleSpec,
+    EvaluationSpec,
+    ReportedExperiment,
+    ReportSpec,
+)
+from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.scores import ScoreFile
+
+
+@pytest.fixture(scope="module")
+def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
+    """Two runs and their ensemble, made by the commands alone."""
+    layout = make_tree(tmp_path_factory.mktemp("commands") / "output", num_videos=12)
+    protocol = EvalConfig(num_clips=2)
+    for name in ("baseline", "d3d"):
+        training = training_specification(name)
+        make_run(layout, training)
+        specification = EvaluationSpec(training=training, protocol_name="p", protocol=protocol)
+        text = specification.model_dump_json()
+        assert main(["evaluate", "--specification", text, "--root", str(layout.root), "--loader-workers", "0"]) == 0
+    ensemble = EnsembleSpec(
+        experiment="both", split=1, seed=0, members=["d3d/1-0", "baseline/1-0"], protocol_name="p", protocol=protocol
+    )
+    assert main(["ensemble", "--specification", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
+    return layout
+
+
+def test_compare_prints_the_paired_difference(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+    paths = [tree.scores(name, "1", "0", "p") for name in ("d3d", "baseline")]
+    assert main(["compare", *map(str, paths), "--json"]) == 0
+    record = json.loads(capsys.readouterr().out)
+    first, second = (Evaluation(ScoreFile(path)).video_top1 for path in paths)
+    assert record["video_top1_difference"]["mean"] == pytest.approx(first - second)
+    assert record["video_top1_difference"]["num_videos"] == 6
+    assert len(record["per_class"]) == 3
+    assert record["distance"]["mse"] > 0
+    assert main(["compare", *map(str, paths), "--classes", "2"]) == 0
+    shown = capsys.readouterr().out
+    assert "Video@1, first − second: " in shown and "95 % interval" in shown
+    assert len(shown.splitlines()) == 2 + 2 + 2
+    assert main(["compare", str(paths[0]), str(tree.root / "absent.h5")]) == 2
+    assert "absent.h5" in capsys.readouterr().err
+
+
+def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
+    tree: Layout, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["predict", "x.mp4", "--experiment", "both", "--root", str(tree.root)]) == 2
+    paths = " ".join(str(tree.weights(name, 1, 0)) for name in ("d3d", "baseline"))
+    told = capsys.readouterr().err
+    assert "ensemble" in told and f"predict VIDEO --weights {paths}`" in told
+
+
+def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
+    experiments = [
+        ReportedExperiment(
+            name=name,
+            description=name,
+            stage=stage,
+            dataset="tiny",
+            modality="rgb",
+            splits=[1],
+            seeds=[0],
+            protocols=["p"],
+        )
+        for name, stage in (("baseline", "train_baseline"), ("d3d", "distill"), ("both", "ensemble"))
+    ]
+    specification = ReportSpec(name="small", title="Small", experiments=experiments)
+    assert main(["report", "--specification", specification.model_dump_json(), "--root", str(tree.root)]) == 0
+    shown = capsys.readouterr().out
+    assert str(tree.report("small")) in shown
+    assert tree.report("small").is_file()
+    value = 100 * Evaluation(ScoreFile(tree.scores("both", "1", "0", "p"))).video_top1
+    assert re.search(rf"both +RGB +{value:.1f}", shown)
+
+
+def test_results_reads_the_projects_targets(
+    tree: Layout, repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    project = ["--project", str(repository)]
+    assert main(["results", "dmeo", *project]) == 2
+    assert "demo" in capsys.readouterr().err
+    # Nothing has been evaluated below this root: the message names the first file that is missing.
+    assert main(["results", "demo", *project, "--root", str(tmp_path)]) == 2
+    message = capsys.readouterr().err
+    assert "metrics.json" in message
+    assert "Traceback" not in message
+
+
+def test_results_are_those_of_the_folder_where_snakemake_worked(
+    repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["results", "demo", "--project", str(repository), "--set", "output=somewhere"]
+    monkeypatch.chdir(tmp_path)
+    assert main(command) == 2 and f"{repository}/somewhere/evaluations" in capsys.readouterr().err
+    # As `snakemake --directory` leaves it.
+    (tmp_path / "somewhere").mkdir()
+    assert main(command) == 2 and "error: somewhere/evaluations" in capsys.readouterr().err
+    # Another clone's results are not this one's.
+    (tmp_path / "config.yaml").touch()
+    assert main(command) == 2 and str(repository) in capsys.readouterr().err

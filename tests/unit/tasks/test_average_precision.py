@@ -1,0 +1,194 @@
+"""Average precision in four variants: known cases, and a plain evaluator that goes through the boxes one by one."""
+
+import importlib
+import math
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from scipy import special
+
+from pipeline_lib.tasks.detection.average_precision import (
+    MatchedDetections,
+    false_positives_on_empty,
+    judge,
+    mean_average_precision,
+)
+from pipeline_lib.tasks.detection.boxes import Boxes
+
+B, F = (0.1, 0.1, 0.5, 0.5), (0.6, 0.6, 0.9, 0.9)
+Row = tuple[int, tuple[float, float, float, float], int, float]
+
+
+def boxes(*rows: Row) -> Boxes:
+    """Boxes of rows of keyframe, corners, class and score."""
+    return Boxes(
+        np.array([row[0] for row in rows], np.int32),
+        np.array([row[1] for row in rows], float).reshape(-1, 4),
+        np.array([row[2] for row in rows], np.int32),
+        np.array([row[3] for row in rows], float),
+    )
+
+
+class Case(NamedTuple):
+    """A case whose mean AP the official script and PySlowFast's were seen to print."""
+
+    truth: list[Row]
+    detections: list[Row]
+    ava: float
+    pyslowfast: float
+    status: tuple[str, ...] = ("labeled",)
+
+
+HERE = [(0, B, 0, 1.0)]
+TWO = [(0, (0.0, 0.0, 0.4, 0.4), 0, 1.0), (0, (0.0, 0.1, 0.4, 0.5), 0, 1.0)]
+DECOYS = [(0, F, 0, 0.9 - 0.001 * rank) for rank in range(50)]
+LABELED = "labeled"
+CASES = {
+    "a duplicate costs nothing behind the right box": Case(
+        HERE, [(0, B, 0, 0.9), (0, (0.1, 0.1, 0.5, 0.48), 0, 0.8)], 1.0, 1.0
+    ),
+    "the same rows, the low score first": Case(HERE, [(0, (0.1, 0.1, 0.5, 0.48), 0, 0.8), (0, B, 0, 0.9)], 1.0, 0.5),
+    "whose best box is taken gets no other": Case(
+        TWO, [(0, (0.0, 0.0, 0.4, 0.4), 0, 0.9), (0, (0.0, 0.04, 0.4, 0.44), 0, 0.8)], 0.5, 0.5
+    ),
+    "a detection where the annotations name no keyframe": Case(
+        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 0.5, (LABELED, "unnamed")
+    ),
+    "the same on an excluded keyframe": Case(HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 1.0, 1.0, (LABELED, "excluded")),
+    "the same on a keyframe that is named as empty": Case(
+        HERE, [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.5, 0.5, (LABELED, "empty")
+    ),
+    "the same where only another class is": Case(
+        [*HERE, (1, B, 1, 1.0)], [(0, B, 0, 0.5), (1, B, 0, 0.9)], 0.25, 0.25, (LABELED, LABELED)
+    ),
+    "a class without detections counts as 0": Case([*HERE, (0, B, 1, 1.0)], [(0, B, 0, 0.5)], 0.5, 0.5),
+    "a class without truth does not count": Case(HERE, [(0, B, 0, 0.5), (0, B, 1, 0.5)], 1.0, 1.0),
+    "of equal scores the later comes first, here a wrong one": Case(
+        [*HERE, (1, B, 0, 1.0)], [(0, B, 0, 0.5), (1, F, 0, 0.5)], 0.25, 0.25, (LABELED, LABELED)
+    ),
+    "of equal scores the later comes first, here the right one": Case(
+        [*HERE, (1, B, 0, 1.0)], [(0, F, 0, 0.5), (1, B, 0, 0.5)], 0.5, 0.5, (LABELED, LABELED)
+    ),
+    "an overlap of exactly one half is enough": Case(
+        [(0, (0.0, 0.0, 1.0, 1.0), 0, 1.0)], [(0, (0.0, 0.0, 1.0, 0.5), 0, 0.5)], 1.0, 1.0
+    ),
+    "the right box is the fifty-first": Case(HERE, [*DECOYS, (0, B, 0, 0.1)], 0.0, 1 / 51),
+    "the right box is the fiftieth": Case(HERE, [*DECOYS[:49], (0, B, 0, 0.1)], 0.02, 0.02),
+    "one of three is wrong, and ranks first": Case(
+        [(keyframe, B, 0, 1.0) for keyframe in range(3)],
+        [(0, F, 0, 0.9), (1, B, 0, 0.8), (2, B, 0, 0.7)],
+        4 / 9,
+        4 / 9,
+        (LABELED,) * 3,
+    ),
+    "a box without width is none": Case(HERE, [(0, (0.3, 0.3, 0.3, 0.5), 0, 0.9), (0, B, 0, 0.5)], 1.0, 1.0),
+}
+
+
+def mean(truth: Boxes, detections: Boxes, status: tuple[str, ...], variant: str) -> float:
+    return mean_average_precision(judge(truth, detections, 3, np.array(status), variant).average_precisions())
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_ava_and_pyslowfast_give_what_their_scripts_print(name: str) -> None:
+    case = CASES[name]
+    truth, detections = boxes(*case.truth), boxes(*case.detections)
+    assert mean(truth, detections, case.status, "ava") == pytest.approx(case.ava)
+    assert mean(truth, detections, case.status, "pyslowfast") == pytest.approx(case.pyslowfast)
+
+
+def test_act_gives_a_second_choice_and_joins_its_points_by_straight_lines() -> None:
+    case = CASES["whose best box is taken gets no other"]
+    assert mean(boxes(*case.truth), boxes(*case.detections), case.status, "act") == 1.0
+    # Precision is 1, 0 and 1/2 at recalls of 0, 0 and 1: a triangle and a half.
+    assert mean(boxes(*HERE), boxes((0, F, 0, 0.9), (0, B, 0, 0.8)), (LABELED,), "act") == pytest.approx(0.25)
+
+
+def random_boxes(generator: np.random.Generator, count: int, scored: bool) -> Boxes:
+    """Boxes on a coarse grid, so that many overlap by the same share, each with a score of its own."""
+    corners = generator.integers(0, 4, (count, 4)) / 8
+    corners[:, 2:] += 0.5
+    scores = generator.permutation(count) / count if scored else np.ones(count)
+    keyframe, label = generator.integers(0, 5, (2, count)).astype(np.int32)
+    return Boxes(keyframe, corners, np.minimum(label, 2), scores)
+
+
+@pytest.fixture(scope="module")
+def benchmark(repository: Path) -> Iterator[ModuleType]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(str(repository / "benchmarks"))
+        yield importlib.import_module("average_precision")
+
+
+@settings(max_examples=25, deadline=None)
+@given(seed=st.integers(0, 1 << 32), variant=st.sampled_from(["ava", "pascal", "pyslowfast", "act"]))
+def test_every_variant_equals_an_evaluator_that_goes_box_by_box(benchmark: ModuleType, seed: int, variant: str) -> None:
+    generator = np.random.default_rng(seed)
+    truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 300, True)
+    status = generator.choice([LABELED, "empty", "unnamed", "excluded"], 5)
+    status[truth.keyframe] = LABELED
+    found = judge(truth, detections, 3, status, variant).average_precisions()
+    np.testing.assert_allclose(
+        found, benchmark.plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12
+    )
+
+
+def test_the_order_of_the_rows_says_nothing_where_scores_differ() -> None:
+    generator = np.random.default_rng(3)
+    truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 200, True)
+    shuffled = detections.take(generator.permutation(200))
+    for variant in ("ava", "pascal", "act"):
+        assert mean(truth, detections, (LABELED,) * 5, variant) == mean(truth, shuffled, (LABELED,) * 5, variant)
+
+
+def test_keyframes_beyond_sixteen_bits_are_told_apart() -> None:
+    truth = boxes((0, B, 0, 1.0), (65536, F, 0, 1.0), (65537, B, 0, 1.0))
+    detections = boxes((65537, B, 0, 0.7), (0, B, 0, 0.9), (65536, F, 0, 0.8))
+    assert mean(truth, detections, (LABELED,) * 65538, "ava") == 1.0
+
+
+def test_the_interval_lies_around_the_mean_and_closes_where_all_videos_are_alike() -> None:
+    truth = boxes(*((keyframe, B, 0, 1.0) for keyframe in range(20)))
+    rows = [(keyframe, F if keyframe % 4 == 0 else B, 0, 0.5 + keyframe / 100) for keyframe in range(20)]
+    judged = judge(truth, boxes(*rows), 1, np.full(20, LABELED))
+    low, high = judged.interval(np.arange(20))
+    assert 0.3 < low < mean_average_precision(judged.average_precisions()) < high < 1.0
+    right = judge(truth, truth, 1, np.full(20, LABELED))
+    assert right.interval(np.arange(20)) == (1.0, 1.0)
+
+
+def test_nothing_is_known_without_truth() -> None:
+    assert math.isnan(mean(boxes(), boxes((0, B, 0, 0.5)), ("empty",), "pascal"))
+
+
+def test_what_is_found_where_nobody_is() -> None:
+    status = np.array([LABELED, "empty", "unnamed", "excluded"])
+    rows = [(keyframe, B, 0, score) for keyframe in range(4) for score in (0.4, 0.9)]
+    assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
+
+
+def test_the_interval_holds_what_the_detector_reaches_on_very_many_films() -> None:
+    generator, num_classes = np.random.default_rng(0), 12
+
+    def films(count: int, keyframes: int) -> tuple[MatchedDetections, np.ndarray]:
+        """A person per keyframe who does one thing in a film; the scores have an offset of their own in each film."""
+        label = np.repeat(generator.integers(num_classes, size=count), keyframes).astype(np.int32)
+        rows, own = len(label), generator.normal(size=(count, num_classes))
+        score = np.repeat(own, keyframes, axis=0) + generator.normal(0, 0.5, size=(rows, num_classes))
+        score[np.arange(rows), label] += 1.0
+        keyframe, corners = np.arange(rows, dtype=np.int32), np.tile([0.0, 0.0, 1.0, 1.0], (rows * num_classes, 1))
+        truth = Boxes(keyframe, corners[:rows], label, np.ones(rows))
+        classes = np.tile(np.arange(num_classes, dtype=np.int32), rows)
+        found = Boxes(np.repeat(keyframe, num_classes), corners, classes, special.expit(score).reshape(-1))
+        status = np.full(rows, LABELED)
+        return judge(truth, found, num_classes, status), np.repeat(np.arange(count), keyframes)
+
+    reached = mean_average_precision(films(15_000, 1)[0].average_precisions())
+    intervals = [judged.interval(video, draws=60) for judged, video in (films(60, 8) for _ in range(25))]
+    assert np.mean([low <= reached <= high for low, high in intervals]) >= 0.8

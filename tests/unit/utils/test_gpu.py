@@ -1,0 +1,185 @@
+"""The GPUs of one machine are shared out: each job has its own, and a killed job gives its own back."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import torch
+from fake_gpus import pretend_gpus
+
+from pipeline_lib.utils import gpu
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A machine with three cards: what the driver's program prints there."""
+    pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b", "2, GPU-c")
+    return tmp_path
+
+
+def start(count: int, command: str) -> subprocess.Popen[str]:
+    words = [sys.executable, "-m", "pipeline_lib.utils.gpu", str(count), "sh", "-c", command]
+    return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+
+
+def test_the_driver_or_the_user_says_which_cards_there_are(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert gpu.visible_gpus() == {str(index): f"GPU-{name}-{os.getpid()}" for index, name in enumerate("abc")}
+    for named, visible in (
+        ("2,1", ["2", "1"]),
+        ("", []),
+        ("GPU-8932f937,-1,2", ["GPU-8932f937"]),
+        ("-1", []),
+        ("NoDevFiles", []),
+    ):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", named)
+        assert list(gpu.visible_gpus()) == visible
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    monkeypatch.setenv("PATH", str(machine))
+    assert gpu.visible_gpus() == {}
+
+
+@pytest.mark.parametrize(
+    ("last", "status", "count"),
+    [
+        ("WARNING: infoROM is corrupted at gpu 0000:00:1E.0", 14, 3),
+        ("WARNING: infoROM is corrupted at gpu 0000:00:1E.0", 0, 3),
+        ("Failed to initialize NVML: Driver/library version mismatch", 18, 0),
+    ],
+)
+def test_a_warning_of_the_driver_hides_no_card(machine: Path, last: str, status: int, count: int) -> None:
+    program = machine / "bin" / "nvidia-smi"
+    listed = program.read_text() if count else "#!/bin/sh\n"
+    program.write_text(f"{listed}echo '{last}'\nexit {status}\n")
+    assert len(gpu.visible_gpus()) == count
+
+
+def test_no_two_jobs_have_a_card_at_the_same_time(machine: Path) -> None:
+    stamp = 'printf "%s %s\\n" "$CUDA_VISIBLE_DEVICES" "$(date +%s%N)"'
+    jobs = [start(count, f"{stamp}; sleep 0.3; {stamp}") for count in (1, 2, 1, 3, 1, 2, 1)]
+    spans: dict[str, list[tuple[int, int]]] = {}
+    for job, count in zip(jobs, (1, 2, 1, 3, 1, 2, 1), strict=True):
+        text, errors = job.communicate(timeout=60)
+        assert job.returncode == 0, errors
+        (names, begin), (_, end) = (line.split() for line in text.splitlines())
+        assert len(names.split(",")) == count and f"GPU {names.replace(',', ', ')} of 0, 1, 2" in errors
+        for card in names.split(","):
+            spans.setdefault(card, []).append((int(begin), int(end)))
+    assert spans.keys() == {"0", "1", "2"} and sum(map(len, spans.values())) == 11
+    for taken in spans.values():
+        ordered = sorted(taken)
+        assert all(first[1] <= second[0] for first, second in zip(ordered, ordered[1:], strict=False))
+
+
+def test_a_card_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: Path) -> None:
+    job = start(3, "sleep 2 & echo begun; wait")
+    assert job.stdout is not None and job.stdout.readline() == "begun\n"
+    job.send_signal(signal.SIGKILL)
+    job.wait()
+    began = time.monotonic()
+    waited = start(1, "exit 7")
+    waited.communicate(timeout=60)
+    assert waited.returncode == 7 and time.monotonic() - began > 1
+
+
+def test_two_jobs_of_a_cluster_have_different_cards_of_one_name(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = start(3, "echo begun; exec sleep 60")
+    assert first.stdout is not None and first.stdout.readline() == "begun\n"
+    pretend_gpus(machine, monkeypatch, "0, GPU-d")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    try:
+        text, _ = start(1, "echo $CUDA_VISIBLE_DEVICES").communicate(timeout=20)
+    finally:
+        first.kill()
+        first.communicate()
+    assert text == "0\n"
+
+
+def test_jobs_with_folders_for_temporary_files_of_their_own_share_the_cards(
+    machine: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with start(3, "echo begun; exec sleep 60") as first:
+        assert first.stdout is not None and first.stdout.readline() == "begun\n"
+        monkeypatch.setenv("TMPDIR", str(machine))
+        with pytest.raises(subprocess.TimeoutExpired), start(1, "true") as second:
+            try:
+                second.communicate(timeout=3)
+            finally:
+                second.kill()
+                first.kill()
+
+
+def test_more_cards_than_there_are_is_refused(machine: Path) -> None:
+    with pytest.raises(UserError, match=r"4 GPUs.*0, 1, 2.*hardware\.gpus_per"):
+        gpu.hold(4, gpu.visible_gpus())
+
+
+@pytest.mark.parametrize(
+    ("files", "expected"),
+    [
+        ({"cpu.max": "150000 100000\n"}, 2),
+        ({"cpu.max": "max 100000\n"}, 64),
+        ({"cpu/cpu.cfs_quota_us": "200000\n", "cpu/cpu.cfs_period_us": "100000\n"}, 2),
+        ({"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100000\n"}, 64),
+        ({}, 64),
+    ],
+)
+def test_a_container_has_the_cores_whose_time_it_is_given(
+    files: dict[str, str], expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, content in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(content)
+    monkeypatch.setattr(gpu, "CONTROL_GROUP", tmp_path)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    assert gpu.cores() == expected
+    monkeypatch.setenv("PIPELINE_CORES", "5")
+    assert gpu.cores() == 5
+
+
+@pytest.mark.parametrize(
+    ("told", "capability", "reason"),
+    [
+        ("The NVIDIA driver on your system is too old (found version 12040). Please …", None, "(found version 12040)"),
+        ("Unexpected error from cudaGetDeviceCount(). … Error 803: system has …", None, "(Error 803: system has …)"),
+        # The machine's card is there all the same.
+        ("Torch not compiled with CUDA enabled", None, "not compiled with CUDA"),
+        ("", (6, 1), "GeForce GTX 1080, compute capability 6.1"),
+    ],
+    ids=["old driver", "driver updated", "built for the CPU", "old card"],
+)
+def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
+    machine: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    told: str,
+    capability: tuple[int, int] | None,
+    reason: str,
+) -> None:
+    """With most faults torch sees no GPU. An old card it sees, and fails at the first kernel."""
+    monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError(told)))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: capability is not None)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_120"])
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: capability)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda: "GeForce GTX 1080")
+    assert choose_device("auto").type == "cpu"
+    said = capsys.readouterr().err
+    assert reason in said and "driver" in said and "CPU" in said
+    with pytest.raises(UserError, match="cuda"):
+        choose_device("cuda")
+    assert choose_device("cpu").type == "cpu" and not capsys.readouterr().err
+
+
+def test_a_machine_without_a_gpu_hears_nothing(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError("No CUDA GPUs are available")))
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    assert choose_device("auto").type == "cpu" and not capsys.readouterr().err
