@@ -1,4 +1,4 @@
-"""The command line: ``python -m pipeline_lib COMMAND``; each module of ``pipeline_lib.cli`` is one command."""
+"""The command line: ``flowdistill COMMAND``; each module of ``pipeline_lib.cli`` is one command."""
 
 import argparse
 import ctypes
@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pipeline_lib import __version__, cli
+from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.errors import UserError, file_of, machine_fault
 
 SHAPES_NO_ARTIFACT = True
@@ -40,6 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # Set before torch loads OpenMP, because threads that spin while they wait slow down other jobs on the same cores.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     keep_freed_memory()
+    log_to_stderr()
     names = command_names()
     # Only the chosen command is imported, because torch takes seconds.
     chosen = [words[0]] if words and words[0] in names else names

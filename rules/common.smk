@@ -14,6 +14,7 @@ from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
+from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.caches import PACKAGE, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
@@ -27,6 +28,7 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
 from pipeline_lib.models.pretrained.check import check_fetchable
 
+log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 
 # Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.

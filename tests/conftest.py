@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from pipeline_lib.artifacts.progress import log_to_stderr
+
 # As the command line does, and before torch is loaded: threads that wait must not spin, because the tests' processes
 # share the cores. The tests of networks take 40 % of the time with it.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
@@ -17,6 +19,8 @@ gc.set_threshold(50_000)
 # The same examples on every run: what a submission is judged by must not depend on luck.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.load_profile("repeatable")
+
+log_to_stderr()
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", REPOSITORY.parent / "shared" / "media"))

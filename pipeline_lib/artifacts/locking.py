@@ -4,9 +4,9 @@ import errno
 import fcntl
 import hashlib
 import json
+import logging
 import os
 import socket
-import sys
 import tempfile
 import time
 from collections.abc import Iterator
@@ -16,6 +16,8 @@ from typing import IO
 
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
+
+logger = logging.getLogger(__name__)
 
 SHAPES_NO_ARTIFACT = True
 
@@ -85,7 +87,7 @@ def _opened(path: Path) -> tuple[IO[str], bool]:
         if has_locks
         else "and the folder for temporary files has none either. See that the same work does not run twice at a time."
     )
-    print(f"{path.parent}: this file system has no locks, {advice}", file=sys.stderr, flush=True)
+    logger.warning(f"{path.parent}: this file system has no locks, {advice}")
     return file, has_locks
 
 
@@ -119,7 +121,7 @@ def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]
                     "Wait for it or end it, then run the same command again."
                 )
             if not announced:
-                print(f"waiting for {_holder(file)}, which is making {artifact}", file=sys.stderr, flush=True)
+                logger.info(f"waiting for {_holder(file)}, which is making {artifact}")
                 announced = True
             time.sleep(0.2)
         # The name of the holder is for people; on a full disk the lock holds without it.

@@ -1,6 +1,7 @@
 """Report progress: a bar on a terminal, regular lines in a log, and a status file for ``flowdistill run``."""
 
 import json
+import logging
 import os
 import secrets
 import sys
@@ -11,6 +12,8 @@ from typing import Any, Self
 
 from tqdm import tqdm
 
+logger = logging.getLogger(__name__)
+
 SHAPES_NO_ARTIFACT = True
 
 LOG_INTERVAL_SECONDS = 10.0
@@ -20,9 +23,20 @@ STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"
 _status: dict[str, Any] = {}
 
 
-def tell(line: str) -> None:
-    """Say how a stage goes, on standard error."""
-    print(line, file=sys.stderr, flush=True)
+class _StderrHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        # Looked up each time, because commands and tests replace the stream.
+        print(self.format(record), file=sys.stderr, flush=True)
+
+
+_HANDLER = _StderrHandler()
+
+
+def log_to_stderr() -> None:
+    """Print this package's log messages, as the commands do. As a library it leaves logging to the application."""
+    package = logging.getLogger(__name__.partition(".")[0])
+    package.setLevel(logging.INFO)
+    package.addHandler(_HANDLER)
 
 
 def publish(**fields: Any) -> None:
@@ -79,7 +93,7 @@ class Progress:
         self._logged = time.monotonic()
         left = "" if self._seconds_left is None else f", {self._seconds_left:.0f} s left"
         note = f" | {self.note}" if self.note else ""
-        tell(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
+        logger.info(f"{self.label}: {self.count}/{self.total} {self.unit}, {self._rate:.2f} {self.unit}/s{left}{note}")
 
     def __enter__(self) -> Self:
         return self

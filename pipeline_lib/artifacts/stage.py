@@ -1,6 +1,7 @@
 """The frame of every stage: one writer at a time, no work done twice, and no finished result overwritten."""
 
 import datetime
+import logging
 import socket
 import sys
 import time
@@ -13,12 +14,13 @@ from pipeline_lib.artifacts import store
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.locking import artifact_lock
-from pipeline_lib.artifacts.progress import tell
 from pipeline_lib.artifacts.records import Record, make_record
 from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.store import sidecar_path
 from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 SHAPES_NO_ARTIFACT = True
 
@@ -119,7 +121,7 @@ class Stage:
         if self.name not in store.UNVERSIONED:
             store.activate(self.output, digest)
         if store.current_digest(self.output) == digest and all(path.is_file() for path in self.others):
-            tell(f"{self.output} is up to date")
+            logger.info(f"{self.output} is up to date")
             return True
         self.begin()
         return False

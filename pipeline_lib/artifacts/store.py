@@ -5,14 +5,16 @@ The current result is a regular file at its readable path. Every other version l
 these functions while holding the artifact's lock.
 """
 
+import logging
 import shutil
 import time
 from pathlib import Path
 
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import METRICS, SCORES, SPECIFICATION, TRAINING_LOG, WEIGHTS
-from pipeline_lib.artifacts.progress import tell
 from pipeline_lib.artifacts.records import read_record
+
+logger = logging.getLogger(__name__)
 
 SHAPES_NO_ARTIFACT = True
 
@@ -57,7 +59,7 @@ def set_aside(artifact: Path, digest: str | None = None) -> None:
         # The artifact leaves last and returns first, so after a kill it tells whose companions lie beside it.
         for path in reversed(files_of(artifact)):
             _move(path, folder / path.name)
-        tell(f"The previous {artifact.name} is kept in {folder}")
+        logger.info(f"The previous {artifact.name} is kept in {folder}")
 
 
 def activate(artifact: Path, digest: str) -> None:
@@ -81,6 +83,6 @@ def claim(folder: Path, digest: str) -> None:
         return
     if current.isalnum():
         _move(folder, version_folder(folder, current))
-        tell(f"Unfinished work of another configuration is kept in {version_folder(folder, current)}")
+        logger.info(f"Unfinished work of another configuration is kept in {version_folder(folder, current)}")
     _move(version_folder(folder, digest), folder)
     write_bytes(marker, digest.encode())

@@ -1,4 +1,4 @@
-"""``python -m pipeline_lib download``: fetch the videos of a dataset."""
+"""``flowdistill download``: fetch the videos of a dataset."""
 
 import argparse
 import json
@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
     )
     counts = {key: summary[key] for key in ("items", "done", "failed", "causes")}
     print(json.dumps(counts, indent=2, ensure_ascii=False), file=sys.stderr)
-    again = f"python -m pipeline_lib download {specification.name} --retry-failed, with the same --configfile"
+    again = f"flowdistill download {specification.name} --retry-failed, with the same --configfile"
     if summary["failed"] and not summary["done"]:
         cause = max(summary["causes"], key=summary["causes"].__getitem__)
         raise UserError(

@@ -1,4 +1,4 @@
-"""``python -m pipeline_lib generate``: make a generated dataset's videos and lists."""
+"""``flowdistill generate``: make a generated dataset's videos and lists."""
 
 import argparse
 from pathlib import Path

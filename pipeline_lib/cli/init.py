@@ -96,7 +96,7 @@ def run(options: argparse.Namespace) -> int:
     )
     print(f"\nWritten: {out}. It says why each number is what it is. Next:{where}\n")
     print(f"  flowdistill run report --configfile {shlex.quote(str(out))}")
-    print(f"  python -m pipeline_lib predict VIDEO --experiment d3d_{name} --root {plan.layout.root}")
+    print(f"  flowdistill predict VIDEO --experiment d3d_{name} --root {plan.layout.root}")
     print(f"\nThe report will be {plan.layout.report(name)}.")
     return 0
 

@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
             for name, table in chosen.items()
         ]
         print(text_table(("table", "paper", "here", "lacks", "figures"), rows, left=range(5)))
-        print("\n`python -m pipeline_lib tables NAME` shows one row by row, and what it needs to be run.")
+        print("\n`flowdistill tables NAME` shows one row by row, and what it needs to be run.")
         return 0
     for name, table in chosen.items():
         _show(name, table, missing(plan, name))

@@ -305,7 +305,7 @@ class _ExperimentChecks:
         starts = {"init_from": experiment.init_from, "flow_init_from": experiment.flow_init_from or RANDOM}
         for key, init_from in list(starts.items())[: len(streams(experiment.modality))]:
             if init_from in (RANDOM, IMAGENET):
-                hint = " or a public network (`python -m pipeline_lib weights list`)"
+                hint = " or a public network (`flowdistill weights list`)"
                 yield (
                     (key,),
                     f"the recipe trains nothing (`steps: 0`), and `{init_from}` has no classifier of videos. Name an "

@@ -100,7 +100,7 @@ class InferenceConfig(Section):
         if not isinstance(metadata.get("config"), Mapping):
             raise UserError(
                 f"{path} has no inference config in its metadata. Train the model again, or convert a third-party "
-                "checkpoint with `python -m pipeline_lib weights import`."
+                "checkpoint with `flowdistill weights import`."
             )
         try:
             config = parsed(cls, metadata["config"], "config")

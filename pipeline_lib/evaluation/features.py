@@ -10,7 +10,7 @@ taken. The settings and the seed are fixed, so that equal features make an equal
 """
 
 import functools
-import sys
+import logging
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -32,6 +32,8 @@ from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.pooled import pooled_features
 from pipeline_lib.evaluation.results import MAP
 from pipeline_lib.evaluation.stage_modules import features_modules
+
+logger = logging.getLogger(__name__)
 
 MOST_ON_MAP = 2200
 """Videos on a map, as many as the paper samples."""
@@ -158,7 +160,7 @@ def _maps(stored: _Stored, num_videos: int) -> dict[str, np.ndarray]:
     """Endpoint → places of all videos, NaN where one is not on the map; none of very few videos."""
     rows = on_map(num_videos)
     if len(rows) < FEWEST_ON_MAP:
-        print(f"{num_videos} videos are too few for t-SNE", file=sys.stderr)
+        logger.warning(f"{num_videos} videos are too few for t-SNE")
         return {}
     maps = {}
     for name, values in stored.read(rows).items():

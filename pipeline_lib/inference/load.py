@@ -58,7 +58,7 @@ def load_model(
             raise UserError(f"{path} is missing.")
     elif path.is_file():
         raise UserError(
-            f"{path} is not a .safetensors file. Convert a third-party checkpoint with `python -m pipeline_lib "
+            f"{path} is not a .safetensors file. Convert a third-party checkpoint with `flowdistill "
             "weights import SOURCE FILE` (docs/models.md); `weights list` shows the sources."
         )
     else:
@@ -138,9 +138,7 @@ def find_imported(layout: Layout, name: str) -> Path:
     if path.is_file():
         return path
     if not name.startswith(PUBLISHERS):
-        raise UserError(
-            f"{path} is missing. Create it with `python -m pipeline_lib weights import SOURCE FILE --out {path}`."
-        )
+        raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --out {path}`.")
     source = find_source(name)
     if (problem := unfetchable(name, source, layout)) is not None:
         remedies = problem.with_workarounds(

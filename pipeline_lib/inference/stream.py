@@ -57,14 +57,14 @@ def read_stdin(frame_format: FrameFormat) -> Iterator[tuple[Iterator[StreamFrame
             if frame_format.fps is None and raw.fps >= _MATROSKA_TIME_BASE:
                 raise UserError(
                     "standard input: the video has no frame rate. Set one: ffmpeg -i VIDEO -r 25 -c:v ffv1 -f nut - | "
-                    "python -m pipeline_lib predict - …"
+                    "flowdistill predict - …"
                 )
             jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
             yield enumerate(jpegs), raw.fps or DEFAULT_FPS
     except DecodingError as error:
         raise UserError(
             f"standard input: {error}. Use a container that can be read without seeking, for example: "
-            "ffmpeg -i VIDEO -c copy -f nut - | python -m pipeline_lib predict - …"
+            "ffmpeg -i VIDEO -c copy -f nut - | flowdistill predict - …"
         ) from None
 
 

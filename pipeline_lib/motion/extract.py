@@ -7,6 +7,7 @@ Threads decode frames and encode JPEGs while the device computes. If the other f
 the row repeats its nearest neighbor; the record's parameters say which rows do (``boundary``).
 """
 
+import logging
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence, Set
@@ -25,7 +26,7 @@ import torch
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.locking import artifact_lock
-from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.stage import Stage
@@ -37,6 +38,8 @@ from pipeline_lib.motion.quantize import encode_image, stack_channels
 from pipeline_lib.motion.stage_modules import motion_modules
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
+
+logger = logging.getLogger(__name__)
 
 # Decoded chunks that wait for the device, and videos whose JPEGs may still be encoding.
 _CHUNKS_AHEAD = 2
@@ -183,7 +186,7 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
     # This is outside the handler, because the exception's frames keep the failed call's tensors alive.
     torch.cuda.empty_cache()
     half = num_pairs // 2
-    tell(f"out of device memory with {num_pairs} pairs: going on with {half}")
+    logger.info(f"out of device memory with {num_pairs} pairs: going on with {half}")
     halves = (
         motion_images(methods, frames[: half + abs(frame_offset)], frame_offset),
         motion_images(methods, frames[half:], frame_offset),
@@ -208,7 +211,7 @@ def _when_there_is_room(
             reason = str(error).split("\n")[0]
         torch.cuda.empty_cache()
         if seconds is not None:
-            tell(f"no room on the device for one pair: waiting {seconds} s")
+            logger.info(f"no room on the device for one pair: waiting {seconds} s")
             time.sleep(seconds)
     height, width = frames.shape[1:3]
     raise UserError(
@@ -237,7 +240,7 @@ def _estimate(figures: StageFigures, total_pairs: int, wanted: str, method: str)
     """Say once, after the first pairs on a CPU, how long the job will take."""
     left = (total_pairs - figures.pairs) * figures.device / max(figures.pairs, 1)
     if wanted == "cuda" or left > 600:
-        tell(
+        logger.info(
             f"{method} on the CPU: {figures.pairs / max(figures.device, 1e-9):.2f} pairs/s, about {left / 60:.0f} min "
             f"for the {total_pairs - figures.pairs} pairs left in this shard (a GPU is many times faster)"
         )
@@ -413,5 +416,7 @@ def _run(
             stop.set()
     figures.seconds = time.perf_counter() - start
     summary = figures.summary()
-    tell(f"{label}: {summary['pairs']} pairs, {summary['pairs_per_second']} pairs/s, bound by {summary['bound_by']}")
+    logger.info(
+        f"{label}: {summary['pairs']} pairs, {summary['pairs_per_second']} pairs/s, bound by {summary['bound_by']}"
+    )
     return summary

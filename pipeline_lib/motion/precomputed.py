@@ -6,7 +6,7 @@ bound), rounded or truncated, so both 127 and 128 mean zero. We requantize the c
 incremented, so zero is exactly 128 and negation is q → 256 − q.
 """
 
-import sys
+import logging
 import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -32,6 +32,8 @@ from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
 from pipeline_lib.motion.stage_modules import motion_modules
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
@@ -181,7 +183,7 @@ def pack_motion(
                         rows = list(pool.map(row, files, [video] * len(files)))
                     except _UnusableError as reason:
                         part.reject(video.id, str(reason))
-                        print(f"{video.id}: {reason}", file=sys.stderr)
+                        logger.warning(f"{video.id}: {reason}")
                     except OSError as error:
                         raise UserError(
                             f"{by_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again "

@@ -1,12 +1,14 @@
 """Ctrl-C, or the end of its time, ends a workflow: Snakemake, its jobs, and what these have started."""
 
+import logging
 import signal
-import sys
 import threading
 import time
 from types import FrameType
 
 import psutil
+
+logger = logging.getLogger(__name__)
 
 PATIENCE_SECONDS = 1.0
 """A terminal's Ctrl-C reaches the jobs by itself, so that most have ended after this."""
@@ -39,9 +41,7 @@ def interrupt_after(minutes: float) -> None:
     main = threading.get_ident()
 
     def interrupt() -> None:
-        print(
-            f"The time is over (time_limit_minutes: {minutes:g}). The same command goes on from here.", file=sys.stderr
-        )
+        logger.info(f"The time is over (time_limit_minutes: {minutes:g}). The same command goes on from here.")
         signal.pthread_kill(main, signal.SIGINT)
 
     timer = threading.Timer(60 * minutes, interrupt)

@@ -1,8 +1,8 @@
 """Checkpoint policy: when to save, and which checkpoint is the best."""
 
 import errno
+import logging
 import math
-import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -14,6 +14,8 @@ from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.metrics_log import AverageMeter
 from pipeline_lib.training.validation import Score
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 class CheckpointPolicy:
@@ -67,10 +69,9 @@ class CheckpointPolicy:
                 raise
             self._best = previous_best
             last = self.checkpoints.last_path
-            print(
+            logger.warning(
                 f"no room on the disk for the checkpoint of step {step} ({error}); the last good one is "
-                f"{last.name if last else 'none'}. The training goes on: make room under {self.checkpoints.folder}.",
-                file=sys.stderr,
+                f"{last.name if last else 'none'}. The training goes on: make room under {self.checkpoints.folder}."
             )
 
     def _check_finite(self, step: int, weights: Sequence[torch.Tensor]) -> None:

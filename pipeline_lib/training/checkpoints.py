@@ -4,9 +4,9 @@ import errno
 import hashlib
 import io
 import json
+import logging
 import os
 import shutil
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,8 @@ import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.utils.safe_load import parse_json
+
+logger = logging.getLogger(__name__)
 
 
 def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
@@ -106,7 +108,7 @@ class Checkpoints:
             found = self.read(path)
             if found is not None:
                 return found
-            print(f"{path} is damaged; going back to the checkpoint before it", file=sys.stderr)
+            logger.warning(f"{path} is damaged; going back to the checkpoint before it")
             # Another process of this training may have removed it already.
             path.unlink(missing_ok=True)
         return None

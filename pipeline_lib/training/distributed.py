@@ -1,8 +1,8 @@
 """Distributed training helpers: torchrun setup and collectives that also work in a single process."""
 
+import logging
 import os
 import pickle
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -13,6 +13,8 @@ import torch
 import torch.distributed as dist
 
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 Made = TypeVar("Made")
 
@@ -34,7 +36,7 @@ class DistContext:
     def say(self, text: str) -> None:
         """Print a line to stderr on rank 0 only."""
         if self.is_main:
-            print(text, file=sys.stderr)
+            logger.info(text)
 
     def barrier(self) -> None:
         """Wait for all ranks."""

@@ -1,6 +1,6 @@
 """Training data: the train and validation indexes, clip datasets and micro-batch loaders."""
 
-import sys
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
@@ -27,6 +27,8 @@ from pipeline_lib.tasks.detection.clips import TrainingKeyframes
 from pipeline_lib.training.batch_plan import BatchPlan
 from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 def open_train_index(
@@ -86,7 +88,7 @@ def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | N
         if recipe.val_every or isinstance(error, CorruptFileError):
             raise
         # The curve is only for monitoring, and not every dataset has a validation subset.
-        print(f"no validation curve: {error}", file=sys.stderr)
+        logger.warning(f"no validation curve: {error}")
         return None
 
 

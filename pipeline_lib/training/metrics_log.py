@@ -1,8 +1,8 @@
 """Training metrics logging: reproducible JSON lines (part of the artifact) and TensorBoard events (not part of it)."""
 
 import json
+import logging
 import resource
-import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -14,6 +14,8 @@ import torch
 from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.config.training import Recipe
+
+logger = logging.getLogger(__name__)
 
 
 def tag(name: str) -> str:
@@ -67,7 +69,7 @@ class MetricsLog:
                 for name, value in {**values, **timed}.items():
                     self._writer.add_scalar(tag(name), value, step)
         except OSError as error:
-            print(f"TensorBoard events cannot be written ({error}); the training goes on without them", file=sys.stderr)
+            logger.warning(f"TensorBoard events cannot be written ({error}); the training goes on without them")
             self._writer = None
 
     def flush(self) -> bytes:

@@ -1,7 +1,7 @@
 """The training loop, shared by all objectives."""
 
+import logging
 import math
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -31,6 +31,8 @@ from pipeline_lib.training.skipping import SkippedSteps
 from pipeline_lib.training.timing import PhaseTimes
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 class Losses(Protocol):
@@ -296,11 +298,11 @@ class Trainer:
     def _load_best(self) -> None:
         checkpoint = self.saving.checkpoints.best()
         if checkpoint is None:
-            print("no readable best checkpoint: the last weights are kept", file=sys.stderr)
+            logger.warning("no readable best checkpoint: the last weights are kept")
             return
         step, state = checkpoint
         self._load_weights(state)
-        print(f"the best weights are those of step {step}", file=sys.stderr)
+        logger.info(f"the best weights are those of step {step}")
 
     def _precise_bn(self) -> None:
         recipe, module = self.recipe, self.kept

@@ -1,13 +1,15 @@
 """The device that ``hardware.device`` means on this machine."""
 
+import logging
 import re
-import sys
 from typing import Literal
 
 import torch
 
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import CORES_PER_GPU, cores, visible_gpus
+
+logger = logging.getLogger(__name__)
 
 # Each record says on which device its artifact was computed.
 SHAPES_NO_ARTIFACT = True
@@ -72,7 +74,7 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
         raise UserError(f"hardware.device: cuda, but {unusable or 'torch sees no GPU here'}; use auto or cpu")
     if name == "cuda" or unusable:
         told = unusable or "hardware.device: cuda, but no CUDA device here"
-        print(f"warning: {told}: the CPU computes", file=sys.stderr, flush=True)
+        logger.warning(f"warning: {told}: the CPU computes")
     return torch.device("cpu")
 
 

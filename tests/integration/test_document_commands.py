@@ -50,7 +50,7 @@ class Reader:
 
     def run(self, block: Block) -> str | None:
         """Run a block; what went wrong, if anything did."""
-        text = self.reported(block.text)
+        text = self.printed(block.text)
         if block.language == "python":
             file = self.programs / f"block_{block.path.stem}_{block.line}.py"
             file.write_text(text, encoding="utf-8")

@@ -64,7 +64,7 @@ def test_without_network_the_message_names_the_file_and_its_place(
     assert outcome.status != 0
     message = outcome.text[outcome.text.index("could not be fetched") :]
     assert "s3d-d76dad2f.pth" in message and "output/imported/downloads/s3d-d76dad2f.pth" in message
-    assert "python -m pipeline_lib weights import torchvision/s3d" in message
+    assert "flowdistill weights import torchvision/s3d" in message
     assert "Traceback" not in outcome.text
     assert "the same command" in outcome.text
     assert not (public.output / "imported/torchvision/s3d.safetensors").exists()
@@ -83,7 +83,7 @@ def test_without_network_a_target_is_refused_before_anything_runs(
     message = outcome.text[outcome.text.index("error: ") :]
     assert "download.pytorch.org cannot be reached" in message and "Traceback" not in outcome.text
     assert "https://download.pytorch.org/models/s3d-d76dad2f.pth" in message
-    assert "python -m pipeline_lib weights import torchvision/s3d FILE" in message
+    assert "flowdistill weights import torchvision/s3d FILE" in message
     # What needs no public weights runs.
     assert public.run("demo", options=("--dry-run",)).status == 0
 

@@ -137,7 +137,7 @@ def _pixels(
             # The data is not corrupt, so let the caller report the OOM.
             raise torch.OutOfMemoryError(reason) from error
         raise UserError(
-            f"the GPU cannot decode a stored frame ({reason}). `python -m pipeline_lib verify` "
+            f"the GPU cannot decode a stored frame ({reason}). `flowdistill verify` "
             "finds damaged shards; set hardware.decode_on_gpu: false if there is none."
         ) from error
     clips = []

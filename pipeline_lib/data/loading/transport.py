@@ -5,8 +5,8 @@ pipes, which are slower but unlimited.
 """
 
 import atexit
+import logging
 import multiprocessing
-import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -18,6 +18,8 @@ from torch.utils.data import DataLoader
 
 from pipeline_lib.artifacts.atomic import named_faults
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 SHAPES_NO_ARTIFACT = True
 
@@ -37,11 +39,9 @@ def shared(batch: Any) -> Any:
         return {name: tensor.share_memory_() for name, tensor in batch.items()}
     except RuntimeError as error:
         if not _said:
-            print(
+            logger.warning(
                 f"{SHARED_MEMORY} has no room for a batch ({error}), so batches go through pipes, which is slower. "
-                "Give the container more (docker run --shm-size=8g), or use fewer --loader-workers.",
-                file=sys.stderr,
-                flush=True,
+                "Give the container more (docker run --shm-size=8g), or use fewer --loader-workers."
             )
             _said = True
         return {name: tensor.numpy() for name, tensor in batch.items()}

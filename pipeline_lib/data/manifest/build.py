@@ -2,8 +2,8 @@
 
 import hashlib
 import json
+import logging
 import math
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -57,6 +57,8 @@ from pipeline_lib.data.manifest.shard_lists import write_shard_list
 from pipeline_lib.data.manifest.stage_modules import manifest_modules
 from pipeline_lib.tasks.detection.datasets.manifest import write_keyframes
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 # The digest covers everything that decides what is trained on, and nothing that depends on where the files lie.
 _DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps", "height", "width")
@@ -427,7 +429,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         missing = one_sided(columns, dataset.num_splits)
         divided = leaking_groups(columns, dataset.num_splits)
         for line in (*one_sided_lines(missing, 10), *leakage_warnings(divided, 10), *skipped_lines(listing.skipped)):
-            print(f"{name}: {line}", file=sys.stderr)
+            logger.warning(f"{name}: {line}")
         summary = {
             "dataset": name,
             "format": dataset.format,

@@ -1,6 +1,7 @@
 """The frames stage: decodes the videos of a shard once and stores their frames as JPEGs in a packed shard."""
 
 import itertools
+import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
@@ -10,7 +11,7 @@ from typing import Any
 
 import simplejpeg
 
-from pipeline_lib.artifacts.progress import Progress, tell
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import FramesSpec
@@ -28,6 +29,8 @@ from pipeline_lib.data.video.decode import (
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 MODULES = ("pipeline_lib.data.video.extract_frames",)
 
@@ -310,7 +313,7 @@ def extract_frames(
             return
         num_frames = num_odd = 0
         by_id = {video["id"]: video for video in videos}
-        tell(f"frames {output.stem}: decoded by ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
+        logger.info(f"frames {output.stem}: decoded by ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
         with ShardPart(output, stage.record["digest"]) as part:
             done, resumed = part.done, part.resumed
             left = [video for video in videos if video["id"] not in done]
@@ -321,11 +324,11 @@ def extract_frames(
                         odd = odd_length(by_id[id], result, specification.frames.fps)
                         num_odd += bool(odd)
                         if odd:
-                            tell(f"{id}: {odd}; keyframes behind the end are left out")
+                            logger.info(f"{id}: {odd}; keyframes behind the end are left out")
                         part.append(id, result.frames, result.height, result.width, result.fps)
                     else:
                         part.reject(id, str(result))
-                        tell(f"{id}: {result}")
+                        logger.info(f"{id}: {result}")
                     progress.advance()
             part.check_rejects(
                 len(videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"

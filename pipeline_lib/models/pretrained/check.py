@@ -5,7 +5,7 @@ header of the file, or from the table of public sources where the file is not th
 """
 
 import functools
-import sys
+import logging
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -19,6 +19,8 @@ from pipeline_lib.models.pretrained.download import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES, Source
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.run import Run
+
+logger = logging.getLogger(__name__)
 
 
 def check_starts(runs: Iterable[Run]) -> None:
@@ -62,7 +64,7 @@ def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
 
 @functools.cache
 def _warn(problem: str) -> None:
-    print(f"warning: {problem}", file=sys.stderr)
+    logger.warning(f"warning: {problem}")
 
 
 def _first_of_each(runs: Iterable[Run]) -> Iterator[Run]:
@@ -125,7 +127,7 @@ def _unfetchable(name: str, run: Run) -> str | None:
     if path.is_file():
         return None
     if source is None:
-        return f"{path} is to be made: python -m pipeline_lib weights import SOURCE FILE --out {path}"
+        return f"{path} is to be made: flowdistill weights import SOURCE FILE --out {path}"
     problem = unfetchable(name.removeprefix(IMPORTED), source, run.layout)
     if problem is None:
         return None

@@ -4,7 +4,7 @@ Does not import torch or torchvision, because it is used when planning a run.
 """
 
 import http.client
-import sys
+import logging
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -17,6 +17,8 @@ from pipeline_lib.data.download.reachability import unreachable
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.models.pretrained.sources import Source
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 BLOCK_BYTES = 1 << 20
 
@@ -50,7 +52,7 @@ def _address(source: Source) -> tuple[str, str]:
 
 def unfetchable(name: str, source: Source, layout: Layout) -> DownloadProblem | None:
     """Return why a checkpoint cannot be downloaded, or None if it is cached or its host is reachable."""
-    import_command = f"python -m pipeline_lib weights import {name} FILE --root {layout.root}"
+    import_command = f"flowdistill weights import {name} FILE --root {layout.root}"
     path = download_path(source, layout)
     if path is None:
         return DownloadProblem("only a web page leads to them", f"get {source.about}, and run `{import_command}`")
@@ -80,7 +82,7 @@ def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool 
     if path.is_file():
         return path
     instructions = (
-        f"Fetch {_address(source)[1]}\nput it at {path}\nand run again: python -m pipeline_lib weights import {name} "
+        f"Fetch {_address(source)[1]}\nput it at {path}\nand run again: flowdistill weights import {name} "
         f"{path} --out {out}"
     )
     if source.hub is not None and (hub.cached(source.hub) or not offline):
@@ -88,7 +90,7 @@ def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool 
     if offline:
         raise UserError(f"{path.name} is not here, and --offline forbids fetching it. {instructions}")
     assert source.url is not None
-    print(f"fetching {source.url}", file=sys.stderr)
+    logger.info(f"fetching {source.url}")
     try:
         with atomic_path(path) as temporary:
             with urllib.request.urlopen(source.url, timeout=60) as response, temporary.open("wb") as file:

@@ -3,7 +3,7 @@
 torch is not imported, since the plan of a run asks.
 """
 
-import sys
+import logging
 import urllib.parse
 from pathlib import Path
 
@@ -11,6 +11,8 @@ import huggingface_hub
 import huggingface_hub.constants
 
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 # What is computed with the file has its digest in its record.
 SHAPES_NO_ARTIFACT = True
@@ -49,7 +51,7 @@ def fetch(model: str) -> Path:
     try:
         if found := cached(model):
             return found
-        print(f"fetching {model}", file=sys.stderr, flush=True)
+        logger.info(f"fetching {model}")
         return Path(huggingface_hub.snapshot_download(model, allow_patterns=["*.json", WEIGHTS]))
     # The package's own errors are of these kinds: no connection, no such model, no valid name.
     except (OSError, ValueError) as error:

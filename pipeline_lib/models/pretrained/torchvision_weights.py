@@ -1,6 +1,6 @@
 """Weights that torchvision knows by name, for networks that are used as they are: RAFT and detectors of people."""
 
-import sys
+import logging
 from pathlib import Path
 from urllib.error import URLError
 
@@ -8,6 +8,8 @@ import torch
 import torchvision
 
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 # What is computed with the file has its digest in its record.
 SHAPES_NO_ARTIFACT = True
@@ -31,7 +33,7 @@ def fetch(model: str, name: str) -> Path:
     url: str = known[name].url
     cached = Path(torch.hub.get_dir()) / "checkpoints" / url.rpartition("/")[2]
     if not cached.is_file():
-        print(f"fetching {url}", file=sys.stderr, flush=True)
+        logger.info(f"fetching {url}")
     try:
         # Loading is what checks a file that was there before.
         known[name].get_state_dict(progress=False, check_hash=True)

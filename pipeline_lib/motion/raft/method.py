@@ -12,7 +12,7 @@ lookup stay in float32.
 """
 
 import copy
-import sys
+import logging
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -32,6 +32,8 @@ from pipeline_lib.motion.base import pair_indices
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.motion.raft.lookup import CorrelationPyramid
 from pipeline_lib.motion.raft.update import UpdateStep
+
+logger = logging.getLogger(__name__)
 
 # The encoders have stride 8 and the coarsest of the four correlation levels must be at least 2×2, so torchvision
 # rejects inputs below 128 px (older versions returned NaN, pytorch/vision#7338).
@@ -100,7 +102,7 @@ class RAFT:
         cpu_bf16 = device.type == "cpu" and self._autocast == torch.bfloat16
         if cpu_bf16 and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
             message = "this processor does not compute in bfloat16; `autocast_cpu: float32` is some eight times as fast"
-            print(f"warning: {message}", file=sys.stderr, flush=True)
+            logger.warning(f"warning: {message}")
         self._num_hidden = int(model.update_block.hidden_state_size)
         self._encode, self._context = self.network.feature_encoder, self.network.context_encoder
         if device.type == "cpu":

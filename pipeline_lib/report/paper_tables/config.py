@@ -56,7 +56,7 @@ class TableRow(Section):
     quoted: str | None = None
     """Original source, if the paper only cites the result. Such rows are not reproduced."""
     command: str | None = None
-    """For a figure: the ``python -m pipeline_lib`` command that reproduces it."""
+    """For a figure: the ``flowdistill`` command that reproduces it."""
     not_yet: str | None = None
     """What is still missing to reproduce this row."""
     differs: str | None = None

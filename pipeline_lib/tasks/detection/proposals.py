@@ -1,6 +1,7 @@
 """The ``propose`` stage, which writes person box proposals for the keyframes of a shard."""
 
 import importlib
+import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -32,6 +33,8 @@ from pipeline_lib.tasks.detection.stage_modules import (
     proposal_parameters,
 )
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 _CORNERS = ["x1", "y1", "x2", "y2"]
 _COLUMNS = ["id", "time", *_CORNERS, "score"]
@@ -183,7 +186,7 @@ def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: 
         table = pa.table({name: pa.array(proposals[name], dtype) for name, dtype in dtypes.items()})
         write_table(output, table, stage.record)
         stage.finish(stats)
-    print(
+    logger.info(
         f"{stats['boxes']} boxes at {stats['keyframes']} keyframes; {stats['recall']:.1%} of {stats['people']} "
         "annotated boxes are found (overlap of at least 0.5)"
     )

@@ -34,7 +34,7 @@ WHAT_TO_DO = (
     "```python; ```yaml: what my.yaml may hold, from its first key on), or write directly above it why not: "
     "<!-- not run: needs a GPU -->"
 )
-INLINE = re.compile(r"`((?:snakemake|python -m pipeline_lib|make) [^`]+)`")
+INLINE = re.compile(r"`((?:snakemake|flowdistill|make) [^`]+)`")
 PLACEHOLDER = re.compile(r"[A-Z][A-Z_]{2,}|…|[{}*]")
 every_document = pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
 
@@ -140,7 +140,7 @@ def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
             return
         case ["snakemake", *rest]:
             check_snakemake(rest, plan)
-        case ["python", "-m", "pipeline_lib", *rest]:
+        case ["flowdistill", *rest]:
             check_pipeline_lib(rest, plan)
         case ["make", *rest]:
             check_make(rest)
@@ -217,7 +217,7 @@ def test_commands_inside_sentences_are_as_the_programs_take_them(path: Path) -> 
 def test_commands_stand_in_fences(path: Path) -> None:
     """Because an indented line is neither marked nor run."""
     indented = re.findall(
-        r"^    (?:snakemake|python|torchrun|make) .*$", path.read_text(encoding="utf-8"), re.MULTILINE
+        r"^    (?:snakemake|flowdistill|python|torchrun|make) .*$", path.read_text(encoding="utf-8"), re.MULTILINE
     )
     outside = [
         line for line in indented if line.strip() not in {text for b in blocks(path) for text in b.text.split("\n")}
@@ -232,8 +232,8 @@ def test_commands_stand_in_fences(path: Path) -> None:
         ("snakemake --cores all distil_k400", "sh", "no experiment, target, table or rule `distil_k400`"),
         ("snakemake --cores all demo --config debug_scael=0.1", "sh", "no key `debug_scael`"),
         ("snakemake --cores all demo --queit", "sh", "unrecognized arguments: --queit"),
-        ("python -m pipeline_lib plan distill_k400 --tarjet x", "sh", "unrecognized arguments: --tarjet"),
-        ("python -m pipeline_lib pln", "sh", "no command `pln`"),
+        ("flowdistill plan distill_k400 --tarjet x", "sh", "unrecognized arguments: --tarjet"),
+        ("flowdistill pln", "sh", "no command `pln`"),
         ("make tests", "sh", "no target `tests` of make"),
         ("wget somewhere", "sh", "no test knows the program `wget`"),
         ("a b", "", "neither run nor marked"),

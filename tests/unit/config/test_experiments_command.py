@@ -1,4 +1,4 @@
-"""``python -m pipeline_lib experiments``: the list of what can be trained, beside the papers' numbers."""
+"""``flowdistill experiments``: the list of what can be trained, beside the papers' numbers."""
 
 import json
 import sys

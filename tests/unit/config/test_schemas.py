@@ -27,7 +27,7 @@ def problems(repository: Path, schema: str, document: Any) -> list[str]:
 
 def test_the_committed_schemas_are_those_of_the_models(repository: Path) -> None:
     committed = {path.name: path.read_text(encoding="utf-8") for path in (repository / FOLDER).glob("*.json")}
-    assert committed == schemas(), "run: python -m pipeline_lib schema --write"
+    assert committed == schemas(), "run: flowdistill schema --write"
 
 
 @pytest.mark.parametrize(("pattern", "schema"), FILES)

@@ -80,7 +80,7 @@ def test_without_file_and_network_the_three_ways_out_are_said(
     assert main(["predict", str(tmp_path / "x.mkv"), "--weights", NAME, "--root", str(tmp_path / "output")]) == 2
     message = capsys.readouterr().err
     assert "https://download.pytorch.org" in message and "no network" in message
-    assert f"python -m pipeline_lib weights import {NAME} FILE --root {tmp_path}/output" in message
+    assert f"flowdistill weights import {NAME} FILE --root {tmp_path}/output" in message
 
 
 def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) -> None:

@@ -113,7 +113,7 @@ def test_without_a_network_a_real_run_is_refused_with_three_ways_out(
         "experiments.baseline_demo.init_from",
         "download.pytorch.org cannot be reached (no network)",
         "https://download.pytorch.org/models/googlenet-1378be20.pth",
-        f"python -m pipeline_lib weights import torchvision/googlenet FILE --root {tmp_path}",
+        f"flowdistill weights import torchvision/googlenet FILE --root {tmp_path}",
         "--config init_from=imported/NAME",
         "--config init_from=random",
     ):

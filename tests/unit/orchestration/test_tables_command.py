@@ -1,4 +1,4 @@
-"""``python -m pipeline_lib tables``: every table of the papers, and what is missing to run each."""
+"""``flowdistill tables``: every table of the papers, and what is missing to run each."""
 
 import json
 from pathlib import Path
