@@ -62,11 +62,11 @@ class InferenceConfig(Section):
 
     @field_serializer("sampling")
     def _drop_augmentations(self, sampling: SamplingConfig | None) -> dict[str, Any] | None:
-        return sampling and sampling.model_dump(mode="json", include=_SAMPLING_KEYS)
+        return None if sampling is None else sampling.model_dump(mode="json", include=_SAMPLING_KEYS)
 
     @field_serializer("motion")
     def _drop_video_selection(self, motion: Motion | None) -> dict[str, Any] | None:
-        return motion and motion.model_dump(mode="json", exclude={"training_videos_only"})
+        return None if motion is None else motion.model_dump(mode="json", exclude={"training_videos_only"})
 
     @classmethod
     def from_training(cls, spec: TrainingSpec, classes: Sequence[str], frame_format: Mapping[str, Any] | None) -> Self:

@@ -88,7 +88,7 @@ class FrameEncoder:
         self._graph = graph = av.filter.Graph()
         graph.threads = 1
         graph.link_nodes(
-            graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1)),
+            graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1)),  # type: ignore[arg-type]
             graph.add("scale", **scale_options(frame_format.short_side)),
             graph.add("format", "yuv420p"),
             graph.add("buffersink"),
@@ -98,7 +98,7 @@ class FrameEncoder:
         """Encode one uint8 (H, W, 3) frame."""
         self._graph.vpush(av.VideoFrame.from_numpy_buffer(np.ascontiguousarray(frame), format="rgb24"))
         scaled = self._graph.vpull()
-        limited = [np.frombuffer(p, np.uint8).reshape(-1, p.line_size)[: p.height, : p.width] for p in scaled.planes]
+        limited = [np.frombuffer(p, np.uint8).reshape(-1, p.line_size)[: p.height, : p.width] for p in scaled.planes]  # type: ignore[call-overload]
         planes = yuv_planes(np.empty(sum(plane.size for plane in limited), np.uint8), scaled.height, scaled.width)
         expand_range(limited, planes)
         jpeg: bytes = simplejpeg.encode_jpeg_yuv_planes(*planes, self._quality)
@@ -145,14 +145,16 @@ class JpegFlow:
     """The quantized flow of a video, computed on demand, which ``ClipReader`` reads like a motion shard."""
 
     def __init__(self, video: JpegVideo, motion: Motion, method: MotionMethod) -> None:
-        if video.num_frames <= abs(motion.gap):
-            raise UserError(f"flow needs at least {abs(motion.gap) + 1} frames, but the video has {video.num_frames}.")
+        if video.num_frames <= abs(motion.frame_offset):
+            raise UserError(
+                f"flow needs at least {abs(motion.frame_offset) + 1} frames, but the video has {video.num_frames}."
+            )
         self.video, self.motion, self.method = video, motion, method
         self._jpegs: dict[int, bytes] = {}
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
         """Return the flow JPEGs at the given frame indices. A frame without a partner repeats its nearest neighbor."""
-        video, gap = self.video, self.motion.gap
+        video, gap = self.video, self.motion.frame_offset
         # Pair i consists of the frames i and i + abs(gap).
         pairs = np.clip(np.array(positions) + min(gap, 0), 0, video.num_frames - abs(gap) - 1).tolist()
         missing = np.array(sorted(set(pairs) - self._jpegs.keys()), dtype=np.int64)
@@ -163,10 +165,10 @@ class JpegFlow:
         return [memoryview(self._jpegs[pair]) for pair in pairs]
 
     def _compute(self, pairs: list[int]) -> None:
-        positions = range(pairs[0], pairs[-1] + abs(self.motion.gap) + 1)
+        positions = range(pairs[0], pairs[-1] + abs(self.motion.frame_offset) + 1)
         frames = np.stack([decode_frame(self.video.jpeg(position), self.method.color) for position in positions])
         try:
-            (images,) = motion_images([self.method], frames, self.motion.gap)
+            (images,) = motion_images([self.method], frames, self.motion.frame_offset)
         except ValueError as error:
             raise UserError(f"cannot compute flow: {error}.") from error
         for pair, image in zip(pairs, images, strict=True):

@@ -83,14 +83,14 @@ def make_data(reader: Reader, overlay: dict[str, Any]) -> None:
     clips = videos_of(reader.project)
     for name, dataset in overlay.get("datasets", {}).items():
         for folder in [*dataset.get("videos", []), *dataset.get("replacements", [])]:
-            place = Path(reader.reported(folder))
+            place = Path(reader.printed(folder))
             place.mkdir(parents=True, exist_ok=True)
             if dataset.get("format") == "folder":
                 for label, clip in zip(itertools.cycle(("left", "right")), clips[:4], strict=False):
                     (place / label).mkdir(exist_ok=True)
                     shutil.copyfile(clip, place / label / clip.name)
         for subset, file in dataset.get("annotations", {}).items():
-            place = Path(reader.reported(file))
+            place = Path(reader.printed(file))
             place.parent.mkdir(parents=True, exist_ok=True)
             if not place.suffix:
                 place.mkdir(exist_ok=True)
@@ -101,13 +101,13 @@ def make_data(reader: Reader, overlay: dict[str, Any]) -> None:
                 # Of the third there is no file, so that the manifest has a reason to show.
                 for word, clip in zip(("left", "right"), clips, strict=False):
                     shutil.copyfile(
-                        clip, Path(reader.reported(dataset["videos"][0])) / f"{names[word]}_000000_000010.mp4"
+                        clip, Path(reader.printed(dataset["videos"][0])) / f"{names[word]}_000000_000010.mp4"
                     )
             else:
                 place.write_text("", encoding="utf-8")
         for key, line in (("ids", "train_left_"), ("classes", "left")):
             if file := (dataset.get("filter") or {}).get(key):
-                place = reader.project.folder / reader.reported(file)
+                place = reader.project.folder / reader.printed(file)
                 place.parent.mkdir(parents=True, exist_ok=True)
                 place.write_text(line + "\n", encoding="utf-8")
 
@@ -158,7 +158,7 @@ def reader(finished: Project, repository: Path, tmp_path_factory: pytest.TempPat
 
 @pytest.mark.parametrize("path", RUNNABLE, ids=lambda path: path.name)
 def test_a_documents_commands_run_as_printed(path: Path, reader: Reader) -> None:
-    mine = reader.reported(yaml.safe_dump(settings(path), sort_keys=False, allow_unicode=True))
+    mine = reader.printed(yaml.safe_dump(settings(path), sort_keys=False, allow_unicode=True))
     (reader.project.folder / "my.yaml").write_text(mine, encoding="utf-8")
     runnable = [block for block in blocks(path) if block.reason is None and block.language != "yaml"]
     problems = [problem for block in runnable if (problem := reader.run(block))]

@@ -264,8 +264,8 @@ def build_index(
         # Only the listed videos count, so that a new validation video in the same shard restarts no training.
         shards = [frames] if flow is None else [frames, flow]
         usable = listed["id"].iloc[parts[-1].listed]
-        digests = [[shard.video_digest(id) for shard in shards] for id in usable]
-        origins.append(digest([digests, parts[-1].fps.tolist(), bound, stored]))
+        video_digests = [[shard.video_digest(id) for shard in shards] for id in usable]
+        origins.append(digest([video_digests, parts[-1].fps.tolist(), bound, stored]))
         frames.close()
         if flow is not None:
             flow.close()
