@@ -1,4 +1,4 @@
-"""From raw video to motion-distilled networks. `flowdistill experiments` lists the targets."""
+"""From raw video to motion-distilled networks. `flowdistill list experiments` lists the targets."""
 
 import signal
 import sys

@@ -1,38 +1,28 @@
-"""The command line: ``flowdistill COMMAND``; each module of ``pipeline_lib.cli`` is one command."""
+"""Entry point of ``flowdistill``: set up the process, run a command, and turn errors into messages."""
 
-import argparse
 import ctypes
 import errno
 import gc
-import importlib
 import io
 import os
-import pkgutil
 import sys
 from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, NoReturn
 
-from pipeline_lib import __version__, cli
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.errors import UserError, file_of, machine_fault
 
 SHAPES_NO_ARTIFACT = True
 
-# What a path that cannot be opened is to people.
-_OF_PATHS = {
+_PATH_ERRORS = {
     errno.ENOENT: "there is no such file or folder.",
-    errno.ENOTDIR: "a part of this path is a file, and not a folder.",
-    errno.EISDIR: "this is a folder; a file is wanted.",
-    errno.EEXIST: "this exists already, and is not what is wanted here.",
-    errno.ENAMETOOLONG: "this name is too long for a file.",
-    errno.ELOOP: "this is a link that leads back to itself.",
+    errno.ENOTDIR: "a component of this path is a file, not a folder.",
+    errno.EISDIR: "expected a file, but this is a folder.",
+    errno.EEXIST: "this path already exists.",
+    errno.ENAMETOOLONG: "the file name is too long.",
+    errno.ELOOP: "too many levels of symbolic links.",
 }
-
-
-def command_names() -> list[str]:
-    """The commands, as typed: the modules of ``pipeline_lib.cli`` with hyphens."""
-    return sorted(module.name.replace("_", "-") for module in pkgutil.iter_modules(cli.__path__))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -42,26 +32,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     keep_freed_memory()
     log_to_stderr()
-    names = command_names()
-    # Only the chosen command is imported, because torch takes seconds.
-    chosen = [words[0]] if words and words[0] in names else names
+    return _told(lambda: _dispatch(words))
+
+
+def _dispatch(words: list[str]) -> int:
     if any("\0" in word for word in words):
-        print("error: an argument holds a NUL character, which no path and no name can have.", file=sys.stderr)
-        return 2
-    if words in (["--version"], ["-V"]):
-        return _told(_print_version)
-    parser = argparse.ArgumentParser(prog="flowdistill", description="From video to distilled networks.")
-    parser.add_argument(
-        "--version", "-V", action="store_true", help="versions of this, Python, torch, ffmpeg; the device"
-    )
-    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for name in chosen:
-        module = importlib.import_module(f"pipeline_lib.cli.{name.replace('-', '_')}")
-        subparser = commands.add_parser(name, help=module.HELP, description=module.HELP)
-        module.add_arguments(subparser)
-        subparser.set_defaults(run=module.run)
-    options = parser.parse_args(words)
-    return _told(lambda: options.run(options))
+        raise UserError("An argument contains a NUL character.")
+    # Jobs run in minimal environments, which have neither Typer nor Rich.
+    if words[:1] == ["job"]:
+        from pipeline_lib.cli import job
+
+        return job.run(words[1:])
+    from pipeline_lib.cli import app
+
+    return app.run(words)
 
 
 def keep_freed_memory() -> None:
@@ -76,25 +60,6 @@ def keep_freed_memory() -> None:
         allocator.mallopt(m_trim_threshold, 2**31 - 1)
 
 
-def _print_version() -> int:
-    """What runs here, as a report of a problem needs it."""
-    import platform
-    from importlib.metadata import version
-
-    import torch
-
-    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
-    from pipeline_lib.utils.device import choose_device
-
-    device = choose_device("auto")
-    name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"
-    print(f"flowdistill {__version__}")
-    print(f"python {platform.python_version()}, torch {torch.__version__}, snakemake {version('snakemake')}")
-    print(f"ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
-    print(f"device {device.type} ({name})")
-    return 0
-
-
 def _told(work: Callable[[], int]) -> int:
     """Run a command; a problem that the user can fix becomes one message on standard error, and status 1 or 2."""
     try:
@@ -105,19 +70,24 @@ def _told(work: Callable[[], int]) -> int:
     except BrokenPipeError:
         return 1
     except ValueError as error:
-        # Asked for without importing pydantic, which takes longer than most commands.
+        # Avoid importing pydantic, which takes longer than most commands.
         pydantic = sys.modules.get("pydantic")
         if pydantic is None or not isinstance(error, pydantic.ValidationError):
             raise
         problems = error.errors(include_url=False, include_input=False)
-        shown = "; ".join(f"{'.'.join(map(str, one['loc'])) or 'the whole'}: {one['msg']}" for one in problems[:5])
+        details = "; ".join(f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in problems[:5])
         more = f"; and {len(problems) - 5} more" if len(problems) > 5 else ""
-        print(f"error: --specification is not one of {error.title}: {shown}{more}", file=sys.stderr)
+        print(f"error: invalid input to {error.title}: {details}{more}", file=sys.stderr)
         return 2
     except Exception as error:
         message = machine_fault(error)
-        if message is None and isinstance(error, OSError) and error.errno in _OF_PATHS and error.filename is not None:
-            print(f"error: {file_of(error)}: {_OF_PATHS[error.errno]}", file=sys.stderr)
+        if (
+            message is None
+            and isinstance(error, OSError)
+            and error.errno in _PATH_ERRORS
+            and error.filename is not None
+        ):
+            print(f"error: {file_of(error)}: {_PATH_ERRORS[error.errno]}", file=sys.stderr)
             return 2
         if message is None:
             raise
@@ -126,7 +96,7 @@ def _told(work: Callable[[], int]) -> int:
 
 
 def _tell_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-    """Print a traceback, but not of Ctrl-C, which is no fault of the program."""
+    """Print a traceback, except for Ctrl-C."""
     if issubclass(kind, KeyboardInterrupt):
         print("interrupted", file=sys.stderr)
     else:
@@ -134,10 +104,10 @@ def _tell_uncaught(kind: type[BaseException], error: BaseException, trace: Trace
 
 
 class _LossyFile(io.FileIO):
-    """A log that loses lines while its disk is full, because a stage must not end for want of a line of its log."""
+    """A log file that drops lines while its disk is full, so that logging never fails a job."""
 
     def write(self, data: Any, /) -> int:
-        """Write, or drop what finds no room."""
+        """Write the data, or drop it if the disk is full."""
         try:
             return super().write(data) or 0
         except OSError as error:

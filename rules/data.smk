@@ -36,7 +36,7 @@ rule fetch_videos:
     params:
         specification=lambda wildcards: PLAN.download(wildcards.source).model_dump_json(),
     shell:
-        "exec python -m pipeline_lib download --specification {params.specification:q} --output {output:q} &> {log:q}"
+        "exec python -m pipeline_lib job download --specification {params.specification:q} --output {output:q} &> {log:q}"
 
 
 rule generate_videos:

@@ -16,7 +16,7 @@ rule import_weights:
     conda:
         "../envs/training.yaml"
     shell:
-        "exec python -m pipeline_lib weights import {wildcards.source:q} --root {LAYOUT.root:q} --out {output:q} &> {log:q}"
+        "exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {LAYOUT.root:q} --output {output:q} &> {log:q}"
 
 
 rule train_teacher:

@@ -101,7 +101,7 @@ def check_table(path: Path) -> None:
 
 
 def read_table(
-    path: Path, columns: Sequence[str] | None = None, maker: str = "`manifest build` makes it"
+    path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it"
 ) -> "pa.Table":
     """Read some columns of a table that ``write_table`` wrote, and check them.
 

@@ -1,6 +1,10 @@
-"""``job``: run a stage's command for the workflow and record its result in the ledger."""
+"""Run a job of the workflow. This is the hidden command ``flowdistill job``, which must not import Typer or Rich.
 
-import argparse
+``job STAGE --option VALUE …`` runs one of ``cli.stages``. The rules call ``job ROOT TOKEN JOB STAGE …``, which also
+records the result in the ledger: ``TOKEN`` names the file that Snakemake expects, and ``JOB`` is the job as JSON.
+Without a stage, this form restores a stored result.
+"""
+
 import json
 import os
 import time
@@ -17,32 +21,30 @@ from pipeline_lib.artifacts.records import content_digest
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.utils.errors import UserError
 
-HELP = "run one job of the workflow; the rules call this"
 
+def run(words: list[str]) -> int:
+    """Run the arguments that follow ``job`` and return the exit status."""
+    if len(words) < 3 or words[1].startswith("-"):
+        from pipeline_lib.cli.stages import run_stage
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("root", type=Path, help="output root")
-    parser.add_argument("token", help="name of the file that Snakemake expects")
-    parser.add_argument("job", type=json.loads, help="the job as JSON")
-    parser.add_argument("words", nargs=argparse.REMAINDER, help="the stage's command; none restores a stored result")
-
-
-def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.__main__ import main
-
-    # Under torchrun every process runs the stage, and the first one records it.
+        return run_stage(words)
+    root, token, job, *command = words
+    # Under torchrun every process runs the stage, and rank 0 records it.
     if os.environ.get("RANK", "0") != "0":
-        return main(options.words)
-    layout, fields = Layout(options.root), options.job
+        return run(command)
+    try:
+        layout, fields = Layout(Path(root)), json.loads(job)
+    except ValueError:
+        raise UserError("Expected `job STAGE --option VALUE …` or `job ROOT TOKEN JSON STAGE …`.") from None
     start, outcome = time.monotonic(), "failed"
     publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"))
     try:
-        if not options.words:
+        if not command:
             _restore(layout, **fields)
             outcome = "restored"
             return 0
         before = read_sidecar(layout.root / fields["name"])
-        status = _run(layout, fields, options.token, options.words)
+        status = _run(layout, fields, token, command)
         if status == 0:
             outcome = "unchanged" if before == read_sidecar(layout.root / fields["name"]) else "done"
         return status
@@ -64,7 +66,7 @@ def _run(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
             if job.stage in store.UNVERSIONED:
                 artifact.unlink(missing_ok=True)
             store.set_aside(artifact)
-    status = main(words)
+    status = main(["job", *words])
     if status == 0:
         _record(layout, job, description, is_forced)
     return status

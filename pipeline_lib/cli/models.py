@@ -1,47 +1,131 @@
-"""``models``: all networks with parameters and multiply-adds beside the papers' figures."""
+"""Train, evaluate, export and import models, outside the workflow."""
 
-import argparse
-import json
-from typing import Any
+import logging
+from pathlib import Path
+from typing import Annotated, Literal
 
-HELP = "list every network with its parameters and multiply-adds, beside the papers' figures"
+from typer import Argument, Option, Typer
 
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.cli import common
+from pipeline_lib.utils.errors import UserError
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="*", metavar="NAME", help="networks to show (default: all)")
-    parser.add_argument("--json", action="store_true", help="print a list of objects instead of the table")
-
-
-def run(options: argparse.Namespace) -> int:
-    from pipeline_lib.models import registry as catalog
-    from pipeline_lib.report.paper_tables.complexity import describe, rows
-    from pipeline_lib.utils.text import text_table
-
-    for name in options.names:
-        catalog.resolve(name)
-    table = [describe(row) for row in rows() if not options.names or row.name in options.names]
-    if options.json:
-        print(json.dumps(table, indent=1, ensure_ascii=False))
-        return 0
-    columns = ("network", "input", "parameters", "GMACs", "published", "ours − published", "where")
-    print(text_table(columns, map(_cells, table), left=range(len(columns))))
-    print(
-        "\nParameters are all trainable ones; * counts kernels and matrices only, as the source did. GMACs are 10⁹ "
-        "multiply-adds of one clip (torch.utils.flop_counter)."
-    )
-    return 0
+logger = logging.getLogger(__name__)
+weights = Typer(name="weights", help="List or import pretrained weights.")
 
 
-def _cells(entry: dict[str, Any]) -> tuple[str, ...]:
-    units = {"parameters": "", "parameters_m": " M", "gmacs": " GMACs"}
-    options = ", ".join(f"{key}={value}" for key, value in entry["options"].items())
-    where = "; ".join(part for part in (entry["source"], entry["note"]) if part)
-    return (
-        entry["name"] + (f" ({options})" if options else ""),
-        entry["input"],
-        f"{entry['parameters']:,}" + ("*" if entry["counting"] == "weights" else ""),
-        f"{entry['gmacs']:.3f}",
-        ", ".join(f"{value:,}{units[key]}" for key, value in entry["paper"].items()),
-        ", ".join(f"{value:+,}{units[key]}" for key, value in entry["difference"].items()),
-        where,
-    )
+def train(
+    experiment: common.Experiment,
+    split: common.RunSplit = None,
+    seed: common.RunSeed = None,
+    overfit: Annotated[int | None, Option(min=1, help="Sanity check: train on the first N videos only.")] = None,
+    output: common.RunOutput = None,
+    num_workers: common.NumWorkers = None,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+    root: common.ConfigRoot = None,
+) -> int:
+    """Train one run of an experiment whose inputs exist.
+
+    --set also takes the experiment's own keys, such as recipe.steps=20 or objective.weight=1.
+    With --set or --overfit the result goes to trials/ in the output root.
+    """
+    from pipeline_lib.cli import stages
+
+    plan, name = common.plan_experiment(experiment, project, configfiles or (), settings or ())
+    run, layout = plan.run(name, split, seed), common.output_layout(plan, project, root)
+    output = output or (layout.trial if settings or overfit else layout.experiment)(experiment, *run.place[1:])
+    logger.info(f"{run} → {output}")
+    return stages.train(run.training, layout.root, output, num_workers, overfit)
+
+
+def evaluate(
+    experiment: common.Experiment,
+    split: common.RunSplit = None,
+    seed: common.RunSeed = None,
+    protocol: common.Protocol = None,
+    output: common.RunOutput = None,
+    num_workers: common.NumWorkers = None,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+    root: common.ConfigRoot = None,
+) -> None:
+    """Evaluate one trained run: write scores.h5 and metrics.json."""
+    from pipeline_lib.cli import stages
+
+    plan = common.read_plan(project, configfiles, settings)
+    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
+    stages.evaluate(run.evaluation(common.resolve_protocol(run, protocol)), layout.root, output, num_workers)
+
+
+def export(
+    experiment: Annotated[str, Argument(help="A trained experiment.")],
+    output: Annotated[Path | None, common.output_option("Folder to write, instead of one in ROOT/exports.")] = None,
+    onnx: Annotated[bool, Option(help="Also write ONNX, verified with onnxruntime.")] = True,
+    root: common.Root = common.DEFAULT_ROOT,
+    split: common.Split = 1,
+    seed: common.Seed = 0,
+) -> None:
+    """Export a trained model as safetensors and ONNX, with a model card."""
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.artifacts.records import read_metadata
+    from pipeline_lib.evaluation.trained import load_trained
+    from pipeline_lib.inference.export import export_onnx, model_card
+    from pipeline_lib.inference.load import find_weights
+    from pipeline_lib.models.io import save_weights
+
+    layout, run = Layout(root), (experiment, split, seed)
+    path = find_weights(layout, *run)
+    trained, metadata = load_trained(path, "cpu"), read_metadata(path)
+    output = output or layout.export(*run)
+    if (output / "README.md").exists() and not (output / "model.safetensors").exists():
+        raise UserError(f"{output / 'README.md'} exists and is not from an export. Choose another --output.")
+    save_weights(output / "model.safetensors", trained.network.state_dict(), metadata)
+    files, static_axes = "model.safetensors, README.md", None
+    if onnx:
+        sampling = trained.sampling
+        error, static_axes = export_onnx(trained.network, sampling.num_frames, sampling.crop, output / "model.onnx")
+        files += f", model.onnx (max relative error {error:.1e})"
+    write_bytes(output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode())
+    print(f"{output}: {files}")
+    for axis, reason in (static_axes or {}).items():
+        print(f"model.onnx has static {axis}: {reason}")
+
+
+@weights.command("list")
+def list_weights() -> None:
+    """List the pretrained checkpoints that can be imported."""
+    from pipeline_lib.models.pretrained.sources import SOURCES
+
+    for name, source in SOURCES.items():
+        print(
+            f"{name:24}{source.model:24}{'image model' if source.two_dimensional else 'video model':16}{source.about}"
+        )
+
+
+@weights.command("import")
+def import_weights(
+    source: Annotated[str, Argument(help="A name from `weights list`.")],
+    file: Annotated[Path | None, Argument(help="The checkpoint.", show_default="download it")] = None,
+    output: Annotated[Path | None, common.output_option("File to write, instead of one in ROOT/imported.")] = None,
+    model: Annotated[str | None, Option(help="Video model to load it into.", show_default="the source's")] = None,
+    option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Repeatable.")] = None,
+    modality: Annotated[
+        Literal["rgb", "flow"], Option(help="`flow` averages a video model's stem over its input channels.")
+    ] = "rgb",
+    offline: Annotated[bool, Option("--offline", help="Never download.")] = False,
+    root: common.Root = common.DEFAULT_ROOT,
+) -> None:
+    """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
+    from pipeline_lib.cli import stages
+    from pipeline_lib.config.overrides import value_of
+
+    options = {}
+    for pair in option or ():
+        key, equals, text = pair.partition("=")
+        if not equals:
+            raise UserError(f"--option {pair}: expected KEY=VALUE.")
+        options[key] = value_of(text)
+    stages.import_weights(source, root, output, file, model, options, modality, offline)

@@ -1,6 +1,5 @@
-"""``predict``: classify video files, folders, globs or standard input, or detect actions in one video."""
+"""Classify video files, folders, globs or standard input, or detect actions in one video."""
 
-import argparse
 import csv
 import glob
 import json
@@ -9,49 +8,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from pipeline_lib.orchestration.by_name import add_network_arguments, keep_inputs, load_named
+from typer import Argument, Option
+
+from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Prediction, Predictor
 
-HELP = "classify videos (files, folders, globs, or - for standard input) with trained or pretrained models"
 STDIN = "-"
 COLUMNS = ("video", "second", "rank", "class", "probability", "problem")
-
-
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("videos", nargs="*", metavar="VIDEO", help="files, folders, globs, or - for standard input")
-    parser.add_argument("--experiment", nargs="+", default=[], help="trained experiments; several are averaged")
-    parser.add_argument(
-        "--weights",
-        nargs="+",
-        default=[],
-        help="pretrained models (torchvision/r2plus1d_18) or .safetensors files; averaged with the experiments",
-    )
-    parser.add_argument(
-        "--average", choices=("scores", "logits"), default="scores", help="how to ensemble models (default: scores)"
-    )
-    parser.add_argument("--clips", help="uniformly spaced clips, or all_frames (default: 10; 1 for a stream)")
-    parser.add_argument("--crops", type=int, choices=(1, 3), help="crops per clip (default: 1)")
-    parser.add_argument("--every", type=float, help="with - or --boxes: seconds between predictions (default: 1)")
-    parser.add_argument(
-        "--window", type=int, help="with -: frames per prediction, at the model's frame rate (default: one clip)"
-    )
-    parser.add_argument(
-        "--boxes",
-        nargs="?",
-        const="persons",
-        metavar="BOXES",
-        help="detect actions and write an annotated video; BOXES is a CSV or a person detector on the Hugging Face Hub "
-        "(default: torchvision's Faster R-CNN)",
-    )
-    parser.add_argument("--top", type=int, help="number of classes to show (default: 5; 3 per box)")
-    add_network_arguments(parser)
-    parser.add_argument("--out", type=Path, help="write a .csv or .json file instead of printing; with --boxes an .mp4")
-    parser.add_argument("--json", action="store_true", default=None, help="print one JSON object per prediction")
 
 
 @dataclass(frozen=True)
@@ -99,56 +67,75 @@ class Result:
         )
 
 
-def run(options: argparse.Namespace) -> int:
-    models = [*options.experiment, *options.weights]
-    _validate(options, models)
-    predictors = [load_named(options, name) for name in models]
+def predict(
+    videos: Annotated[list[str], Argument(help="Files, folders, globs, or - for standard input.")],
+    experiment: Annotated[list[str] | None, Option(help="Trained experiment. Repeat it to ensemble.")] = None,
+    weights: Annotated[
+        list[str] | None, Option(help="Pretrained model (torchvision/r2plus1d_18) or .safetensors file. Repeatable.")
+    ] = None,
+    average: Annotated[Literal["scores", "logits"], Option(help="What an ensemble averages.")] = "scores",
+    clips: Annotated[
+        str | None, Option(help="Uniformly spaced clips, or all_frames.", show_default="10; 1 for a stream")
+    ] = None,
+    crops: Annotated[Literal[1, 3] | None, Option(help="Crops per clip.", show_default="1")] = None,
+    every: Annotated[
+        float | None, Option(help="Seconds between predictions, for a stream or --boxes.", show_default="1")
+    ] = None,
+    window: Annotated[
+        int | None, Option(min=1, help="Frames per prediction of a stream, at the model's fps.", show_default="a clip")
+    ] = None,
+    boxes: Annotated[
+        str | None,
+        Option(
+            help="Detect actions in these boxes and write an annotated video: `persons` (torchvision's Faster R-CNN), "
+            "a person detector on the Hugging Face Hub, or a CSV."
+        ),
+    ] = None,
+    top: Annotated[int | None, Option(min=1, help="Classes to show.", show_default="5; 3 per box")] = None,
+    output: Annotated[Path | None, common.output_option("A .csv or .json file; with --boxes an .mp4.")] = None,
+    as_json: common.AsJson = False,
+    root: common.Root = common.DEFAULT_ROOT,
+    split: common.Split = 1,
+    seed: common.Seed = 0,
+    device: common.Device = "auto",
+    threads: common.Threads = None,
+) -> int:
+    """Classify videos or detect actions with trained or pretrained models."""
+    models = [*(experiment or ()), *(weights or ())]
+    if not models:
+        raise UserError("No model given. Pass --experiment NAME or --weights torchvision/r2plus1d_18.")
+    if every is not None and not every > 0:
+        raise UserError(f"--every {every:g}: expected a positive number.")
+    is_stream, is_single = STDIN in videos, len(videos) == len(models) == 1
+    num_clips = common.parse_clips(clips or ("1" if is_stream else "10"))
+    if boxes is not None:
+        if is_stream or not is_single:
+            raise UserError("--boxes takes exactly one video file and one model.")
+        csv_every = boxes.endswith(".csv") and every
+        common.reject_options(
+            f"--boxes {boxes}", clips=clips, crops=crops, window=window, json=as_json, every=csv_every
+        )
+    elif is_stream:
+        if not is_single or num_clips == "all_frames":
+            raise UserError("-: a stream takes exactly one model, no other videos, and a numeric --clips.")
+        common.reject_options("a stream", crops=crops)
+    else:
+        common.reject_options("video files", every=every, window=window)
+    if output is not None:
+        common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
+        common.reject_options("--output, whose suffix selects the format", json=as_json)
+
+    predictors = [common.load_predictor(name, root, split, seed, device, threads) for name in models]
     for name, predictor in zip(models, predictors, strict=True):
         if predictor.classes != predictors[0].classes:
             raise UserError(f"{name} and {models[0]} have different classes, so their scores cannot be averaged.")
-    if options.boxes is not None:
-        return _detect(options, predictors[0])
-    if options.videos == [STDIN]:
-        return _report(options, models, _predict_stream(options, predictors[0]))
-    return _report(options, models, _predict_files(options, predictors))
-
-
-def _validate(options: argparse.Namespace, models: Sequence[str]) -> None:
-    if not options.videos:
-        # A flag that takes several values also swallows a video that follows it.
-        raise UserError("No video given. It comes first: predict VIDEO --experiment NAME.")
-    if not models:
-        raise UserError("No model given. Pass --experiment NAME or --weights torchvision/r2plus1d_18.")
-    clips = options.clips
-    if clips not in (None, "all_frames") and not (clips.isdecimal() and int(clips) > 0):
-        raise UserError(f"--clips {clips}: expected a positive integer or all_frames.")
-    for flag in ("top", "every", "window"):
-        if (value := getattr(options, flag)) is not None and not value > 0:
-            raise UserError(f"--{flag} {value:g}: expected a positive number.")
-
-    is_stream, is_single = STDIN in options.videos, len(options.videos) == len(models) == 1
-    if options.boxes is not None:
-        if is_stream or not is_single:
-            raise UserError("--boxes takes exactly one video file and one model.")
-        mode, unused = f"--boxes {options.boxes}", ["clips", "crops", "window", "json"]
-        if options.boxes.endswith(".csv"):
-            unused.append("every")
-    elif is_stream:
-        if not is_single or clips == "all_frames":
-            raise UserError("-: a stream takes exactly one model, no other videos, and a numeric --clips.")
-        mode, unused = "a stream", ["crops"]
+    if boxes is not None:
+        return _detect(predictors[0], Path(videos[0]), boxes, output, every or 1.0, top or 3)
+    if is_stream:
+        results = _predict_stream(predictors[0], window, every or 1.0, int(num_clips))
     else:
-        mode, unused = "video files", ["every", "window"]
-    for flag in unused:
-        if getattr(options, flag) is not None:
-            raise UserError(f"--{flag} does not apply to {mode}.")
-
-    if options.out is not None:
-        suffixes = (".csv", ".json") if options.boxes is None else (".mp4",)
-        if options.out.suffix not in suffixes or options.out.is_dir():
-            raise UserError(f"--out {options.out}: expected a file, and its name must end in {' or '.join(suffixes)}.")
-        if options.json:
-            raise UserError("--json prints the predictions. To write them to a file, use --out FILE.json alone.")
+        results = _predict_files(predictors, videos, num_clips, crops or 1, average)
+    return _report(results, models, top or 5, output, as_json, is_stream)
 
 
 def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -170,57 +157,64 @@ def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
         yield from [(match, "") for match in matches] or [(pattern, problem)]
 
 
-def _detect(options: argparse.Namespace, predictor: "Predictor") -> int:
+def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:
     from pipeline_lib.tasks.detection.predict import detect_actions
 
-    video = Path(options.videos[0])
-    output = options.out or Path(f"{video.stem}_boxes.mp4")
-    keep_inputs([output, output.with_suffix(".csv")], [video, Path(options.boxes)])
-    detections = detect_actions(predictor, video, options.boxes, output, options.every or 1.0, options.top or 3)
+    output = output or Path(f"{video.stem}_boxes.mp4")
+    for path in (output, output.with_suffix(".csv")):
+        common.check_output(path, inputs=[video, Path(boxes)])
+    detections = detect_actions(predictor, video, boxes, output, every, k)
     counts = [len(item.boxes) for item in detections if len(item.boxes)]
     print(f"{output}, {output.with_suffix('.csv')}: {sum(counts)} boxes in {len(counts)} frames")
     return 0
 
 
-def _predict_files(options: argparse.Namespace, predictors: Sequence["Predictor"]) -> Iterator[Result]:
+def _predict_files(
+    predictors: Sequence["Predictor"],
+    videos: Sequence[str],
+    num_clips: int | Literal["all_frames"],
+    num_crops: Literal[1, 3],
+    average: Literal["scores", "logits"],
+) -> Iterator[Result]:
     """Yield one result per distinct video. An unreadable video does not stop the others."""
     from pipeline_lib.data.manifest.content import printable
     from pipeline_lib.inference.predictor import average_predictions
 
-    num_clips: Any = options.clips if options.clips == "all_frames" else int(options.clips or 10)
-    for video, problem in dict.fromkeys(expand_videos(options.videos)):
+    for video, problem in dict.fromkeys(expand_videos(videos)):
         name = printable(video)
         if problem:
             yield Result(name, problem=problem)
             continue
         try:
-            predictions = [predictor.predict(video, num_clips, options.crops or 1) for predictor in predictors]
-            yield Result(name, average_predictions(predictions, options.average))
+            predictions = [predictor.predict(video, num_clips, num_crops) for predictor in predictors]
+            yield Result(name, average_predictions(predictions, average))
         except (UserError, OSError) as error:
             yield Result(name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
 
 
-def _predict_stream(options: argparse.Namespace, predictor: "Predictor") -> Iterator[Result]:
+def _predict_stream(predictor: "Predictor", window: int | None, every: float, num_clips: int) -> Iterator[Result]:
     from pipeline_lib.inference.stream import read_stdin
 
     if sys.stdin.isatty():
         raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")
     with read_stdin(predictor.frame_format) as (frames, fps):
-        window, every = options.window or predictor.clip_span(fps), max(1, round((options.every or 1.0) * fps))
-        for prediction in predictor.predict_windows(frames, fps, window, every, int(options.clips or 1)):
+        window, stride = window or predictor.clip_span(fps), max(1, round(every * fps))
+        for prediction in predictor.predict_windows(frames, fps, window, stride, num_clips):
             yield Result(STDIN, prediction, ((prediction.last_frame or 0) + 1) / fps)
 
 
-def _report(options: argparse.Namespace, models: Sequence[str], results: Iterable[Result]) -> int:
+def _report(
+    results: Iterable[Result], models: Sequence[str], k: int, output: Path | None, as_json: bool, is_stream: bool
+) -> int:
     """Print or write results as they arrive. Return 1 if any video failed, and 130 if Ctrl-C skipped some."""
     from pipeline_lib.artifacts.atomic import atomic_path
 
-    k, suffix = options.top or 5, options.out and options.out.suffix
+    suffix = output and output.suffix
     num_results = num_failed = 0
     interrupted = False
     with ExitStack() as stack:
-        if suffix:
-            partial = stack.enter_context(atomic_path(options.out))
+        if output:
+            partial = stack.enter_context(atomic_path(output))
             file = stack.enter_context(open(partial, "w", encoding="utf-8", newline=""))
             file.write(",".join(COLUMNS) + "\r\n" if suffix == ".csv" else "[")
         try:
@@ -232,22 +226,20 @@ def _report(options: argparse.Namespace, models: Sequence[str], results: Iterabl
                     csv.writer(file).writerows(result.to_rows(k))
                 elif suffix == ".json":
                     file.write(f"{',' if num_results else ''}\n{result.to_json(models, k)}")
-                elif options.json:
+                elif as_json:
                     print(result.to_json(models, k), flush=True)
                 elif result.prediction is not None:
                     print(result.to_text(models, k), flush=True)
                 num_results += 1
         except KeyboardInterrupt:
             # Ctrl-C is the normal way to end a stream. For files, do not replace an earlier output with an empty one.
-            interrupted = options.videos != [STDIN]
+            interrupted = not is_stream
             if interrupted and not num_results:
                 raise
         if suffix == ".json":
             file.write("\n]\n")
     if suffix:
-        print(
-            f"{options.out}: {num_results - num_failed} predictions" + (f", {num_failed} failed" if num_failed else "")
-        )
+        print(f"{output}: {num_results - num_failed} predictions" + (f", {num_failed} failed" if num_failed else ""))
     elif num_failed and num_results > 1:
         print(f"{num_failed} of {num_results} videos failed", file=sys.stderr)
     if interrupted:

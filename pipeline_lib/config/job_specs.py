@@ -25,7 +25,7 @@ from pipeline_lib.utils.errors import UserError
 class ManifestSpec(Section):
     """What the manifest stage gets.
 
-    A generated dataset reaches ``manifest build`` in the format ``table`` or ``boxes``, with the lists and the folder
+    A generated dataset reaches ``job manifest`` in the format ``table`` or ``boxes``, with the lists and the folder
     that ``generate`` wrote (``media/{dataset}/train.csv``, ``validation.csv``) as its annotations and videos.
     """
 

@@ -138,7 +138,7 @@ def find_imported(layout: Layout, name: str) -> Path:
     if path.is_file():
         return path
     if not name.startswith(PUBLISHERS):
-        raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --out {path}`.")
+        raise UserError(f"{path} is missing. Create it with `flowdistill weights import SOURCE FILE --output {path}`.")
     source = find_source(name)
     if (problem := unfetchable(name, source, layout)) is not None:
         remedies = problem.with_workarounds(

@@ -130,7 +130,7 @@ def resolve(name: str) -> tuple[str, dict[str, Any]]:
         )
         raise UserError(
             f"model.name: no network is called {name!r}; did you mean one of {', '.join(similar[:12])}? "
-            "`flowdistill models` lists all"
+            "`flowdistill list models` lists all"
         ) from None
     return module, options_model.model_validate(options).model_dump(mode="json")
 

@@ -26,7 +26,7 @@ from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.utils.errors import UserError
 
 Planned = tuple[Job, list[str]]
-"""A job and the arguments of ``python -m pipeline_lib`` that run it. ``THREADS`` stands for its number of threads."""
+"""A job and the arguments of ``python -m pipeline_lib job`` that run it. ``THREADS`` stands for its thread count."""
 
 THREADS = "{threads}"
 
@@ -45,7 +45,7 @@ class UnknownArtifactError(UserError):
 def _command(name: str, specification: Section | None, /, **options: Any) -> list[str]:
     options = options if specification is None else {"specification": specification.model_dump_json(), **options}
     return [
-        *name.split(),
+        name,
         *(word for key, value in options.items() for word in (f"--{key}".replace("_", "-"), str(value))),
     ]
 
@@ -133,7 +133,7 @@ class Jobs:
             parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
         files = {path: path for path in self.plan.annotation_files(dataset)}
         job = Job(name, "manifest", tuple(manifest_modules(source)), parameters, tuple(inputs), files)
-        return job, _command("manifest build", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)
+        return job, _command("manifest", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)
 
     def _shard_options(self, name: str, dataset: str) -> dict[str, Any]:
         limit = self.config.datasets[dataset].max_failed_fraction
@@ -184,7 +184,7 @@ class Jobs:
         job = Job(name, "train", tuple(training_modules(spec)), spec.identity, tuple(inputs), files)
         runtime = {
             "activation_checkpointing": spec.hardware.activation_checkpointing,
-            "care": json.dumps(spec.recipe.care),
+            "runtime_options": json.dumps(spec.recipe.care),
         }
         return job, _command("train", spec, root=self.layout.root, output=run.folder, **runtime)
 

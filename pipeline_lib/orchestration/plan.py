@@ -245,7 +245,7 @@ class Plan:
         return ManifestSpec(name=name, dataset=DatasetConfig(format="generated", generated=dataset.generated))
 
     def dataset(self, name: str) -> DatasetConfig:
-        """The dataset as ``manifest build`` reads it; a generated one is the list that ``generate`` wrote."""
+        """The dataset as ``job manifest`` reads it; a generated one is the list that ``generate`` wrote."""
         dataset = self.configuration.datasets[name]
         if dataset.subset_of is not None:
             # The rest comes with the manifest of the whole.
@@ -265,7 +265,7 @@ class Plan:
         )
 
     def manifest(self, name: str) -> ManifestSpec:
-        """What ``manifest build`` gets: all but flips, which only the trainer uses."""
+        """What ``job manifest`` gets: all but flips, which only the trainer uses."""
         dataset = self.dataset(name).model_copy(update={"horizontal_flip": "allowed"})
         return ManifestSpec(name=name, dataset=dataset)
 

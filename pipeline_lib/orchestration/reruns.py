@@ -219,7 +219,7 @@ class Reruns:
         if "+" in token:
             _, dataset, frame_format, *_ = name.split("/")
             others = [self.plan.motion(dataset, frame_format, motion) for motion in token.split("+")[1:]]
-            words = [*words, "--beside", json.dumps([other.model_dump(mode="json") for other in others])]
+            words = [*words, "--also", json.dumps([other.model_dump(mode="json") for other in others])]
         return [*head, json.dumps(asdict(job)), *(str(threads) if word == THREADS else word for word in words)]
 
     def explain(self) -> str:

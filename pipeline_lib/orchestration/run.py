@@ -398,7 +398,7 @@ class Run:
         wanted = endpoints or self.trained.features
         if not wanted:
             raise UserError(
-                f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoints logits … "
+                f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoint logits … "
                 "(the message about one that does not exist lists them all)."
             )
         return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=wanted)

@@ -63,7 +63,7 @@ def write_text(predictions: Path, output: Path, form: str, wanted: ExportOptions
         exporters = importlib.import_module(module).EXPORT_FORMATS
     if form not in exporters:
         supported = f"are written as {' or '.join(exporters)}" if exporters else "have no form as text"
-        raise UserError(f"--form {form}: predictions of the task `{task}` {supported}.")
+        raise UserError(f"--format {form}: predictions of the task `{task}` {supported}.")
     return exporters[form](predictions, output, wanted)
 
 

@@ -65,7 +65,7 @@ class Plot(Generic[Source]):
     """A type of plot that can be made from results.
 
     Attributes:
-        name: its name in ``flowdistill figure``.
+        name: its name in ``flowdistill visualize plot``.
         place: anchor of the report section it belongs to.
         needs: description of the results it requires.
         draw: returns the plots, or none if the required results are missing.

@@ -32,7 +32,7 @@ def with_small_overlay(folder: Path, repository: Path) -> Project:
         '"num_validation": 8, "num_frames": 10, "short_side": 48, "seed": 1}}}'
     )
     subprocess.run(
-        [sys.executable, "-m", "pipeline_lib", "generate", "--specification", specification, "--output", "data"],
+        [sys.executable, "-m", "pipeline_lib", "job", "generate", "--specification", specification, "--output", "data"],
         cwd=project.folder,
         check=True,
         capture_output=True,

@@ -118,7 +118,7 @@ def stage_commands(project: Project) -> list[StageCommand]:
     training = found["train"]
     ranks = project.output / "experiments" / "teacher_demo" / "9-0"
     # The stage alone, because the ledger has no job for this folder.
-    words = ["-m", "pipeline_lib", *training.words[training.words.index("train") :]]
+    words = ["-m", "pipeline_lib", "job", *training.words[training.words.index("train") :]]
     words[words.index("--output") + 1] = str(ranks)
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     found["torchrun"] = StageCommand("torchrun", [*launcher, *words], ranks)
@@ -148,7 +148,7 @@ def download_commands(project: Project) -> Iterator[list[StageCommand]]:
             download = {"kind": kind, "urls": str(urls), "destination": str(folder / "videos"), "backoff_seconds": 0.01}
             limits = {"megabytes_per_second": 1.0, "min_free_gigabytes": 0.0, "workers": 2}
             specification = json.dumps({"name": kind, "download": download | limits})
-            words = ["download", "--specification", specification, "--output", str(folder / "summary.json")]
+            words = ["job", "download", "--specification", specification, "--output", str(folder / "summary.json")]
             commands.append(StageCommand(f"download {kind}", ["-m", "pipeline_lib", *words], folder))
         yield commands
 

@@ -26,7 +26,7 @@ def test_three_commands_lead_from_a_folder_to_a_prediction(repository: Path, med
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout
 
-    told = run(*library, "init", str(tmp_path / "gestures"), "--out", "my.yaml")
+    told = run(*library, "init", str(tmp_path / "gestures"), "--output", "my.yaml")
     # What it tells people to do next is what is done next, in small.
     (command,) = (line.split() for line in told.splitlines() if line.strip().startswith("snakemake "))
     run(warm.python(), "-m", *command, "--config", "debug_scale=0.000001")

@@ -15,10 +15,13 @@ from pathlib import Path
 
 import pytest
 import torchvision
+import typer
 from loopback_server import Resource, loopback_server
 from safetensors.torch import save_file
 
-from pipeline_lib.__main__ import command_names, main
+from pipeline_lib.__main__ import main
+from pipeline_lib.cli.app import app
+from pipeline_lib.cli.stages import STAGES
 from pipeline_lib.data.synthetic.stage import video_path
 from pipeline_lib.orchestration.plan import load_plan
 
@@ -54,7 +57,7 @@ experiments:
   both: {description: Ensemble, members: [rgb, other], protocols: [two_clips]}
 """
 CONFIG = "--configfile smoke.yaml"
-RUN = f"--experiment rgb {CONFIG} --loader-workers 0"
+RUN = f"--experiment rgb {CONFIG} --num-workers 0"
 
 
 @dataclass(frozen=True)
@@ -76,64 +79,80 @@ class Case:
     prepare: tuple[str, ...] = ()
 
 
+JOB = "--root output --num-workers 0"
+FRAMES, MOTION, TRAINED, EVALUATED = ("job extract-frames",), ("job extract-motion",), ("job train",), ("job evaluate",)
+GENERATED = ("job generate",)
 CASES = {
-    "generate": Case("--specification {generate} --output {media}", writes="{video}"),
-    "manifest": Case("build --specification {manifest} --output {manifest_dir}", ("generate",), "{shard_list}"),
-    "extract-frames": Case(
-        "--specification {frames} --videos {shard_list} --output {frames_shard}", ("manifest",), "{frames_shard}"
+    "job generate": Case("--specification {generate} --output {media}", writes="{video}"),
+    "job manifest": Case("--specification {manifest} --output {manifest_dir}", GENERATED, "{shard_list}"),
+    "job extract-frames": Case(
+        "--specification {frames} --videos {shard_list} --output {frames_shard}", ("job manifest",), "{frames_shard}"
     ),
-    "extract-motion": Case(
-        "--specification {motion} --frames {frames_shard} --output {motion_shard}",
-        ("extract-frames",),
-        "{motion_shard}",
+    "job extract-motion": Case(
+        "--specification {motion} --frames {frames_shard} --output {motion_shard} --also []", FRAMES, "{motion_shard}"
     ),
-    "motion-strength": Case("--motion {motion_shard} --output strength.parquet", ("extract-motion",), "strength.*"),
-    "propose": Case(
+    "job motion-strength": Case("--motion {motion_shard} --output strength.parquet", MOTION, "strength.*"),
+    "job propose": Case(
         "--specification {proposals} --frames boxes.h5 --manifest boxes --output proposals.parquet",
         writes="proposals.parquet",
         prepare=(
-            "generate --specification {generate_boxes} --output {media_boxes}",
-            "manifest build --specification {manifest_boxes} --output boxes",
-            "extract-frames --specification {frames_boxes} --videos boxes/shards/000.json --output boxes.h5",
+            "job generate --specification {generate_boxes} --output {media_boxes}",
+            "job manifest --specification {manifest_boxes} --output boxes",
+            "job extract-frames --specification {frames_boxes} --videos boxes/shards/000.json --output boxes.h5",
         ),
     ),
-    "train": Case(RUN, ("extract-frames",), "{weights}"),
-    "evaluate": Case(RUN, ("train",), "{scores}"),
-    "retrieve": Case(f"{RUN} --protocol two_clips --output retrieval.json", ("train",), "retrieval.json"),
-    "features": Case(f"{RUN} --endpoints conv3_x --output features.h5", ("train",), "features.h5"),
-    "explain": Case(RUN, ("train",), "{gradcam}"),
-    "ensemble": Case(
+    "job train": Case("--specification {training} --output {run_folder} " + JOB, FRAMES, "{weights}"),
+    "job evaluate": Case("--specification {evaluation} " + JOB, TRAINED, "{scores}"),
+    "job retrieve": Case("--specification {evaluation} --output job.json " + JOB, TRAINED, "job.json"),
+    "job features": Case("--specification {features} --output job.parquet " + JOB, TRAINED, "job.parquet"),
+    "job explain": Case("--specification {evaluation} " + JOB, TRAINED, "{gradcam}"),
+    "job ensemble": Case(
         "--specification {ensemble} --root output",
-        ("evaluate",),
+        EVALUATED,
         "{ensemble_scores}",
-        prepare=tuple(f"{name} --experiment other {CONFIG} --loader-workers 0" for name in ("train", "evaluate")),
+        prepare=tuple(f"{name} --experiment other {CONFIG} --num-workers 0" for name in ("train", "evaluate")),
     ),
-    "report": Case(
-        "--specification {report} --root output --output report.html", ("evaluate", "explain"), "report.html"
+    "job report": Case(
+        "--specification {report} --root output --output report.html", (*EVALUATED, "job explain"), "report.html"
     ),
-    "results": Case(f"rgb {CONFIG}", ("evaluate",), prints="rgb"),
-    "figure": Case(f"temporal-weights rgb {CONFIG} --out figure.png", ("train",), "figure*.png"),
-    "compare": Case("{scores} {ensemble_scores} --json", ("ensemble",), prints="{{"),
-    "predictions": Case("{scores} --out predictions.csv", ("evaluate",), "predictions.csv"),
-    "provenance": Case("{scores}", ("evaluate",), prints="extract_frames"),
-    "verify": Case("output", ("evaluate",)),
-    "predict": Case("{video} --experiment rgb --clips 1 --out predict.json", ("train",), "predict.json"),
-    "gradcam": Case("{video} --experiment rgb --moments 2 --out gradcam.png", ("train",), "gradcam.png"),
-    "predict-flow": Case(
-        "{video} --experiment probe --moments 2 --out probe.png",
-        ("extract-motion",),
+    "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
+    "job download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
+    "init": Case("{media} --list {media}/train.csv --name mine -o mine.yaml", GENERATED, "mine.yaml"),
+    "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
+    "estimate": Case(f"rgb {CONFIG}", prints="train"),
+    "results": Case(f"rgb {CONFIG}", EVALUATED, prints="rgb"),
+    "list experiments": Case("d3d_demo", prints="teacher_demo"),
+    "list tables": Case("d3d_table2", prints="d3d_"),
+    "list models": Case("r2d_18", prints="r2d_18"),
+    "list plots": Case("", prints="temporal-weights"),
+    "predict": Case("{video} --experiment rgb --clips 1 --crops 3 -o predict.json", TRAINED, "predict.json"),
+    "train": Case(RUN, TRAINED, "{weights}"),
+    "evaluate": Case(RUN, EVALUATED, "{scores}"),
+    "export": Case("rgb --no-onnx -o exported", TRAINED, "exported/README.md"),
+    "weights list": Case("", prints="timm/resnet18"),
+    "weights import": Case("timm/resnet18 --offline -o resnet18.safetensors", writes="resnet18.safetensors"),
+    "analyze compare": Case("{scores} {ensemble_scores} --json", ("job ensemble",), prints="{{"),
+    "analyze export-predictions": Case("{scores} -o predictions.csv", EVALUATED, "predictions.csv"),
+    "analyze features": Case(f"{RUN} --endpoint conv3_x -o features.parquet", TRAINED, "features.parquet"),
+    "analyze retrieval": Case(f"{RUN} --protocol two_clips -o retrieval.json", TRAINED, "retrieval.json"),
+    "visualize flow": Case("{video} --method farneback --max-frames 3 -o flow.mp4", GENERATED, "flow.mp4"),
+    "visualize compare-flow": Case(
+        "{video} --methods farneback,frame_difference --max-frames 3 -o methods.png", GENERATED, "methods.png"
+    ),
+    "visualize predicted-flow": Case(
+        "{video} --experiment probe --num-columns 2 -o probe.png",
+        MOTION,
         "probe.png",
-        prepare=(f"train --experiment probe {CONFIG} --loader-workers 0",),
+        prepare=(f"train --experiment probe {CONFIG} --num-workers 0",),
     ),
-    "export": Case("rgb --no-onnx --out exported", ("train",), "exported/model.safetensors"),
-    "flow": Case("{video} --method farneback --frames 3 --out flow.mp4", ("generate",), "flow.mp4"),
-    "weights": Case("import timm/resnet18 --offline --out resnet18.safetensors", writes="resnet18.safetensors"),
-    "download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
-    "init": Case("{media} --list {media}/train.csv --name mine --out mine.yaml", ("generate",), "mine.yaml"),
-    "plan": Case(f"--target rgb {CONFIG}", prints="train"),
-    "experiments": Case("d3d_demo", prints="teacher_demo"),
-    "tables": Case("d3d_table2", prints="d3d_"),
-    "models": Case("r2d_18", prints="r2d_18"),
+    "visualize gradcam": Case("{video} --experiment rgb --num-columns 2 -o gradcam.png", TRAINED, "gradcam.png"),
+    "visualize weights": Case("rgb -o weights.png", TRAINED, "weights.png"),
+    "visualize plot": Case(f"class-accuracy rgb {CONFIG} -o plot.png", EVALUATED, "plot*.png"),
+    "data download": Case("smoke --configfile download.yaml -o summary.json", ("job download",), "summary.json"),
+    "data check": Case("{manifest_dir}", ("job manifest",), prints="train"),
+    "gc": Case("--set output=empty"),
+    "verify": Case("output", EVALUATED),
+    "provenance": Case("{scores}", EVALUATED, prints="extract_frames"),
     "schema": Case("", prints="schemas"),
 }
 
@@ -144,9 +163,12 @@ class Project:
     def __init__(self, folder: Path, repository: Path, url: str) -> None:
         self.folder = folder
         self.results: dict[str, subprocess.CompletedProcess[str]] = {}
-        for name in ("config.yaml", "workflow"):
+        for name in ("config.yaml", "workflow", "Snakefile", "rules", "envs", "profiles"):
             (folder / name).symlink_to(repository / name)
+        download = {"kind": "files", "urls": "urls.txt", "destination": "downloaded", "min_free_gigabytes": 0.0}
         (folder / "smoke.yaml").write_text(OVERLAY)
+        (folder / "download.yaml").write_text(json.dumps({"downloads": {"smoke": download}}))
+        (folder / "empty" / ".jobs").mkdir(parents=True)
         (folder / "urls.txt").write_text(f"{url}\n")
         self.environment = os.environ | {"PYTHONPATH": str(repository), "HF_HUB_CACHE": str(folder / "hub")}
         plan = load_plan(folder, [folder / "smoke.yaml"])
@@ -162,8 +184,10 @@ class Project:
             "proposals": plan.proposals("generated_boxes", "short64_native", "jittered"),
             "ensemble": plan.run("both").ensemble("two_clips"),
             "report": plan.report("rgb"),
+            "training": run.training,
+            "evaluation": run.evaluation("two_clips"),
+            "features": run.stored_features("two_clips", ["conv3_x"]),
         }
-        download = {"kind": "files", "urls": "urls.txt", "destination": "downloaded", "min_free_gigabytes": 0.0}
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),
             "media": layout.media_folder("generated"),
@@ -173,6 +197,7 @@ class Project:
             "shard_list": layout.shard_list("generated", "000"),
             "frames_shard": layout.frames(*frames, "000"),
             "motion_shard": layout.motion(*frames, "farneback", "000"),
+            "run_folder": run.folder,
             "weights": run.weights,
             "gradcam": run.gradcam,
             "scores": run.scores("two_clips"),
@@ -192,7 +217,7 @@ class Project:
                 for line in case.prepare:
                     assert main(self.words(line)) == 0, line
             self.results[command] = subprocess.run(
-                [sys.executable, "-m", "pipeline_lib", command, *self.words(case.arguments)],
+                [sys.executable, "-m", "pipeline_lib", *self.words(f"{command} {case.arguments}")],
                 cwd=self.folder,
                 env=self.environment,
                 capture_output=True,
@@ -224,7 +249,10 @@ def project(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 def test_every_command_has_a_case():
-    assert sorted(CASES) == command_names()
+    names = [f"job {stage}" for stage in STAGES]
+    for name, command in typer.main.get_command(app).commands.items():
+        names += [f"{name} {child}" for child in getattr(command, "commands", ())] or [name]
+    assert sorted(CASES) == sorted(names)
 
 
 @pytest.mark.parametrize("command", CASES)

@@ -115,7 +115,7 @@ d3d_figure5:
   rows:
     - label: S3D-G and D3D
       experiment: d3d_flow_probe_pwc_k400
-      command: predict-flow VIDEO --experiment baseline_flow_probe_pwc_k400 --experiment d3d_flow_probe_pwc_k400 --out flow.png
+      command: visualize predicted-flow VIDEO --experiment baseline_flow_probe_pwc_k400 --experiment d3d_flow_probe_pwc_k400 --output flow.png
     - {label: S3D-G, experiment: baseline_flow_probe_pwc_k400}
 
 d3d_figure6:
@@ -126,7 +126,7 @@ d3d_figure6:
   rows:
     - label: D3D with finetuning
       experiment: d3d_flow_tuned_pwc_3a_k400
-      command: predict-flow VIDEO --experiment d3d_flow_tuned_pwc_3a_k400 --out flow.png
+      command: visualize predicted-flow VIDEO --experiment d3d_flow_tuned_pwc_3a_k400 --output flow.png
     - {label: S3D-G, experiment: baseline_flow_probe_pwc_k400}
     - {label: D3D, experiment: d3d_flow_probe_pwc_k400}
 
@@ -324,7 +324,7 @@ d3d_figure8:
     - {label: S3D-G, experiments: {kinetics400: baseline_k400}}
     - label: D3D − S3D-G
       reported: {gained: 203, lost: 103}
-      command: figure class-differences d3d_figure8
+      command: visualize plot class-differences d3d_figure8
   compare:
     - [d3d_k400, baseline_k400]
   notes:

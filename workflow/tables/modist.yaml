@@ -9,7 +9,7 @@ modist_figure2:
   columns: {}
   rows:
     - label: "Frame Difference, Optical Flow, Flow Edges"
-      command: "flow compare VIDEO --methods frame_difference,raft,flow_edges --gap -5 --out inputs.png"
+      command: "visualize compare-flow VIDEO --methods frame_difference,raft,flow_edges --frame-offset -5 --output inputs.png"
 
 modist_table2:
   paper: MoDist
@@ -391,7 +391,7 @@ modist_figure3:
   description: "Where linear classifiers on MoDist's and on RGB-only features look (Grad-CAM), on UCF101"
   columns: {}
   rows:
-    - {label: MoDist, experiment: modist_ucf101_linear, command: figure gradcam modist_figure3}
+    - {label: MoDist, experiment: modist_ucf101_linear, command: visualize plot gradcam modist_figure3}
     - {label: RGB-only, experiment: rgb_only_ucf101_linear}
   compare:
     - [modist_ucf101_linear, rgb_only_ucf101_linear]

@@ -93,7 +93,7 @@ r2plus1d_figure3:
     - [r2plus1d_34_16f_k400, r3d_34_16f_k400]
   notes:
     - >-
-      The figure shows curves, without numbers. Ours are under "Training" (`figure errors r2plus1d_figure3`); the testing
+      The figure shows curves, without numbers. Ours are under "Training" (`visualize plot errors r2plus1d_figure3`); the testing
       error is 100 − Clip@1 at the end.
       The paper does not say how long the clips are, or whether the errors are of clips; 16 frames and clips are taken.
 

@@ -262,7 +262,7 @@ s3dg_figure5:
   description: "How I3D's weights spread at each offset in time, in four layers"
   columns: {}
   rows:
-    - {label: I3D, experiment: i3d_rgb_k400, command: figure temporal-weights i3d_rgb_k400}
+    - {label: I3D, experiment: i3d_rgb_k400, command: visualize weights i3d_rgb_k400}
   notes:
     - The paper does not name the four layers; four are taken, evenly spread from the pixels up.
 
@@ -272,7 +272,7 @@ s3dg_figure7:
   description: "t-SNE of activations on Something-something, in ten groups of its classes"
   columns: {}
   rows:
-    - {label: "S3D, Max3a to Max5c", experiment: s3d_something, command: figure tsne s3dg_figure7}
+    - {label: "S3D, Max3a to Max5c", experiment: s3d_something, command: visualize plot tsne s3dg_figure7}
     - {label: "I2D, Max5a", experiment: i2d_something}
     - {label: "Bottom-Heavy-S3D, Max5a", experiment: bottom_heavy_s3d_k4_something}
     - {label: "Top-Heavy-S3D, Max5a", experiment: top_heavy_s3d_k4_something}

@@ -41,7 +41,7 @@ def shared(batch: Any) -> Any:
         if not _said:
             logger.warning(
                 f"{SHARED_MEMORY} has no room for a batch ({error}), so batches go through pipes, which is slower. "
-                "Give the container more (docker run --shm-size=8g), or use fewer --loader-workers."
+                "Give the container more (docker run --shm-size=8g), or use fewer --num-workers."
             )
             _said = True
         return {name: tensor.numpy() for name, tensor in batch.items()}
@@ -91,7 +91,7 @@ class ReceivedBatches:
                     reason = str(error).splitlines()[0]
                     raise UserError(
                         f"a decoding process has ended ({reason}); most likely the memory ran out. Use fewer of them "
-                        "(--loader-workers) or ask for more memory, and run the same command again: what is finished "
+                        "(--num-workers) or ask for more memory, and run the same command again: what is finished "
                         "stays."
                     ) from error
                 if batch is None:

@@ -69,6 +69,6 @@ def read_shard_list(path: Path) -> list[dict[str, Any]]:
         UserError: the file is missing.
         CorruptFileError: it is not as it was written.
     """
-    content = read_sealed_json(path, "`manifest build` makes it")
+    content = read_sealed_json(path, "`job manifest` makes it")
     videos: list[dict[str, Any]] = content["videos"]
     return videos

@@ -127,7 +127,7 @@ def _unfetchable(name: str, run: Run) -> str | None:
     if path.is_file():
         return None
     if source is None:
-        return f"{path} is to be made: flowdistill weights import SOURCE FILE --out {path}"
+        return f"{path} is to be made: flowdistill weights import SOURCE FILE --output {path}"
     problem = unfetchable(name.removeprefix(IMPORTED), source, run.layout)
     if problem is None:
         return None

@@ -83,7 +83,7 @@ def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool 
         return path
     instructions = (
         f"Fetch {_address(source)[1]}\nput it at {path}\nand run again: flowdistill weights import {name} "
-        f"{path} --out {out}"
+        f"{path} --output {out}"
     )
     if source.hub is not None and (hub.cached(source.hub) or not offline):
         return hub.fetch(source.hub) / hub.WEIGHTS

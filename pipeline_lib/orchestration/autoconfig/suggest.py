@@ -145,7 +145,9 @@ def networks_for(init_from: str, machine: Machine) -> tuple[Network, Network]:
     valid = [RANDOM, IMAGENET, *(name for name, source in SOURCES.items() if not source.two_dimensional)]
     name = init_from.removeprefix("imported/")
     if name not in valid:
-        raise UserError(f"--start {init_from}: there are no such weights to start from. {nearest(init_from, valid)}")
+        raise UserError(
+            f"--init-from {init_from}: there are no such weights to start from. {nearest(init_from, valid)}"
+        )
     source = SOURCES[name]
     entry = NETWORKS[source.model]
     options = parsed(entry.options_model, entry.options | dict(source.options or {}), "model.options")

@@ -8,7 +8,7 @@ from pipeline_lib.orchestration.run import with_sources
 from pipeline_lib.report.paper_tables.config import METRICS, PaperTable, TableRow
 from pipeline_lib.utils.errors import UserError
 
-BEGIN, END = "<!-- tables: written by `flowdistill tables --write` -->", "<!-- end of tables -->"
+BEGIN, END = "<!-- tables: written by `flowdistill list tables --write` -->", "<!-- end of tables -->"
 """Markers around the generated part of docs/experiments.md."""
 
 

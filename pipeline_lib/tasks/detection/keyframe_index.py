@@ -16,7 +16,7 @@ from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES
 from pipeline_lib.utils.errors import UserError
 
 _CORNERS = ["x1", "y1", "x2", "y2"]
-_MAKER = "`manifest build` makes it, for datasets with boxes"
+_MAKER = "`job manifest` makes it, for datasets with boxes"
 
 
 class People(NamedTuple):

@@ -48,7 +48,7 @@ def write_ava(predictions: Path, path: Path, wanted: ExportOptions) -> int:
         UserError: the label map is not given or contains none of the classes.
     """
     if wanted.actions is None:
-        raise UserError("--form ava needs --actions: AVA's label map, whose numbers the official script knows.")
+        raise UserError("--format ava needs --actions: AVA's label map, whose numbers the official script knows.")
     file = DetectionFile(predictions)
     action_ids = {name: action_id for action_id, name in read_action_list(wanted.actions).items()}
     if not set(action_ids) & set(file.classes):

@@ -211,13 +211,13 @@ def test_a_log_on_a_full_disk_loses_lines_and_ends_nothing() -> None:
 
 
 def test_a_command_ends_with_one_message(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    from pipeline_lib.cli import models
+    from pipeline_lib.cli import app
 
     def fail(_: object) -> int:
         raise OSError(errno.EROFS, "Read-only file system", "/out/x")
 
-    monkeypatch.setattr(models, "run", fail)
-    assert command_line.main(["models"]) == 1
+    monkeypatch.setattr(app, "run", fail)
+    assert command_line.main(["list", "models"]) == 1
     said = capsys.readouterr().err
     assert said.startswith("error: /out/x cannot be read or written (Read-only file system). Give")
     assert said.count("\n") == 1

@@ -39,17 +39,17 @@ def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def commands(path: str) -> Iterator[list[str]]:
     """Every command that reads a path of the user, given this one."""
-    yield ["compare", path, path]
-    yield ["predictions", path, "--out", "o.csv"]
+    yield ["analyze", "compare", path, path]
+    yield ["analyze", "export-predictions", path, "--output", "o.csv"]
     yield ["provenance", path]
-    yield ["manifest", "check", path]
-    yield ["flow", path, "--out", "o.mp4"]
-    yield ["flow", "compare", path]
-    yield ["weights", "import", "torchvision/s3d", path, "--out", "o.safetensors"]
+    yield ["data", "check", path]
+    yield ["visualize", "flow", path, "--output", "o.mp4"]
+    yield ["visualize", "compare-flow", path]
+    yield ["weights", "import", "torchvision/s3d", path, "--output", "o.safetensors"]
     yield ["predict", path, "--weights", path]
     yield ["predict", path, "--experiment", "x", "--root", path]
     yield ["export", "x", "--root", path]
-    yield ["motion-strength", "--motion", path, "--output", "o"]
+    yield ["job", "motion-strength", "--motion", path, "--output", "o"]
     settings = {
         "dataset": "x",
         "frame_format": "x",
@@ -57,14 +57,25 @@ def commands(path: str) -> Iterator[list[str]]:
         "proposals": {"source": "ground_truth"},
         "device": "cpu",
     }
-    yield ["propose", "--specification", json.dumps(settings), "--frames", path, "--manifest", path, "--output", "o"]
+    yield [
+        "job",
+        "propose",
+        "--specification",
+        json.dumps(settings),
+        "--frames",
+        path,
+        "--manifest",
+        path,
+        "--output",
+        "o",
+    ]
     # Each of these reads the whole configuration first, which takes half a second.
     if Path(path).name in ("absent", "folder", "random.bin"):
-        yield ["experiments", "--configfile", path]
-        yield ["experiments", "--project", path]
-        yield ["plan", "--profile", path]
+        yield ["list", "experiments", "--configfile", path]
+        yield ["list", "experiments", "--project", path]
+        yield ["estimate", "--profile", path]
         yield ["results", "demo", "--configfile", path]
-        yield ["experiments", "--set", path]
+        yield ["list", "experiments", "--set", path]
 
 
 def test_no_wrong_path_ends_in_a_traceback(
@@ -83,11 +94,11 @@ def test_no_wrong_path_ends_in_a_traceback(
 @pytest.mark.parametrize(
     "command",
     [
-        ["flow", "film.mp4", "--out", "film.mp4"],
-        ["gradcam", "film.mp4", "--experiment", "x", "--out", "./film.mp4"],
-        ["predict-flow", "film.mp4", "--experiment", "x", "--out", "film.mp4"],
-        ["predictions", "scores.h5", "--out", "scores.h5"],
-        ["weights", "import", "torchvision/s3d", "s3d.pth", "--out", "s3d.pth"],
+        ["visualize", "flow", "film.mp4", "--output", "film.mp4"],
+        ["visualize", "gradcam", "film.mp4", "--experiment", "x", "--output", "./film.mp4"],
+        ["visualize", "predicted-flow", "film.mp4", "--experiment", "x", "--output", "film.mp4"],
+        ["analyze", "export-predictions", "scores.h5", "--output", "scores.h5"],
+        ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],
 )
 def test_no_command_writes_over_what_it_reads(
@@ -111,13 +122,13 @@ def test_no_wrong_specification_ends_in_a_traceback(
         ("evaluate",): ["--root", "x"],
         ("ensemble",): ["--root", "x"],
         ("report",): ["--root", "x", "--output", "o"],
-        ("manifest", "build"): ["--output", "o"],
+        ("manifest",): ["--output", "o"],
         ("extract-frames",): ["--videos", "x", "--output", "o"],
         ("download",): ["--output", "o"],
     }
     for command, others in places.items():
-        assert main([*command, "--specification", text, *others]) == 2, command
-        assert capsys.readouterr().err.startswith("error: --specification")
+        assert main(["job", *command, "--specification", text, *others]) == 2, command
+        assert "specification" in capsys.readouterr().err
 
 
 def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -127,14 +138,54 @@ def test_the_version_says_what_computes(capsys: pytest.CaptureFixture[str]) -> N
 
     assert main(["--version"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0].startswith("pipeline_lib ") and f"torch {torch.__version__}" in lines[1]
+    assert lines[0].startswith("flowdistill ") and f"torch {torch.__version__}" in lines[1]
     assert f"ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})" in lines
     assert lines[-1].startswith("device ")
 
 
+@pytest.mark.parametrize(
+    ("words", "heavy"), [(["--help"], {"torch", "pydantic"}), (["job", "--help"], {"torch", "typer", "rich"})]
+)
+def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], repository: Path) -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "pipeline_lib", *words]
+    log = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stderr
+    modules = {line.rpartition("|")[2].strip() for line in log.splitlines()}
+    assert "pipeline_lib.cli" in modules and not modules & heavy
+
+
+@pytest.mark.parametrize(
+    ("line", "option"),
+    [
+        ("predict", "videos"),
+        ("results demo --confgfile x", "--confgfile"),
+        ("gc --intermediates --keep other.yaml", "--keep"),
+        ("estimate --profile profiles/slurm --cores 4", "--cores"),
+        ("list tables --write --json", "--json"),
+        ("analyze export-predictions scores.h5 -o out.csv --actions map.pbtxt", "--actions"),
+        ("visualize gradcam in.mp4 --experiment x -o out.mp4 --num-columns 3", "--num-columns"),
+    ],
+)
+def test_usage_errors_name_the_option(line: str, option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(line.split()) == 2
+    (message,) = capsys.readouterr().err.splitlines()
+    assert option in message.lower()
+
+
+def test_run_forwards_options_to_snakemake(repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+    monkeypatch.setattr("pipeline_lib.orchestration.terminal.run_workflow", lambda *call: calls.append(call) or 7)
+    monkeypatch.chdir(repository)
+    a, b, c = files = [str(tmp_path / f"{name}.yaml") for name in "abc"]
+    for file in files:
+        Path(file).write_text("hardware: {device: cpu}")
+    assert main(["run", "demo", "-np", "--configfile", a, b, "--cores=2", "--configfile", c]) == 7
+    assert main(["run", "demo", "--help"]) == 0
+    assert calls == [(repository, ["demo"], ["-np", "--cores=2", "--configfile", a, b, c])]
+
+
 def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "my.yaml")
-    command = [sys.executable, "-m", "pipeline_lib", "experiments", "--configfile", str(tmp_path / "my.yaml")]
+    command = [sys.executable, "-m", "pipeline_lib", "list", "experiments", "--configfile", str(tmp_path / "my.yaml")]
     with subprocess.Popen(
         command,
         cwd=repository,
@@ -169,7 +220,10 @@ def test_what_holds_no_predictions_is_not_called_damaged(
         folder / "metrics.json": f"{folder}/scores.h5",
     }
     for path, remedy in {**remedies, frames: "scores.h5"}.items():
-        for command in (["compare", str(path), str(path)], ["predictions", str(path), "--out", "o.csv"]):
+        for command in (
+            ["analyze", "compare", str(path), str(path)],
+            ["analyze", "export-predictions", str(path), "--output", "o.csv"],
+        ):
             assert main(command) == 2
             message = capsys.readouterr().err
             assert str(path) in message and remedy in message

@@ -20,11 +20,13 @@ from typing import Any
 
 import documents
 import pytest
+import typer
 import yaml
 from documents import DOCUMENTS, REPOSITORY, RUN, Block, blocks, commands, rule_names, settings
 from snakemake.cli import get_argument_parser
 
-from pipeline_lib.__main__ import command_names
+from pipeline_lib.cli.app import app
+from pipeline_lib.cli.stages import stage_parser
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.utils.errors import UserError
@@ -102,19 +104,31 @@ def snakemake_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def check_pipeline_lib(words: Sequence[str], plan: Plan) -> None:
-    if not words or words[0] not in command_names():
-        if words and words[0].startswith("--"):
-            return
-        raise ValueError(f"there is no command `{' '.join(words[:1])}` of pipeline_lib")
-    parser = argparse.ArgumentParser()
-    importlib.import_module(f"pipeline_lib.cli.{words[0].replace('-', '_')}").add_arguments(parser)
-    options = vars(parsed(parser, words[1:]))
-    for option in ("experiment", "experiments", "target", "protocol"):
+@cache
+def root_command() -> Any:
+    return typer.main.get_command(app)
+
+
+def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
+    if words and words[0] == "job":
+        parsed(stage_parser(), words[1:])
+        return
+    command = root_command()
+    while words and hasattr(command, "commands") and not words[0].startswith("-"):
+        if words[0] not in command.commands:
+            raise ValueError(f"there is no command `{words[0]}`")
+        command, words = command.commands[words[0]], words[1:]
+    if not words or "--help" in words:
+        return
+    try:
+        options = command.make_context(command.name, list(words)).params
+    except typer.TyperException as error:
+        raise ValueError(error.format_message()) from None
+    for option in ("experiment", "compare_to", "target", "protocol"):
         value = options.get(option)
-        values = [str(each) for each in (value if isinstance(value, list) else [value]) if each]
+        values = [str(each) for each in (value if isinstance(value, list | tuple) else [value]) if each]
         if option != "protocol":
-            check_names(plan, [value for value in values if not Path(value).suffix])
+            check_names(plan, [value for value in values if not Path(value).suffix and value != "selected"])
         elif unknown := [each for each in values if each not in plan.configuration.protocols]:
             raise ValueError(f"there is no protocol `{unknown[0]}`")
 
@@ -141,7 +155,7 @@ def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
         case ["snakemake", *rest]:
             check_snakemake(rest, plan)
         case ["flowdistill", *rest]:
-            check_pipeline_lib(rest, plan)
+            check_flowdistill(rest, plan)
         case ["make", *rest]:
             check_make(rest)
         case ["python", file, *_] if file.endswith(".py"):
@@ -208,7 +222,7 @@ def test_commands_inside_sentences_are_as_the_programs_take_them(path: Path) -> 
         for words in commands(command):
             problem = problem_of(lambda words=words: check_command(words, plan_of(path), False))  # type: ignore[misc]
             # A command may be named without what it needs.
-            if problem and "are required" not in problem:
+            if problem and not re.search("are required|Missing (argument|option)", problem):
                 problems += [f"{path.name}: `{command}`: {problem}"]
     assert not problems, "\n".join(problems)
 
@@ -232,7 +246,7 @@ def test_commands_stand_in_fences(path: Path) -> None:
         ("snakemake --cores all distil_k400", "sh", "no experiment, target, table or rule `distil_k400`"),
         ("snakemake --cores all demo --config debug_scael=0.1", "sh", "no key `debug_scael`"),
         ("snakemake --cores all demo --queit", "sh", "unrecognized arguments: --queit"),
-        ("flowdistill plan distill_k400 --tarjet x", "sh", "unrecognized arguments: --tarjet"),
+        ("flowdistill estimate distill_k400 --tarjet x", "sh", "--tarjet"),
         ("flowdistill pln", "sh", "no command `pln`"),
         ("make tests", "sh", "no target `tests` of make"),
         ("wget somewhere", "sh", "no test knows the program `wget`"),

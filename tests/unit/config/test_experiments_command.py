@@ -1,4 +1,4 @@
-"""``flowdistill experiments``: the list of what can be trained, beside the papers' numbers."""
+"""``flowdistill list experiments``: the list of what can be trained, beside the papers' numbers."""
 
 import json
 import sys
@@ -13,7 +13,7 @@ from pipeline_lib.__main__ import main
 
 
 def listed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str, Any]]:
-    assert main(["experiments", "--project", str(repository), "--json", *arguments]) == 0
+    assert main(["list", "experiments", "--project", str(repository), "--json", *arguments]) == 0
     found: list[dict[str, Any]] = json.loads(capsys.readouterr().out)
     return found
 
@@ -47,13 +47,13 @@ def test_every_experiment_of_the_files_is_listed(repository: Path, capsys: pytes
 
 
 def test_the_table_shows_one_line_an_experiment(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["experiments", "--project", str(repository), "distill_k400"]) == 0
+    assert main(["list", "experiments", "--project", str(repository), "distill_k400"]) == 0
     head, _, *lines = capsys.readouterr().out.splitlines()
     assert head.split()[0] == "experiment"
     assert [line.split()[0] for line in lines] == ["d3d_k400", "teacher_k400"]
     assert "D3D, Table 2: video_top1 75.9" in lines[0]
     assert "s3dg_slim (flow)" in lines[1]
-    assert main(["experiments", "--project", str(repository), "i3d_something"]) == 0
+    assert main(["list", "experiments", "--project", str(repository), "i3d_something"]) == 0
     line = capsys.readouterr().out.splitlines()[2]
     assert "S3D-G, Table 3: video_top1 45.8, video_top5 76.5" in line
     assert "S3D-G, Table 1 (all_frames_64_reversed): video_top1 15.2" in line
@@ -67,7 +67,7 @@ def test_overlays_count_and_unknown_names_are_refused(
     overlay = tmp_path / "my.yaml"
     overlay.write_text("experiments: {d3d_demo: {recipe: d3d}}\n")
     assert listed(repository, capsys, "d3d_demo", "--configfile", str(overlay))[0]["recipe"] == "d3d"
-    assert main(["experiments", "--project", str(repository), "d3d_dmeo"]) == 2
+    assert main(["list", "experiments", "--project", str(repository), "d3d_dmeo"]) == 2
     assert "`d3d_demo`" in capsys.readouterr().err
 
 
@@ -77,7 +77,7 @@ def test_a_full_disk_is_told_in_one_sentence(
     # A device that refuses every byte as a full disk does.
     full = open("/dev/full", "w")
     monkeypatch.setattr(sys, "stdout", full)
-    status = main(["experiments", "--project", str(repository), "--json"])
+    status = main(["list", "experiments", "--project", str(repository), "--json"])
     monkeypatch.undo()
     with suppress(OSError):
         full.close()
@@ -98,7 +98,7 @@ def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.Capt
         (("--dataset", "kinetics40"), "`kinetics400`"),
         (("zebra",), "zebra"),
     ):
-        assert main(["experiments", "--project", str(repository), *words]) == 2
+        assert main(["list", "experiments", "--project", str(repository), *words]) == 2
         assert message in capsys.readouterr().err
 
 
@@ -106,9 +106,9 @@ def test_a_terminal_gets_lines_of_its_width(
     repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
-    for width, shown in (("80", {"experiment", "stage", "description"}), ("160", {"network", "recipe"})):
+    for width, shown in (("80", {"experiment", "stage", "description"}), ("160", {"model", "recipe"})):
         monkeypatch.setenv("COLUMNS", width)
-        assert main(["experiments", "--project", str(repository), "demo"]) == 0
+        assert main(["list", "experiments", "--project", str(repository), "demo"]) == 0
         lines = capsys.readouterr().out.splitlines()
         table = [*lines, ""][: [*lines, ""].index("")]
         assert max(map(len, table)) <= int(width) and shown <= set(table[0].split())

@@ -13,7 +13,7 @@ def document(repository: Path) -> str:
 
 def test_the_tables_in_the_document_are_up_to_date(repository: Path, planned: Any) -> None:
     text = document(repository)
-    assert with_tables(text, planned()) == text, "run: flowdistill tables --write"
+    assert with_tables(text, planned()) == text, "run: flowdistill list tables --write"
 
 
 def test_every_experiment_that_the_document_names_exists(repository: Path, planned: Any) -> None:

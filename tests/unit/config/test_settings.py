@@ -67,11 +67,16 @@ def test_a_wrong_setting_is_one_message(repository: Path, setting: str, message:
 
 
 def test_commands_that_read_a_configuration_take_settings(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["experiments", "d3d_demo", "--json", "--project", str(repository)]
-    assert main([*words, "--set", "experiments.d3d_demo.seeds=[0, 7]", "experiments.d3d_demo.recipe=d3d"]) == 0
+    words = ["list", "experiments", "d3d_demo", "--json", "--project", str(repository)]
+    assert main([*words, "--set", "experiments.d3d_demo.seeds=[0, 7]", "--set", "experiments.d3d_demo.recipe=d3d"]) == 0
     (entry,) = json.loads(capsys.readouterr().out)
     assert (entry["seeds"], entry["recipe"]) == ([0, 7], "d3d")
-    commands: list[tuple[Any, ...]] = [("tables",), ("plan",), ("results", "demo"), ("download", "x")]
+    commands: list[tuple[Any, ...]] = [
+        ("list", "tables"),
+        ("estimate",),
+        ("results", "demo"),
+        ("data", "download", "x"),
+    ]
     for command in commands:
         assert main([*command, "--project", str(repository), "--set", "debug_scael=0.1"]) == 2
         message = capsys.readouterr().err

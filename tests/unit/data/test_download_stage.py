@@ -233,7 +233,17 @@ def test_a_site_that_refuses_is_left_alone_and_nothing_counts_as_failed(tmp_path
 def run_command(download: Download, output: Path, **options: object) -> subprocess.Popen:
     specification = DownloadSpec(name="test", download=download).model_dump_json()
     return subprocess.Popen(
-        [sys.executable, "-m", "pipeline_lib", "download", "--specification", specification, "--output", str(output)],
+        [
+            sys.executable,
+            "-m",
+            "pipeline_lib",
+            "job",
+            "download",
+            "--specification",
+            specification,
+            "--output",
+            str(output),
+        ],
         stderr=subprocess.PIPE,
         text=True,
         **options,

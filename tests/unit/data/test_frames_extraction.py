@@ -254,7 +254,7 @@ def test_killed_in_the_middle_it_goes_on_and_ends_with_the_same_bytes(tmp_path: 
     shard_list = _list(tmp_path / "000.json", files)
     whole, output = tmp_path / "whole.h5", tmp_path / "killed" / "000.h5"
     extract_frames(_specification(), shard_list, whole, 1)
-    words = ["extract-frames", "--specification", _specification().model_dump_json(), "--threads", "1"]
+    words = ["job", "extract-frames", "--specification", _specification().model_dump_json(), "--threads", "1"]
     words += ["--videos", str(shard_list), "--output", str(output)]
     process = start(run_command, words, tmp_path / "killed.log")
     journal = output.parent / ".000.h5.part" / "journal"

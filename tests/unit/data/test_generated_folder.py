@@ -110,7 +110,7 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
 def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tiny = Generated(family="trajectories", num_train=2, num_validation=1, num_frames=4)
     specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="generated", generated=tiny))
-    arguments = ["generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--flow", "--specification"]
+    arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--flow", "--specification"]
     assert main([*arguments, specification.model_dump_json()]) == 0
     for subset, size in (("train", 2), ("validation", 1)):
         for index in range(size):

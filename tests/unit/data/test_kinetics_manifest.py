@@ -208,8 +208,8 @@ def test_command_line_and_table(sample: Path, tmp_path: Path) -> None:
         sys.executable,
         "-m",
         "pipeline_lib",
+        "job",
         "manifest",
-        "build",
         "--output",
         str(tmp_path / "m"),
         "--threads",
@@ -235,7 +235,7 @@ def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) 
         format="kinetics", annotations={"train": None, "validation": "/nowhere/val.csv"}, videos=["/nowhere"]
     )
     specification = ManifestSpec(name="kinetics400", dataset=dataset).model_dump_json()
-    command = [sys.executable, "-m", "pipeline_lib", "manifest", "build", "--specification", specification]
+    command = [sys.executable, "-m", "pipeline_lib", "job", "manifest", "--specification", specification]
     done = subprocess.run([*command, "--output", str(tmp_path / "m")], capture_output=True, text=True)
     assert done.returncode == 2 and "Traceback" not in done.stderr
     for part in (

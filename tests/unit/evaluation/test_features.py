@@ -10,12 +10,11 @@ import torch
 from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
 from test_retrieval import video_features
 
+from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.tables import check_table
-from pipeline_lib.cli import explain as explain_command
-from pipeline_lib.cli import features as command
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.evaluation import features as stage
@@ -33,9 +32,9 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     return make_tree(tmp_path_factory.mktemp("features") / "output", num_videos=24)
 
 
-def options(layout: Layout, specification: EvaluationSpec) -> object:
-    words = {"specification": specification.model_dump_json(), "root": layout.root, "output": None, "loader_workers": 0}
-    return type("Options", (), words)()
+def run_stage(stage: str, layout: Layout, specification: EvaluationSpec) -> int:
+    options = ["--specification", specification.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
+    return main(["job", stage, *options])
 
 
 def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
@@ -45,7 +44,7 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     network = make_run(layout, training)
     last = network.endpoints[-2]
     specification = FeaturesSpec(training=training, **PROTOCOL, endpoints=["Mixed_3c", last, last, "logits"])
-    assert command.run(options(layout, specification)) == 0
+    assert run_stage("features", layout, specification) == 0
     path = layout.features("baseline", "1", "0", "two")
     # Any reader of Parquet reads it.
     table = pd.read_parquet(path)
@@ -112,7 +111,7 @@ def test_a_report_finds_where_a_network_looks_in_one_video_of_each_class(layout:
     training = training_specification("explained")
     make_run(layout, training)
     specification = EvaluationSpec(training=training, **PROTOCOL)
-    assert explain_command.run(options(layout, specification)) == 0
+    assert run_stage("explain", layout, specification) == 0
     run = load_evaluator(specification, layout.root, 0)
     index = run.index("validation")
     assert [index.ids[row] for row in one_of_each_class(index, 4)] == ["v12", "v13", "v14", "v15"]

@@ -19,8 +19,8 @@ def command(layout: Layout, output: Path) -> list[str]:
     specification = EvaluationSpec(
         training=training_specification("baseline"), protocol_name="p", protocol=EvalConfig(num_clips=8, num_crops=3)
     )
-    words = ["evaluate", "--specification", specification.model_dump_json(), "--root", str(layout.root)]
-    return [*words, "--output", str(output), "--loader-workers", "0"]
+    words = ["job", "evaluate", "--specification", specification.model_dump_json(), "--root", str(layout.root)]
+    return [*words, "--output", str(output), "--num-workers", "0"]
 
 
 def journal_lines(output: Path) -> int:

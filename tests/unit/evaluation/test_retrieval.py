@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from small_networks import noise, small
 from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
 
+from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.cli import retrieve as command
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.data.video.shards import Shard
@@ -67,8 +67,8 @@ def test_the_stage_asks_the_training_videos(
     training = training_specification("baseline")
     network = make_run(layout, training)
     specification = EvaluationSpec(training=training, protocol_name="two", protocol=EvalConfig(num_clips=2))
-    words = {"specification": specification.model_dump_json(), "root": layout.root, "output": None, "loader_workers": 0}
-    assert command.run(type("Options", (), words)()) == 0
+    options = ["--specification", specification.model_dump_json(), "--root", str(layout.root), "--num-workers", "0"]
+    assert main(["job", "retrieve", *options]) == 0
     record = json.loads(layout.retrieval("baseline", "1", "0", "two").read_text())
     assert (record["num_gallery"], record["num_queries"]) == (12, 12)
     assert f"R@1 {100 * record['metrics']['recall_at_1']:.2f} %" in capsys.readouterr().out

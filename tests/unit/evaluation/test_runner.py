@@ -14,7 +14,7 @@ from torchvision.transforms.v2 import functional as reference
 from whole_scores import whole
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.cli import evaluate as evaluate_command
+from pipeline_lib.cli.stages import describe
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
 from pipeline_lib.data.loading import eval_clips as protocol_clips
@@ -146,7 +146,7 @@ def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.Captu
     }  # fmt: skip
     assert len(record["manifest"]) == 64
     assert record["provenance"]["inputs"]["experiments/baseline/1-0/weights.safetensors"]
-    assert "manifest" in evaluate_command.describe(record)
+    assert "manifest" in describe(record)
 
 
 def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -128,7 +128,7 @@ def predict_with_format(packed: PackedSet, video: Path, frame_format: dict[str, 
 @pytest.mark.slow
 def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film: Path, tmp_path: Path) -> None:
     out = tmp_path / "shown.mp4"
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1") == 0
+    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--output", str(out), "--top", "1") == 0
     with out.with_suffix(".csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
     found = {(row["second"], round(64 * float(row["x1"]))): row["class"] for row in rows}
@@ -148,7 +148,7 @@ def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
     packed: PackedSet, film: Path, tmp_path: Path
 ) -> None:
     out = tmp_path / "shown.mp4"
-    boxes = ("--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1")
+    boxes = ("--boxes", str(tmp_path / "boxes.csv"), "--output", str(out), "--top", "1")
     assert predict_with_format(packed, film, {"fps": 50.0}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         assert {row["second"] for row in csv.DictReader(file)} == {"0.120", "0.320"}
@@ -162,11 +162,11 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: P
     (tmp_path / "pixels.csv").write_text("frame,x1,y1,x2,y2\n0,4,10,20,26\n")
     assert predict(packed, film, "--boxes", str(tmp_path / "pixels.csv")) == 2
     assert "pixels.csv:2: " in capsys.readouterr().err
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", "film.avi") == 2
+    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--output", "film.avi") == 2
     assert ".mp4" in capsys.readouterr().err
     # The table beside the film would take the place of the list.
     given = (tmp_path / "boxes.csv").read_text()
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(tmp_path / "boxes.mp4")) == 2
+    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--output", str(tmp_path / "boxes.mp4")) == 2
     assert "boxes.csv" in capsys.readouterr().err and (tmp_path / "boxes.csv").read_text() == given
 
 
@@ -174,7 +174,7 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: P
 @pytest.mark.media
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     film, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
-    boxes = ("--boxes", "facebook/detr-resnet-50", "--out", str(out), "--top", "1")
+    boxes = ("--boxes", "facebook/detr-resnet-50", "--output", str(out), "--top", "1")
     assert predict_with_format(packed, film, {"short_side": 240}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         (found,) = csv.DictReader(file)

@@ -160,10 +160,20 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
 def test_pictures_and_films_show_two_networks(
     root: Path, video: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = ["gradcam", str(video), "--experiment", "student", "--against", "teacher", "--root", str(root)]
+    command = [
+        "visualize",
+        "gradcam",
+        str(video),
+        "--experiment",
+        "student",
+        "--compare-to",
+        "teacher",
+        "--root",
+        str(root),
+    ]
     command += ["--device", "cpu", "--threads", "1"]
-    command += ["--endpoint", "Mixed_3c", "--class", "air drumming", "--moments", "3"]
-    assert main([*command, "--out", str(tmp_path / "cam.png")]) == 0
+    command += ["--endpoint", "Mixed_3c", "--class", "air drumming", "--num-columns", "3"]
+    assert main([*command, "--output", str(tmp_path / "cam.png")]) == 0
     said = capsys.readouterr().out
     assert "student at Mixed_3c: air drumming (" in said and "teacher at Mixed_3c: air drumming (" in said
     networks = [load_model(name, root, device="cpu") for name in ("student", "teacher")]
@@ -214,7 +224,7 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
 
 
 def test_a_wrong_option_is_refused_before_anything_is_loaded(capsys: pytest.CaptureFixture[str]) -> None:
-    for options, sentence in ((["--out", "x.gif"], "give a .png or .svg"), (["--clips", "0"], "--clips 0")):
-        out = [] if "--out" in options else ["--out", "x.png"]
-        assert main(["gradcam", "absent.mp4", "--experiment", "student", *out, *options]) == 2
+    for options, sentence in ((["--output", "x.gif"], "--output x.gif"), (["--clips", "0"], "--clips 0")):
+        out = [] if "--output" in options else ["--output", "x.png"]
+        assert main(["visualize", "gradcam", "absent.mp4", "--experiment", "student", *out, *options]) == 2
         assert sentence in capsys.readouterr().err

@@ -139,7 +139,16 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     make_run(layout, flow_training())
-    arguments = ["predict", str(clip), "--experiment", "baseline", "teacher", "--root", str(layout.root)]
+    arguments = [
+        "predict",
+        str(clip),
+        "--experiment",
+        "baseline",
+        "--experiment",
+        "teacher",
+        "--root",
+        str(layout.root),
+    ]
     arguments += ["--clips", "2", "--threads", "1", "--device", "cpu"]
     assert main([*arguments, "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
@@ -226,7 +235,7 @@ def test_a_name_that_is_not_utf8_costs_no_other_video(videos: Path, tmp_path: Pa
     make_run(layout, training_specification("baseline"))
     shutil.copy(videos / "a.mkv", os.fsencode(videos) + b"/caf\xe9.mkv")
     for name in ("out.csv", "out.json"):
-        main(["predict", str(videos), *common(layout.root), "--out", str(tmp_path / name)])
+        main(["predict", str(videos), *common(layout.root), "--output", str(tmp_path / name)])
         written = (tmp_path / name).read_text()
         assert "caf\\" in written and "b.mkv" in written
 
@@ -237,7 +246,7 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     out = tmp_path / "predictions.csv"
-    assert main(["predict", str(videos), *common(layout.root), "--out", str(out), "--top", "2"]) == 1
+    assert main(["predict", str(videos), *common(layout.root), "--output", str(out), "--top", "2"]) == 1
     printed = capsys.readouterr()
     assert "2 predictions, 1 failed" in printed.out and "bad.mp4: not a video" in printed.err
     lines = list(csv.DictReader(io.StringIO(out.read_text())))
@@ -252,7 +261,7 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     as_json = tmp_path / "predictions.json"
     # A file behind two words is judged once.
     words = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
-    assert main(["predict", *words, *common(layout.root), "--out", str(as_json)]) == 1
+    assert main(["predict", *words, *common(layout.root), "--output", str(as_json)]) == 1
     found = json.loads(as_json.read_text())
     assert [entry["video"] for entry in found] == [names[0], names[2], words[2]]
     assert found[0]["classes"][0] == {"class": name, "probability": pytest.approx(share, abs=1e-6)}
@@ -265,7 +274,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     out, judged = tmp_path / "predictions.csv", Predictor.predict
-    command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--out", str(out), "--top", "1"]
+    command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--output", str(out), "--top", "1"]
 
     def interrupted_at(name: str) -> None:
         def predict(self: Predictor, video: str, *more: int) -> Prediction:
@@ -313,12 +322,12 @@ def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_
 def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for words, message in (
         ([], "--experiment"),
-        (["--experiment", "a", "--out", "x.txt"], "must end in .csv or .json"),
+        (["--experiment", "a", "--output", "x.txt"], "must end in .csv or .json"),
         (["--experiment", "a", "--every", "0"], "--every 0"),
         (["--experiment", "a", "--every", "2"], "--every does not apply"),
         (["--experiment", "a", "--window", "8"], "--window does not apply"),
-        (["--experiment", "a", "--boxes", "--crops", "3"], "--crops does not apply"),
-        (["--experiment", "a", "--json", "--out", "x.csv"], "--json"),
+        (["--experiment", "a", "--boxes", "persons", "--crops", "3"], "--crops does not apply"),
+        (["--experiment", "a", "--json", "--output", "x.csv"], "--json"),
         (["--weights", "torchvision/s3d", "--seed", "1"], "split and seed"),
         (["--weights", str(tmp_path / "absent.safetensors")], "absent.safetensors is missing"),
         (["--weights", "imported/mine", "--root", str(tmp_path)], "weights import SOURCE FILE"),
@@ -326,8 +335,6 @@ def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys:
     ):
         assert main(["predict", str(videos), *words]) == 2, words
         assert message in capsys.readouterr().err
-    assert main(["predict", "--experiment", "a", str(videos)]) == 2
-    assert "predict VIDEO --experiment NAME" in capsys.readouterr().err
     assert main(["predict", "-", str(videos), "--experiment", "a"]) == 2
     assert "a stream takes exactly one" in capsys.readouterr().err
 

@@ -96,7 +96,7 @@ def test_gating_costs_next_to_nothing() -> None:
 
 
 def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["models", "--json", "torchvision/s3d", "fast_s3d"]) == 0
+    assert main(["list", "models", "--json", "torchvision/s3d", "fast_s3d"]) == 0
     table = json.loads(capsys.readouterr().out)
     first = table[0]
     assert first["name"] == "torchvision/s3d"
@@ -105,9 +105,9 @@ def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     fast = next(entry for entry in table if entry["name"] == "fast_s3d")
     assert fast["paper"] == {"gmacs": 43.47}
     assert fast["difference"]["gmacs"] == pytest.approx(fast["gmacs"] - 43.47, abs=0.001)
-    assert main(["models", "s3dg_slim"]) == 0
+    assert main(["list", "models", "s3dg_slim"]) == 0
     assert "no variant known to us" in capsys.readouterr().out
-    assert main(["models", "nonsense"]) == 2
+    assert main(["list", "models", "nonsense"]) == 2
 
 
 def test_a_new_network_is_counted_on_the_only_clips_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:

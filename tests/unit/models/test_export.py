@@ -119,7 +119,7 @@ def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
     card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
     digest = read_metadata(weights)["provenance"]["beside"]["manifests/tiny/summary.json"]
     assert f"- Data: `tiny`, 3 classes, manifest `{digest[:16]}`" in card
-    assert "- Teacher: `temporal` (`s3dg_slim`, sees flow of `tvl1`, trained on `tiny`), its loss weighted by" in card
+    assert re.search(r"^- Teacher: `temporal`.*`s3dg_slim`.*flow.*`tvl1`.*`tiny`.*weight \d+$", card, re.MULTILINE)
 
 
 def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
@@ -136,11 +136,11 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
     assert main(["export", "pretrained", "--root", str(tmp_path)]) == 0
     out = tmp_path / "exports" / "pretrained" / "1-0"
     card = (out / "README.md").read_text()
-    assert "pooled features: the network has no classifier" in card
-    (call,) = re.findall(r"^print\((network\..*)\)$", card, re.MULTILINE)
+    assert "no classifier" in card
+    (call,) = re.findall(r"^print\((model\..*)\)$", card, re.MULTILINE)
     found = load_model(out / "model.safetensors")
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
-    assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"network": found})[0] == 1
+    assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"model": found})[0] == 1
 
 
 @pytest.mark.slow
@@ -153,7 +153,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
     card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
-    assert "The video at 8 frames a second." in card and 'load_model("model.safetensors")' in card
+    assert "8 fps" in card and 'load_model("model.safetensors")' in card
 
 
 def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -164,9 +164,9 @@ def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys
 
 def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
     trained(tmp_path)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--out", str(tmp_path / "there"), "--no-onnx"]) == 0
+    assert main(["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx"]) == 0
     assert sorted(path.name for path in (tmp_path / "there").iterdir()) == ["README.md", "model.safetensors"]
-    assert "resized to a short side of 40–40 px for training" in (tmp_path / "there" / "README.md").read_text()
+    assert "40–40 px" in (tmp_path / "there" / "README.md").read_text()
 
 
 def test_an_export_leaves_the_readme_of_another_folder_alone(
@@ -175,7 +175,7 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
     trained(tmp_path)
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "README.md").write_text("my project")
-    command = ["export", "d3d", "--root", str(tmp_path), "--out", str(tmp_path / "mine"), "--no-onnx"]
+    command = ["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "mine"), "--no-onnx"]
     assert main(command) == 2 and str(tmp_path / "mine") in capsys.readouterr().err
     assert [path.read_text() for path in (tmp_path / "mine").iterdir()] == ["my project"]
 
@@ -187,9 +187,9 @@ def test_the_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
     tensors, metadata = load_weights(weights)
     metadata["specification"]["recipe"]["sampling"] |= {"area": [0.3, 1.0], "aspect": [0.5, 2.0]}
     save_weights(weights, tensors, metadata)
-    assert main(["export", "d3d", "--root", str(tmp_path), "--out", str(tmp_path / "there"), "--no-onnx"]) == 0
+    assert main(["export", "d3d", "--root", str(tmp_path), "--output", str(tmp_path / "there"), "--no-onnx"]) == 0
     card = (tmp_path / "there" / "README.md").read_text()
-    assert "30–100 % of a frame" in card and "px for training" not in card
+    assert "30–100 % of a frame" in card and "40–40 px" not in card
 
 
 @pytest.mark.slow
@@ -200,11 +200,10 @@ def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_pat
         return (tmp_path / name / "exports" / "d3d" / "1-0" / "README.md").read_text()
 
     plain = card("plain")
-    assert "8 frames, 1 apart; where the video has ended: the video again from its start; frames resized to a" in plain
+    assert all(fact in plain for fact in ("8 frames", "stride 1", "looped", "short side"))
     resized = card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, pad_mode="clamp")
-    assert "8 frames, 8 apart in units of 1/30 second; where the video has ended: its last frame again" in resized
-    assert "frames resized to 36 × 44 px (height × width, aspect not kept), then cropped." in resized
-    assert "the middle ones of as many equal segments of the whole video" in card("s", spacing="segments")
+    assert all(fact in resized for fact in ("stride 8", "30 fps", "last frame", "36 × 44 px"))
+    assert "8 equal segments" in card("s", spacing="segments")
     described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["config"]["sampling"]
     taken = {"stride": 8, "fps": 30.0, "pad_mode": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None

@@ -61,11 +61,13 @@ def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.C
     file = tmp_path / "r3d.pth"
     torch.save(torchvision.models.video.r3d_18(weights=None).state_dict(), file)
     out = tmp_path / "out.safetensors"
-    assert main(["weights", "import", "torchvision/mc3_18", str(file), "--out", str(out)]) == 2
+    assert main(["weights", "import", "torchvision/mc3_18", str(file), "--output", str(out)]) == 2
     assert "stages.conv3_x.0.conv1.spatial.conv.weight: (128, 64, 3, 3, 3)" in capsys.readouterr().err
-    assert main(["weights", "import", "torchvision/s3d", str(file), "--out", str(out)]) == 2
-    assert main(["weights", "import", "torchvision/mc3_18", str(file), "--out", str(out), "--model", "s3dg_slim"]) == 2
-    assert main(["weights", "import", "nowhere/x", str(file), "--out", str(out)]) == 2
+    assert main(["weights", "import", "torchvision/s3d", str(file), "--output", str(out)]) == 2
+    assert (
+        main(["weights", "import", "torchvision/mc3_18", str(file), "--output", str(out), "--model", "s3dg_slim"]) == 2
+    )
+    assert main(["weights", "import", "nowhere/x", str(file), "--output", str(out)]) == 2
     assert not out.exists()
 
 
@@ -74,7 +76,7 @@ def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.
     state["layer1.0.conv1.0.weight"][0, 0] = 1e5
     torch.save({name: tensor.half() for name, tensor in state.items()}, tmp_path / "half.pth")
     out = tmp_path / "out.safetensors"
-    assert main(["weights", "import", "torchvision/r3d_18", str(tmp_path / "half.pth"), "--out", str(out)]) == 2
+    assert main(["weights", "import", "torchvision/r3d_18", str(tmp_path / "half.pth"), "--output", str(out)]) == 2
     assert "stages.conv2_x.0.conv1.spatial.conv.weight" in capsys.readouterr().err
     assert not out.exists()
 

@@ -108,7 +108,7 @@ def test_killed_in_the_middle_goes_on(tmp_path: Path) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
     wanted = specification(method="farneback", parameters={"num_iterations": 20})
     output = tmp_path / "killed.h5"
-    words = ["extract-motion", "--specification", wanted.model_dump_json(), "--frames", str(frames)]
+    words = ["job", "extract-motion", "--specification", wanted.model_dump_json(), "--frames", str(frames)]
     process = start(run_command, [*words, "--threads", "1", "--output", str(output)], tmp_path / "killed.log")
     journal = tmp_path / ".killed.h5.part" / "journal"
     deadline = time.monotonic() + 60

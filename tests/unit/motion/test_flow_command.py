@@ -20,14 +20,14 @@ from pipeline_lib.motion.visualize import compute, read_video, side_by_side, wri
 from pipeline_lib.utils.errors import UserError
 
 CLIP = Path("clips") / "flipping_a_pancake.mkv"
-SMALL = ["--short-side", "64", "--frames", "5"]
+SMALL = ["--short-side", "64", "--max-frames", "5"]
 
 
 @pytest.mark.media
 @pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
 def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
     out = tmp_path / "flow.mp4"
-    assert main(["flow", str(media / CLIP), "--method", method, "--out", str(out), *SMALL]) == 0
+    assert main(["visualize", "flow", str(media / CLIP), "--method", method, "--output", str(out), *SMALL]) == 0
     with av.open(str(out)) as container:
         frames = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
     assert len(frames) == 4 and frames[0].shape[0] == 64 and frames[0].shape[1] > 128
@@ -48,7 +48,7 @@ def test_a_film_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
 @pytest.mark.media
 def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
     out = tmp_path / "flow.h5"
-    assert main(["flow", str(media / CLIP), "--gap", "-2", "--out", str(out), *SMALL]) == 0
+    assert main(["visualize", "flow", str(media / CLIP), "--frame-offset", "-2", "--output", str(out), *SMALL]) == 0
     with h5py.File(out) as file:
         assert file["motion"].shape[:2] == (3, 2) and file.attrs["frame_offset"] == -2
         assert np.isfinite(file["motion"][:]).all() and np.abs(file["motion"][:]).max() > 0.05
@@ -57,7 +57,15 @@ def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
 @pytest.mark.media
 def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "compare.png"
-    words = ["flow", "compare", str(media / CLIP), "--methods", "tvl1:library,tvl1:opencv,farneback", "--out", str(out)]
+    words = [
+        "visualize",
+        "compare-flow",
+        str(media / CLIP),
+        "--methods",
+        "tvl1:library,tvl1:opencv,farneback",
+        "--output",
+        str(out),
+    ]
     assert main([*words, *SMALL]) == 0
     lines = capsys.readouterr().out.splitlines()
     means = [float(line.split("mean ")[1].split(" px")[0]) for line in lines[:2]]
@@ -70,7 +78,7 @@ def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsy
 def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "inputs.png"
     methods = "frame_difference,farneback,flow_edges"
-    words = ["flow", "compare", str(media / CLIP), "--methods", methods, "--out", str(out), *SMALL]
+    words = ["visualize", "compare-flow", str(media / CLIP), "--methods", methods, "--output", str(out), *SMALL]
     assert main([*words, "--parameters", '{"flow_edges": {"source": "farneback"}}']) == 0
     told = capsys.readouterr().out
     assert "frame_difference: mean" in told and "flow_edges: mean" in told and "against" not in told
@@ -86,17 +94,23 @@ def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsy
 def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     clip = str(media / CLIP)
     cases = [
-        (["flow", clip], "--out"),
-        (["flow", str(tmp_path / "none.mp4"), "--out", str(tmp_path / "a.mp4")], "none.mp4"),
-        (["flow", clip, "--gap", "0", "--out", str(tmp_path / "a.mp4")], "--gap"),
-        (["flow", clip, "--parameters", '{"lamda": 1}', "--out", str(tmp_path / "a.mp4"), *SMALL], "`lambda`"),
-        (["flow", "compare", clip, "--methods", "tvl1,trl1"], "--methods"),
-        (["flow", "compare", "none.mp4", "--out", str(tmp_path / "a.jpg")], ".png"),
-        (["flow", clip, "--gap", "9", "--out", str(tmp_path / "a.mp4"), *SMALL], "gap of 9 needs 10"),
-        (["flow", clip, "--short-side", "0", "--out", str(tmp_path / "a.mp4")], "--short-side is 0"),
-        (["flow", clip, "--threads", "-2", "--out", str(tmp_path / "a.mp4")], "--threads is -2"),
-        (["flow", "compare", clip, "--parameters", '{"iterations": 20}', *SMALL], "by method"),
-        (["flow", "compare", clip, "--parameters", '{"tvl1": 20}', *SMALL], "by method"),
+        (["visualize", "flow", clip], "--output"),
+        (["visualize", "flow", str(tmp_path / "none.mp4"), "--output", str(tmp_path / "a.mp4")], "none.mp4"),
+        (["visualize", "flow", clip, "--frame-offset", "0", "--output", str(tmp_path / "a.mp4")], "--frame-offset"),
+        (
+            ["visualize", "flow", clip, "--parameters", '{"lamda": 1}', "--output", str(tmp_path / "a.mp4"), *SMALL],
+            "`lambda`",
+        ),
+        (["visualize", "compare-flow", clip, "--methods", "tvl1,trl1"], "--methods"),
+        (["visualize", "compare-flow", "none.mp4", "--output", str(tmp_path / "a.jpg")], ".png"),
+        (
+            ["visualize", "flow", clip, "--frame-offset", "9", "--output", str(tmp_path / "a.mp4"), *SMALL],
+            "gap of 9 needs 10",
+        ),
+        (["visualize", "flow", clip, "--short-side", "0", "--output", str(tmp_path / "a.mp4")], "--short-side"),
+        (["visualize", "flow", clip, "--threads", "-2", "--output", str(tmp_path / "a.mp4")], "--threads"),
+        (["visualize", "compare-flow", clip, "--parameters", '{"iterations": 20}', *SMALL], "by method"),
+        (["visualize", "compare-flow", clip, "--parameters", '{"tvl1": 20}', *SMALL], "by method"),
     ]
     for words, expected in cases:
         assert main(words) == 2

@@ -6,6 +6,7 @@ import subprocess
 from collections import defaultdict
 from dataclasses import replace
 from pathlib import Path
+from typing import get_args
 
 import av
 import numpy as np
@@ -13,7 +14,7 @@ import pytest
 import yaml
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.cli import init
+from pipeline_lib.cli.workflow import Teacher
 from pipeline_lib.data.datasets.custom import group_of
 from pipeline_lib.data.datasets.importers import read_listing
 from pipeline_lib.data.manifest.schema import ListedVideo
@@ -238,13 +239,13 @@ def test_a_file_is_written_once_and_only_replaced_when_that_is_said(
     twelve: Path, repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     out = tmp_path / "my.yaml"
-    command = ["init", str(twelve), "--out", str(out), "--project", str(repository)]
+    command = ["init", str(twelve), "--output", str(out), "--project", str(repository)]
     out.write_text("mine: edited\n")
     assert main(command) == 2
     assert "--force" in capsys.readouterr().err and out.read_text() == "mine: edited\n"
     assert main([*command, "--force"]) == 0
     printed = capsys.readouterr().out
-    assert f"snakemake --cores all report --configfile {out}" in printed
+    assert f"flowdistill run report --configfile {out}" in printed
     assert "The report will be output/report/gestures.html." in printed
     assert load_plan(repository, [out]).datasets_behind("gestures") == ["gestures"]
 
@@ -303,8 +304,8 @@ def tree(folder: Path, *names: str) -> Path:
             (),
             "none of the 4 videos that were tried can be used (4 × not a video)",
         ),
-        (("walk/one.mp4", "run/two.mp4"), ("--start", "torchvision/s3dd"), "torchvision/s3d"),
-        (("walk/one.mp4", "run/two.mp4"), ("--start", "torchvision/resnet18"), "no such weights"),
+        (("walk/one.mp4", "run/two.mp4"), ("--init-from", "torchvision/s3dd"), "torchvision/s3d"),
+        (("walk/one.mp4", "run/two.mp4"), ("--init-from", "torchvision/resnet18"), "no such weights"),
         (("walk/one.mp4", "run/two.mp4"), ("--list", "absent.csv"), "absent.csv: there is no such file"),
         (("walk/one.mp4", "run/two.mp4"), ("--name", "demo"), "the configuration has baseline_demo already"),
         (("walk/one.mp4", "run/two.mp4"), ("--name", "my set"), "letters, digits and underscores"),
@@ -321,7 +322,7 @@ def test_what_cannot_be_used_is_said_in_a_sentence(
     repository: Path,
 ) -> None:
     folder, out = tree(tmp_path / "own", *names), tmp_path / "my.yaml"
-    assert main(["init", str(folder), "--out", str(out), "--project", str(repository), *more]) == 2
+    assert main(["init", str(folder), "--output", str(out), "--project", str(repository), *more]) == 2
     assert told in capsys.readouterr().err
     assert not out.exists()
 
@@ -406,7 +407,7 @@ def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
 
 
 def test_the_command_offers_the_teachers_that_can_be_proposed() -> None:
-    assert set(init.TEACHERS) == set(TEACHERS)
+    assert set(get_args(Teacher)) == set(TEACHERS)
 
 
 def test_a_name_is_one_that_the_configuration_takes(tmp_path: Path) -> None:

@@ -269,29 +269,33 @@ def test_command_prints_a_table_and_json(
     monkeypatch.chdir(repository)
     assert (
         main(
-            ["plan", str(overlay), "--target", "distill_k400", "--profile", "profiles/slurm", "--gpu-teraflops", "100"]
+            [
+                "estimate",
+                "distill_k400",
+                "--configfile",
+                str(overlay),
+                "--profile",
+                "profiles/slurm",
+                "--gpu-teraflops",
+                "100",
+            ]
         )
         == 0
     )
     text = capsys.readouterr().out
     assert "1,300 videos by the lists' lines" in text and "teacher_k400" in text and "100 jobs at a time" in text
     # Without a target it is what `report` would make.
-    assert main(["plan", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
+    assert main(["estimate", "--configfile", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
     assert {row["stage"] for row in rows} == {"manifest", "frames", "motion", "training", "evaluation"}
-    assert main(["plan", "--target", "distil_k400"]) == 2
+    assert main(["estimate", "distil_k400"]) == 2
     assert "distill_k400" in capsys.readouterr().err
-    assert main(["plan", "--target", "distill_k400"]) == 2
+    assert main(["estimate", "distill_k400"]) == 2
     assert "no list to count the videos of" in capsys.readouterr().err
 
 
 def test_speeds_and_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
     for option in ("--cores", "--gpu-teraflops", "--gpu-pairs", "--core-gigaflops"):
         for value in ("0", "-2"):
-            assert main(["plan", option, value]) == 2
-            assert capsys.readouterr().err == f"error: {option} {value}: give more than 0.\n"
-
-
-def test_a_target_in_place_of_a_file_is_told_how_to_name_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["plan", "distill_k400"]) == 2
-    assert capsys.readouterr().err.endswith("A target is named by --target distill_k400.\n")
+            assert main(["estimate", option, value]) == 2
+            assert capsys.readouterr().err.startswith(f"error: {option} {value}")

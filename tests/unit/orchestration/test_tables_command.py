@@ -1,4 +1,4 @@
-"""``flowdistill tables``: every table of the papers, and what is missing to run each."""
+"""``flowdistill list tables``: every table of the papers, and what is missing to run each."""
 
 import json
 from pathlib import Path
@@ -10,7 +10,7 @@ from pipeline_lib.__main__ import main
 
 
 def printed(repository: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
-    assert main(["tables", "--project", str(repository), *arguments]) == 0
+    assert main(["list", "tables", "--project", str(repository), *arguments]) == 0
     return capsys.readouterr().out
 
 
@@ -39,7 +39,7 @@ def test_one_table_is_shown_row_by_row(repository: Path, capsys: pytest.CaptureF
     (entry,) = json.loads(printed(repository, capsys, "r2plus1d_table3", "--json"))
     assert entry["number"] == "Table 3"
     assert len(entry["missing"]) == 1
-    assert main(["tables", "--project", str(repository), "d3d_table_2"]) == 2
+    assert main(["list", "tables", "--project", str(repository), "d3d_table_2"]) == 2
     assert "d3d_table2" in capsys.readouterr().err
 
 

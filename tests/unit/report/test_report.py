@@ -114,7 +114,15 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
 def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
     # Another process, with another hash seed.
-    command = [sys.executable, "-m", "pipeline_lib", "report", "--specification", SPECIFICATION.model_dump_json()]
+    command = [
+        sys.executable,
+        "-m",
+        "pipeline_lib",
+        "job",
+        "report",
+        "--specification",
+        SPECIFICATION.model_dump_json(),
+    ]
     command += ["--root", str(tree.root), "--output", str(tmp_path / "two.html")]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     assert (tmp_path / "one.html").read_bytes() == (tmp_path / "two.html").read_bytes()
@@ -250,7 +258,7 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     assert entry.difference is None
     assert "different manifests" in entry.problem
     assert "different manifests" in text_of(page(report))
-    assert main(["compare", str(path), str(layout.scores("baseline", "1", "0", "two_clips"))]) == 2
+    assert main(["analyze", "compare", str(path), str(layout.scores("baseline", "1", "0", "two_clips"))]) == 2
     assert "different manifests" in capsys.readouterr().err
 
 

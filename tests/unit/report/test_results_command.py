@@ -30,28 +30,28 @@ def tree(tmp_path_factory: pytest.TempPathFactory) -> Layout:
         make_run(layout, training)
         specification = EvaluationSpec(training=training, protocol_name="p", protocol=protocol)
         text = specification.model_dump_json()
-        assert main(["evaluate", "--specification", text, "--root", str(layout.root), "--loader-workers", "0"]) == 0
+        assert main(["job", "evaluate", "--specification", text, "--root", str(layout.root), "--num-workers", "0"]) == 0
     ensemble = EnsembleSpec(
         experiment="both", split=1, seed=0, members=["d3d/1-0", "baseline/1-0"], protocol_name="p", protocol=protocol
     )
-    assert main(["ensemble", "--specification", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
+    assert main(["job", "ensemble", "--specification", ensemble.model_dump_json(), "--root", str(layout.root)]) == 0
     return layout
 
 
 def test_compare_prints_the_paired_difference(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     paths = [tree.scores(name, "1", "0", "p") for name in ("d3d", "baseline")]
-    assert main(["compare", *map(str, paths), "--json"]) == 0
+    assert main(["analyze", "compare", *map(str, paths), "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
     first, second = (Evaluation(ScoreFile(path)).video_top1 for path in paths)
     assert record["video_top1_difference"]["mean"] == pytest.approx(first - second)
     assert record["video_top1_difference"]["num_videos"] == 6
     assert len(record["per_class"]) == 3
     assert record["distance"]["mse"] > 0
-    assert main(["compare", *map(str, paths), "--classes", "2"]) == 0
+    assert main(["analyze", "compare", *map(str, paths), "--classes", "2"]) == 0
     shown = capsys.readouterr().out
     assert "Video@1, first − second: " in shown and "95 % interval" in shown
     assert len(shown.splitlines()) == 2 + 2 + 2
-    assert main(["compare", str(paths[0]), str(tree.root / "absent.h5")]) == 2
+    assert main(["analyze", "compare", str(paths[0]), str(tree.root / "absent.h5")]) == 2
     assert "absent.h5" in capsys.readouterr().err
 
 
@@ -79,7 +79,7 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
         for name, stage in (("baseline", "train_baseline"), ("d3d", "distill"), ("both", "ensemble"))
     ]
     specification = ReportSpec(name="small", title="Small", experiments=experiments)
-    assert main(["report", "--specification", specification.model_dump_json(), "--root", str(tree.root)]) == 0
+    assert main(["job", "report", "--specification", specification.model_dump_json(), "--root", str(tree.root)]) == 0
     shown = capsys.readouterr().out
     assert str(tree.report("small")) in shown
     assert tree.report("small").is_file()

@@ -63,21 +63,21 @@ def test_the_command_draws_layers_of_a_training_or_of_a_file(
 ) -> None:
     layout = make_tree(tmp_path / "output")
     make_run(layout, training_specification("student"))
-    command = ["figure", "temporal-weights", "student", "--root", str(layout.root)]
-    assert main([*command, "--out", str(tmp_path / "x.svg")]) == 0
+    command = ["visualize", "weights", "student", "--root", str(layout.root)]
+    assert main([*command, "--output", str(tmp_path / "x.svg")]) == 0
     table = capsys.readouterr().out
     text = (tmp_path / "x.svg").read_text(encoding="utf-8")
     assert "offset in time, frames" in text and "student" in text and text.count("Branch_") == 3
     weights = str(layout.weights("student", "1", "0"))
     layer = next(line.split()[0] for line in table.splitlines() if line.startswith("Mixed_4c"))
     for name in ("a.png", "b.png"):
-        out = ["--layers", layer, "--out", str(tmp_path / name)]
-        assert main(["figure", "temporal-weights", weights, *out]) == 0
+        out = ["--layer", layer, "--output", str(tmp_path / name)]
+        assert main(["visualize", "weights", weights, *out]) == 0
     assert (tmp_path / "a.png").read_bytes() == (tmp_path / "b.png").read_bytes()
-    assert main([*command, "--layers", "Mixed_9z", "--out", str(tmp_path / "c.png")]) == 2
+    assert main([*command, "--layer", "Mixed_9z", "--output", str(tmp_path / "c.png")]) == 2
     assert "Mixed_9z" in capsys.readouterr().err
     # A file from elsewhere has no checksum that would tell.
     cut = tmp_path / "cut.safetensors"
     cut.write_bytes(save({"conv.weight": torch.ones(2, 2, 3, 1, 1)})[:-8])
-    assert main(["figure", "temporal-weights", str(cut), "--out", str(tmp_path / "d.png")]) == 2
+    assert main(["visualize", "weights", str(cut), "--output", str(tmp_path / "d.png")]) == 2
     assert "cut.safetensors" in capsys.readouterr().err

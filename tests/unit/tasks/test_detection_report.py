@@ -134,15 +134,15 @@ def test_avas_script_gets_every_class_of_every_box_unless_fewer_are_asked_for(tm
     record = make_record("evaluate", [], {"task": "detection", "protocol": protocol}, {}, {})
     write_detections(tmp_path / "scores.h5", [video], classes, [1], [found], record)
     command = [
-        "predictions",
+        *("analyze", "export-predictions"),
         str(tmp_path / "scores.h5"),
-        "--form",
+        "--format",
         "ava",
         "--actions",
         str(tmp_path / "actions.pbtxt"),
     ]
     for top, count in (([], 8), (["--top", "3"], 3)):
-        assert main([*command, "--out", str(tmp_path / "ava.csv"), *top]) == 0
+        assert main([*command, "--output", str(tmp_path / "ava.csv"), *top]) == 0
         assert len((tmp_path / "ava.csv").read_text().splitlines()) == count
 
 
@@ -230,7 +230,7 @@ def test_detectors_that_are_judged_by_different_rules_are_not_compared(
     written: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     other = write_films(tmp_path / "other.h5", [np.tile(np.eye(2), (FRAMES, 1))] * 2, evaluator="pyslowfast")
-    assert main(["compare", str(written), str(other)]) == 2
+    assert main(["analyze", "compare", str(written), str(other)]) == 2
     assert "`pascal` and `pyslowfast`" in capsys.readouterr().err
 
 
@@ -262,12 +262,16 @@ def test_an_ensemble_has_the_films_that_all_its_members_have(tmp_path: Path) -> 
 
 def test_the_rows_of_avas_script_name_actions_by_their_numbers(written: Path, tmp_path: Path) -> None:
     (tmp_path / "actions.pbtxt").write_text('item {\n  name: "sit"\n  id: 11\n}\n')
-    out = ["--out", str(tmp_path / "ava.csv"), "--form", "ava", "--top", "2"]
-    assert main(["predictions", str(written), *out, "--actions", str(tmp_path / "actions.pbtxt")]) == 0
+    out = ["--output", str(tmp_path / "ava.csv"), "--format", "ava", "--top", "2"]
+    assert (
+        main(["analyze", "export-predictions", str(written), *out, "--actions", str(tmp_path / "actions.pbtxt")]) == 0
+    )
     rows = (tmp_path / "ava.csv").read_text().splitlines()
     assert len(rows) == 4 * FRAMES
     assert rows[0] == "film0,0000,0.000000,0.100000,0.400000,0.900000,11,0.20000000"
-    assert main(["predictions", str(written), "--out", str(tmp_path / "all.csv"), "--top", "1"]) == 0
+    assert (
+        main(["analyze", "export-predictions", str(written), "--output", str(tmp_path / "all.csv"), "--top", "1"]) == 0
+    )
     assert (tmp_path / "all.csv").read_text().splitlines()[1].endswith(",run,0.900000")
 
 

@@ -13,7 +13,7 @@ from whole_scores import whole
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.cli.evaluate import describe
+from pipeline_lib.cli.stages import describe
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.evaluation.evaluate import evaluate
@@ -52,7 +52,9 @@ def expected(path: Path) -> tuple[list[str], np.ndarray]:
 
 
 def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
-    assert main(["predictions", str(scores), "--out", str(tmp_path / "all.csv"), "--top", "2"]) == 0
+    assert (
+        main(["analyze", "export-predictions", str(scores), "--output", str(tmp_path / "all.csv"), "--top", "2"]) == 0
+    )
     ids, shares = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "all.csv", newline="") as file:
@@ -66,17 +68,30 @@ def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp
 
 
 def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) -> None:
-    assert main(["predictions", str(scores), "--out", str(tmp_path / "test.csv"), "--form", "something"]) == 0
+    assert (
+        main(
+            [
+                "analyze",
+                "export-predictions",
+                str(scores),
+                "--output",
+                str(tmp_path / "test.csv"),
+                "--format",
+                "something",
+            ]
+        )
+        == 0
+    )
     ids, shares = expected(scores)
     classes = ScoreFile(scores).classes
     with open(tmp_path / "test.csv", newline="") as file:
         assert [tuple(row) for row in csv.reader(file, delimiter=";")] == [
             (id, classes[own.argmax()]) for id, own in zip(ids, shares, strict=True)
         ]
-    assert main(["predictions", str(scores), "--out", str(tmp_path / "x"), "--top", "0"]) == 2
+    assert main(["analyze", "export-predictions", str(scores), "--output", str(tmp_path / "x"), "--top", "0"]) == 2
 
 
 def test_csv_is_not_called_json(scores: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["predictions", str(scores), "--out", str(tmp_path / "all.json")]) == 2
+    assert main(["analyze", "export-predictions", str(scores), "--output", str(tmp_path / "all.json")]) == 2
     assert "Name it .csv" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

@@ -95,7 +95,7 @@ def test_it_is_no_part_of_a_specification_and_comes_beside_it(
     assert written == plain.model_dump_json()
     used = []
     monkeypatch.setattr("pipeline_lib.training.train.apply_activation_checkpointing", used.append)
-    command = ["train", "--specification", written, "--root", str(packed.root), "--loader-workers", "0"]
+    command = ["job", "train", "--specification", written, "--root", str(packed.root), "--num-workers", "0"]
     for value, times in (("never", 0), ("auto", 0), ("always", 1)):
         words = ["--output", str(tmp_path / value), "--activation-checkpointing", value]
         assert main([*command, *words]) == 0 and len(used) == times

@@ -40,8 +40,8 @@ def synchronized(packed: PackedSet, **recipe: object) -> TrainingSpec:
 
 
 def train_words(specification: TrainingSpec, packed: PackedSet, output: Path) -> list[str]:
-    words = ["-m", "pipeline_lib", "train", "--specification", specification.model_dump_json()]
-    return [*words, "--root", str(packed.root), "--output", str(output), "--loader-workers", "0"]
+    words = ["-m", "pipeline_lib", "job", "train", "--specification", specification.model_dump_json()]
+    return [*words, "--root", str(packed.root), "--output", str(output), "--num-workers", "0"]
 
 
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}

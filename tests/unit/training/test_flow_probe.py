@@ -131,11 +131,11 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     background = random.integers(0, 255, (36, 80, 3)).astype(np.uint8)
     frames = np.stack([background[:, 2 * t : 2 * t + 48] for t in range(10)])
     write_video(frames, 25.0, video)
-    arguments = ["predict-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
-    assert main([*arguments, "--out", str(picture), "--moments", "2"]) == 0
+    arguments = ["visualize", "predicted-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
+    assert main([*arguments, "--output", str(picture), "--num-columns", "2"]) == 0
     assert "probe at MaxPool_3a_3x3: end-point error" in capsys.readouterr().out
     assert cv2.imread(str(picture)).std() > 10
-    assert main([*arguments, "--out", str(film), "--clips", "all_frames"]) == 0
+    assert main([*arguments, "--output", str(film), "--clips", "all_frames"]) == 0
     with av.open(str(film)) as container:
         assert sum(1 for _ in container.decode(video=0)) == 5
     found = load_model("probe", packed.root).flow(frames)

@@ -101,8 +101,8 @@ def test_a_finished_run_is_not_repeated(packed, tmp_path, capsys):
 
 
 def start(specification: TrainingSpec, packed: PackedSet, output: Path) -> ForkServerProcess:
-    words = ["train", "--specification", specification.model_dump_json(), "--root", str(packed.root)]
-    words += ["--output", str(output), "--loader-workers", "1"]
+    words = ["job", "train", "--specification", specification.model_dump_json(), "--root", str(packed.root)]
+    words += ["--output", str(output), "--num-workers", "1"]
     return real_processes.start(real_processes.run_command, words, output.with_suffix(".log"))
 
 
@@ -441,7 +441,7 @@ def test_deterministic_kernels_include_those_of_cublas(packed, tmp_path, monkeyp
     # Set first, so that it is put back.
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", "")
     monkeypatch.delenv("CUBLAS_WORKSPACE_CONFIG")
-    command = ["train", "--root", str(packed.root), "--loader-workers", "0"]
+    command = ["job", "train", "--root", str(packed.root), "--num-workers", "0"]
     for deterministic in (False, True):
         hardware = {"device": "cpu", "num_threads": 1, "deterministic": deterministic}
         written = tiny_training(packed, recipe={"steps": 1}, hardware=hardware).model_dump_json()

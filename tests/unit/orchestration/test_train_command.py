@@ -1,7 +1,7 @@
 """Training and evaluation by an experiment's name: the rules' own specification, and changes that touch no artifact."""
 
 import json
-from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -9,36 +9,36 @@ import yaml
 from packed_set import make_packed_set
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.cli import stages
+from pipeline_lib.cli.common import plan_experiment, split_settings
 from pipeline_lib.config.objectives import Classification
-from pipeline_lib.orchestration.by_name import add_run_arguments, named_evaluation, named_run, own_settings
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.run import Run
 from pipeline_lib.utils.errors import UserError
 
 
-def options(repository: Path, *words: str) -> Namespace:
-    parser = ArgumentParser()
-    add_run_arguments(parser, "a TrainingSpec")
-    parser.add_argument("--protocol")
-    return parser.parse_args(["--project", str(repository), *words])
+def named_run(repository: Path, name: str, settings: Sequence[str]) -> Run:
+    plan, name = plan_experiment(name, repository, (), settings)
+    return plan.run(name)
 
 
-def test_a_name_stands_for_what_the_rules_give(repository: Path) -> None:
-    plan = load_plan(repository)
-    run, layout = named_run(options(repository, "--experiment", "baseline_demo", "--seed", "1"))
-    assert run.training == plan.run("baseline_demo", 1, 1).training
-    assert layout.root == repository / "output"
-    specification, layout = named_evaluation(options(repository, "--experiment", "d3d_demo", "--root", "elsewhere"))
-    assert specification == plan.run("d3d_demo", 1, 0).evaluation("two_clips")
-    assert layout.root == Path("elsewhere")
-    as_json = ("--specification", specification.model_dump_json(), "--root", "elsewhere")
-    assert named_evaluation(options(repository, *as_json))[0] == specification
+def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    plan, calls = load_plan(repository), []
+    for stage in ("train", "evaluate"):
+        monkeypatch.setattr(stages, stage, lambda spec, root, *_: calls.append((spec, root)))
+    assert main(["train", "--project", str(repository), "--experiment", "baseline_demo", "--seed", "1"]) == 0
+    assert main(["evaluate", "--project", str(repository), "--experiment", "d3d_demo", "--root", "elsewhere"]) == 0
+    assert calls == [
+        (plan.run("baseline_demo", 1, 1).training, repository / "output"),
+        (plan.run("d3d_demo", 1, 0).evaluation("two_clips"), Path("elsewhere")),
+    ]
 
 
 def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
     settings = ["recipe.steps=20", "recipe.schedule.lr=1e-3"]
     settings += ["recipe.schedule.name=step", "recipe.schedule.milestones=[5, 10]"]
     settings += ["objective.weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
-    run, _ = named_run(options(repository, "--experiment", "d3d_demo"), settings)
+    run = named_run(repository, "d3d_demo", settings)
     training = run.training
     assert (training.recipe.steps, training.recipe.schedule.lr) == (20, 0.001)
     assert training.recipe.schedule.milestones == [5, 10]
@@ -61,21 +61,27 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
 )
 def test_a_wrong_setting_is_answered_with_the_right_one(repository: Path, setting: str, message: str) -> None:
     with pytest.raises(UserError, match=message):
-        named_run(options(repository, "--experiment", "d3d_demo"), [setting])
+        named_run(repository, "d3d_demo", [setting])
 
 
-def test_wrong_names_are_answered_with_the_nearest(repository: Path) -> None:
-    with pytest.raises(UserError, match="Did you mean `d3d_demo`"):
-        named_run(options(repository, "--experiment", "d3d_dmo"), ["recipe.steps=1"])
-    with pytest.raises(UserError, match="Did you mean `two_clips`"):
-        named_evaluation(options(repository, "--experiment", "d3d_demo", "--protocol", "two_clip"))
-    with pytest.raises(UserError, match="no run d3d_demo/4-0"):
-        named_run(options(repository, "--experiment", "d3d_demo", "--split", "4"))
+@pytest.mark.parametrize(
+    ("line", "hint"),
+    [
+        ("train --experiment d3d_dmo --set recipe.steps=1", "`d3d_demo`"),
+        ("evaluate --experiment d3d_demo --protocol two_clip", "`two_clips`"),
+        ("train --experiment d3d_demo --split 4", "d3d_demo/4-0"),
+    ],
+)
+def test_wrong_names_are_answered_with_the_nearest(
+    line: str, hint: str, repository: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*line.split(), "--project", str(repository)]) == 2
+    assert hint in capsys.readouterr().err
 
 
 def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own() -> None:
     settings = ["recipe.steps=2", "recipe=other", "init_from=random", "hardware.device=cpu", "experiments.a.seeds=[1]"]
-    assert own_settings(settings, "x") == (
+    assert split_settings(settings, "x") == (
         ["hardware.device=cpu", "experiments.a.seeds=[1]"],
         ["experiments.x.overrides.steps=2", "experiments.x.recipe=other", "experiments.x.init_from=random"],
     )
@@ -83,7 +89,7 @@ def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own()
 
 def test_a_trial_takes_settings_of_the_configuration_too(repository: Path) -> None:
     settings = ["experiments.d3d_demo.objective.weight=7", "recipe.steps=20", "hardware.num_threads=3"]
-    training = named_run(options(repository, "--experiment", "d3d_demo"), settings)[0].training
+    training = named_run(repository, "d3d_demo", settings).training
     assert (training.objective.weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
 
 
@@ -124,12 +130,12 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     assert main(["train", *words]) == 0
     run = load_plan(repository, [configfile]).run("squares")
     assert json.loads((run.folder / "specification.json").read_text()) == run.training.model_dump(mode="json")
-    assert main(["evaluate", *words, "--loader-workers", "0"]) == 0
+    assert main(["evaluate", *words, "--num-workers", "0"]) == 0
     (metrics,) = run.metrics
     assert json.loads(metrics.read_text())["num_videos"] == 8
     assert main(["train", *words, "--overfit", "0"]) == 2
 
 
 def test_a_key_of_the_default_objective_is_set_without_its_name(repository: Path) -> None:
-    run, _ = named_run(options(repository, "--experiment", "baseline_demo"), ["objective.label_smoothing=0.1"])
+    run = named_run(repository, "baseline_demo", ["objective.label_smoothing=0.1"])
     assert run.training.objective == Classification(label_smoothing=0.1)

@@ -1,0 +1,385 @@
+"""Analyze predictions and features, and visualize flow, Grad-CAM, weights and results."""
+
+import json
+import sys
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from typer import Argument, Option, Typer
+
+from pipeline_lib.artifacts.layout import SCORES, Layout
+from pipeline_lib.cli import common
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import cores
+
+analyze = Typer(name="analyze", help="Compare or export predictions, extract features, run retrieval.")
+visualize = Typer(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
+
+Scores = Annotated[Path, Argument(help="scores.h5 of an evaluation or an ensemble.")]
+Video = Annotated[Path, Argument(help="Video file.")]
+PlotOutput = Annotated[Path, common.output_option("Image to write (.png, .svg).")]
+ClipOutput = Annotated[Path, common.output_option("Image (.png, .svg) or video (.mp4) to write.")]
+Clips = Annotated[str, Option(help="Uniformly spaced clips, or all_frames.")]
+NumColumns = Annotated[int | None, Option(min=1, help="Time steps shown in an image.", show_default="6")]
+FrameOffset = Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")]
+ShortSide = Annotated[int, Option(min=16, help="Downscale frames to this short side.")]
+MaxFrames = Annotated[int, Option(min=2, help="Read at most this many frames.")]
+
+
+def _check_scores(path: Path) -> None:
+    """Reject other kinds of files here, because the readers would call them corrupt and advise deleting them."""
+    from pipeline_lib.artifacts.records import read_record
+
+    provenance = read_record(path) if path.suffix == ".h5" else {}
+    if path.exists() and provenance is not None and "task" not in (provenance.get("parameters") or {}):
+        sibling = (path if path.is_dir() else path.parent) / SCORES
+        hint = f"Did you mean {sibling}?" if sibling.is_file() else f"Pass the {SCORES} of an evaluation or ensemble."
+        raise UserError(f"{path} holds no predictions. {hint}")
+
+
+@analyze.command()
+def compare(
+    first: Scores,
+    second: Scores,
+    classes: Annotated[int, Option(min=0, help="Classes to show, by decreasing difference.")] = 10,
+    as_json: common.AsJson = False,
+) -> None:
+    """Compare two evaluations on the same videos: paired difference, per-class differences, agreement."""
+    from pipeline_lib.tasks.files import task_of
+    from pipeline_lib.tasks.results import load_presentation
+
+    _check_scores(first)
+    _check_scores(second)
+    task, other_task = task_of(first), task_of(second)
+    if task != other_task:
+        raise UserError(f"{first} holds predictions of the task {task}, {second} of {other_task}.")
+    comparison = load_presentation(task).comparison(first, second)
+    print(json.dumps(comparison.data, ensure_ascii=False) if as_json else comparison.text(classes))
+
+
+@analyze.command()
+def export_predictions(
+    scores: Scores,
+    output: Annotated[Path, common.output_option("File to write.")],
+    file_format: Annotated[
+        Literal["csv", "something", "ava"],
+        Option("--format", help="CSV, Something-Something's submission format, or that of AVA's evaluation script."),
+    ] = "csv",
+    top: Annotated[int | None, Option(min=1, help="Classes per video or box.", show_default="5; all for ava")] = None,
+    actions: Annotated[Path | None, Option(help="AVA's label map (.pbtxt), for --format ava.")] = None,
+) -> None:
+    """Write an evaluation's predictions as CSV or in a benchmark's submission format."""
+    from pipeline_lib.artifacts.atomic import atomic_path
+    from pipeline_lib.tasks.files import ExportOptions, write_text
+
+    common.reject_options(f"--format {file_format}", actions=file_format != "ava" and actions)
+    if output.suffix == ".json":
+        raise UserError(f"--output {output}: predictions are not written as JSON. Use .csv.")
+    _check_scores(scores)
+    common.check_output(output, inputs=[scores])
+    # AVA's script ranks every class of every box, and counts an omitted class as a miss.
+    top = top or (sys.maxsize if file_format == "ava" else 5)
+    with atomic_path(output) as temporary:
+        num_videos = write_text(scores, temporary, file_format, ExportOptions(top, actions))
+    print(f"{output}: {num_videos} videos")
+
+
+@analyze.command()
+def features(
+    experiment: common.Experiment,
+    endpoint: Annotated[
+        list[str] | None, Option(help="Layer to pool. Repeatable.", show_default="the experiment's `features`")
+    ] = None,
+    split: common.RunSplit = None,
+    seed: common.RunSeed = None,
+    protocol: common.Protocol = None,
+    output: common.RunOutput = None,
+    num_workers: common.NumWorkers = None,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+    root: common.ConfigRoot = None,
+) -> None:
+    """Store a run's pooled features of every video, with their t-SNE embedding, as Parquet."""
+    from pipeline_lib.cli import stages
+
+    plan = common.read_plan(project, configfiles, settings)
+    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
+    spec = run.stored_features(common.resolve_protocol(run, protocol, "visualization_protocol"), endpoint)
+    stages.features(spec, layout.root, output, num_workers)
+
+
+@analyze.command()
+def retrieval(
+    experiment: common.Experiment,
+    split: common.RunSplit = None,
+    seed: common.RunSeed = None,
+    protocol: common.Protocol = None,
+    output: common.RunOutput = None,
+    num_workers: common.NumWorkers = None,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+    root: common.ConfigRoot = None,
+) -> None:
+    """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
+    from pipeline_lib.cli import stages
+
+    plan = common.read_plan(project, configfiles, settings)
+    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
+    spec = run.evaluation(common.resolve_protocol(run, protocol, "retrieval"))
+    stages.retrieve(spec, layout.root, output, num_workers)
+
+
+def _parse_parameters(text: str) -> dict[str, Any]:
+    try:
+        parameters = json.loads(text)
+    except ValueError as error:
+        raise UserError(f"--parameters is not JSON: {error}") from error
+    if not isinstance(parameters, dict):
+        raise UserError('--parameters must be a JSON object, such as {"iterations": 30}.')
+    return parameters
+
+
+def _create_method(
+    option: str, name: str, parameters: dict[str, Any], frame_offset: int, device: common.Device, threads: int | None
+) -> Any:
+    """Create a motion method. ``option`` is the flag that named it."""
+    from pipeline_lib.config.data import Motion
+    from pipeline_lib.config.motions import METHODS
+    from pipeline_lib.motion.base import create_method
+    from pipeline_lib.utils.device import choose_device
+
+    valid = [key for key, method in METHODS.items() if not method.reads_files]
+    if name not in valid:
+        raise UserError(f"{option} {name}: expected one of {', '.join(valid)}.")
+    if frame_offset == 0:
+        raise UserError("--frame-offset must not be 0.")
+    config = Motion(method=name, frame_offset=frame_offset, parameters=parameters)
+    return create_method(config, choose_device(device, without_gpu="warn"), threads or cores())
+
+
+@visualize.command()
+def flow(
+    video: Video,
+    output: Annotated[Path, common.output_option("Video (.mp4) or raw values (.h5) to write.")],
+    method: Annotated[str, Option(help="Motion method: tvl1, farneback, raft, frame_difference, …")] = "tvl1",
+    parameters: Annotated[str, Option(help="The method's parameters as JSON.")] = "{}",
+    frame_offset: FrameOffset = 1,
+    short_side: ShortSide = 256,
+    max_frames: MaxFrames = 250,
+    device: common.Device = "auto",
+    threads: common.Threads = None,
+) -> None:
+    """Compute a video's optical flow and render it next to the frames."""
+    from pipeline_lib.motion.visualize import compute, read_video, side_by_side, write_hdf5, write_video
+
+    common.check_output(output, (".mp4", ".h5"), [video])
+    frames, fps = read_video(video, short_side, max_frames)
+    estimator = _create_method("--method", method, _parse_parameters(parameters), frame_offset, device, threads)
+    fields = compute(estimator, frames, frame_offset)
+    if output.suffix == ".mp4":
+        write_video(output, side_by_side(frames, fields, frame_offset), fps)
+    else:
+        attributes = {
+            "method": method,
+            "parameters": json.dumps(estimator.parameters, sort_keys=True),
+            "frame_offset": frame_offset,
+            "channels": json.dumps(estimator.quantization.channels),
+            "unit": estimator.quantization.unit,
+            "fps": fps,
+        }
+        write_hdf5(output, fields, attributes)
+    print(f"{output}: {len(fields)} fields of {frames.shape[2]}×{frames.shape[1]} px by {method}")
+
+
+@visualize.command()
+def compare_flow(
+    video: Video,
+    methods: Annotated[
+        str, Option(help="Comma-separated METHOD or METHOD:MODE (tvl1:opencv). The first is the reference.")
+    ] = "tvl1,farneback",
+    output: Annotated[Path | None, common.output_option("Image to write (.png).")] = None,
+    parameters: Annotated[str, Option(help="Parameters as JSON, by method.")] = "{}",
+    frame_offset: FrameOffset = 1,
+    short_side: ShortSide = 256,
+    max_frames: MaxFrames = 250,
+    device: common.Device = "auto",
+    threads: common.Threads = None,
+) -> None:
+    """Compare motion methods on a video by their end-point error, and render them side by side."""
+    import cv2
+    import numpy as np
+
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.config.motions import METHODS
+    from pipeline_lib.motion.base import pair_indices
+    from pipeline_lib.motion.visualize import comparison, comparison_image, compute, read_video
+
+    if output is not None:
+        common.check_output(output, (".png",), [video])
+    names, by_method = [name.strip() for name in methods.split(",")], _parse_parameters(parameters)
+    if len(names) < 2:
+        raise UserError(f"--methods {methods}: expected at least two, separated by commas.")
+    keys = {*names, *(name.partition(":")[0] for name in names)}
+    if not all(key in keys and isinstance(value, dict) for key, value in by_method.items()):
+        raise UserError(f'--parameters {parameters}: expected parameters by method, such as {{"{names[0]}": {{…}}}}.')
+    frames, _ = read_video(video, short_side, max_frames)
+    fields, flow_names, flows = [], [], []
+    for name in names:
+        method, _, mode = name.partition(":")
+        values = by_method.get(name, by_method.get(method, {})) | ({"mode": mode} if mode else {})
+        estimator = _create_method("--methods", method, values, frame_offset, device, threads)
+        fields.append(compute(estimator, frames, frame_offset))
+        if METHODS[method].is_flow:
+            flow_names.append(name)
+            flows.append(fields[-1])
+        else:
+            size = np.abs(fields[-1])
+            print(f"{name}: mean {size.mean():.4f} {estimator.quantization.unit}, p99 {np.percentile(size, 99):.3f}")
+    for row in comparison(flow_names, flows) if flows else []:
+        print(
+            f"{row['method']} against {row['reference']}: mean {row['mean']:.4f} px, median {row['median']:.4f}, "
+            f"p99 {row['p99']:.3f}, within 0.1 px {100 * row['fraction_within_0.1']:.1f} %, "
+            f"reference magnitude {row['reference_magnitude']:.2f} px"
+        )
+    if output is not None:
+        middle = len(fields[0]) // 2
+        frame, _ = pair_indices(len(frames), frame_offset)[middle]
+        image = comparison_image(frames[frame], [field[middle] for field in fields])
+        write_bytes(output, cv2.imencode(".png", image[..., ::-1])[1].tobytes())
+        errors = f"; second row: end-point error against {flow_names[0]}" if len(flows) > 1 else ""
+        print(f"{output}: frame {frame}, then {', '.join(names)}{errors}")
+
+
+def _check_clip_output(output: Path, video: Path, num_columns: int | None) -> None:
+    common.check_output(output, (".png", ".svg", ".mp4"), [video])
+    common.reject_options("an .mp4", num_columns=output.suffix == ".mp4" and num_columns)
+
+
+@visualize.command()
+def predicted_flow(
+    video: Video,
+    experiment: Annotated[list[str], Option(help="A trained flow probe. Repeatable.")],
+    output: ClipOutput,
+    clips: Annotated[Literal["1", "all_frames"], Option(help="The center clip, or the whole video.")] = "1",
+    num_columns: NumColumns = None,
+    root: common.Root = common.DEFAULT_ROOT,
+    split: common.Split = 1,
+    seed: common.Seed = 0,
+    device: common.Device = "auto",
+    threads: common.Threads = None,
+) -> None:
+    """Render the flow that probes decode from a model's features, next to the reference flow."""
+    _check_clip_output(output, video, num_columns)
+
+    from pipeline_lib.tasks.flow_probe.render import write_predicted_flow
+
+    probes = (common.load_predictor(name, root, split, seed, device, threads) for name in experiment)
+    results = [probe.flow(video, "all_frames" if clips == "all_frames" else 1) for probe in probes]
+    write_predicted_flow(output, results, num_columns or 6)
+    for result in results:
+        print(f"{result.experiment} at {result.endpoint}: end-point error {result.error:.3f} px")
+    print(f"{output}: {len(results[0].frames)} time steps of {video}")
+
+
+@visualize.command()
+def gradcam(
+    video: Video,
+    experiment: common.Experiment,
+    output: ClipOutput,
+    endpoint: Annotated[str | None, Option(help="Target layer.", show_default="the deepest of at least 4×4")] = None,
+    compare_to: Annotated[str | None, Option(help="A second experiment to show.")] = None,
+    compare_endpoint: Annotated[str | None, Option(help="Its target layer.", show_default="--endpoint")] = None,
+    class_name: Annotated[str | None, Option("--class", help="Target class.", show_default="the predicted one")] = None,
+    over: Annotated[Literal["space", "space_time"], Option(help="Axes to average the gradients over.")] = "space",
+    clips: Clips = "1",
+    num_columns: NumColumns = None,
+    root: common.Root = common.DEFAULT_ROOT,
+    split: common.Split = 1,
+    seed: common.Seed = 0,
+    device: common.Device = "auto",
+    threads: common.Threads = None,
+) -> None:
+    """Render a model's Grad-CAM heatmaps for a video."""
+    _check_clip_output(output, video, num_columns)
+    num_clips = common.parse_clips(clips)
+    if compare_endpoint and not compare_to:
+        raise UserError("--compare-endpoint needs --compare-to.")
+
+    from pipeline_lib.inference.gradcam.render import write_gradcam
+
+    cams = []
+    for name, layer in [(experiment, endpoint), *([(compare_to, compare_endpoint or endpoint)] if compare_to else [])]:
+        predictor = common.load_predictor(name, root, split, seed, device, threads)
+        cams.append(predictor.gradcam(video, class_name, layer, num_clips, over))
+    write_gradcam(output, cams, num_columns or 6)
+    for cam in cams:
+        note = "" if cam.maps.any() else "; the map is empty, because no activation supports this class"
+        print(f"{cam.experiment} at {cam.endpoint}: {cam.class_name} ({100 * cam.probability:.1f} %){note}")
+    print(f"{output}: {cams[0].seconds.shape[0]} clip(s) of {cams[0].seconds.shape[1]} frames of {video}")
+
+
+@visualize.command()
+def weights(
+    model: Annotated[str, Argument(help="A trained experiment, imported/NAME, or a .safetensors file.")],
+    output: PlotOutput,
+    layer: Annotated[list[str] | None, Option(help="Layer to plot, or all. Repeatable.", show_default="four")] = None,
+    root: common.Root = common.DEFAULT_ROOT,
+    split: common.Split = 1,
+    seed: common.Seed = 0,
+) -> None:
+    """Plot the distribution of a model's convolution weights per temporal offset."""
+    from pipeline_lib.inference.load import find_imported, find_weights
+    from pipeline_lib.report.plots.save import save_figure
+    from pipeline_lib.report.plots.temporal_weights import QUANTILES, chosen, make_figure, read_layers
+    from pipeline_lib.utils.text import text_table
+
+    common.check_output(output, (".png", ".svg"))
+    if model.endswith(".safetensors"):
+        path = Path(model)
+    elif model.startswith("imported/"):
+        path = find_imported(Layout(root), model)
+    else:
+        path = find_weights(Layout(root), model, split, seed)
+    layers = read_layers(path)
+    save_figure(output, make_figure({model: chosen(layers, layer)}))
+    rows = [
+        [entry.layer, f"{offset:+d}" if offset else "0", *(f"{value:.4f}" for value in (spread, *quantiles))]
+        for entry in layers
+        for offset, spread, quantiles in zip(entry.offsets, entry.spread, entry.quantiles, strict=True)
+    ]
+    print(text_table(["layer", "offset", "spread", *(f"{100 * q:g} %" for q in QUANTILES)], rows))
+    print(f"{output}: boxes span the 25th to 75th percentile, whiskers the 2.5th to 97.5th")
+
+
+@visualize.command()
+def plot(
+    name: Annotated[str, Argument(help="A name from `list plots`, such as class-differences.")],
+    target: common.Target,
+    output: PlotOutput,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+    root: common.ConfigRoot = None,
+) -> None:
+    """Save a plot of a target's report. If it has several figures, the files are numbered."""
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.report.collect import collect
+    from pipeline_lib.report.plots.inputs import PlotInputs
+    from pipeline_lib.report.plots.registry import plots
+    from pipeline_lib.report.plots.save import save_figure
+
+    known = plots()
+    if name not in known:
+        raise UserError(f"There is no plot `{name}`. {nearest(name, known)}")
+    common.check_output(output, (".png", ".svg"))
+    plan = common.read_plan(project, configfiles, settings)
+    target, layout = common.resolve_target(plan, target), common.output_layout(plan, project, root)
+    figures = known[name].draw(PlotInputs.of(collect(plan.report(target), layout.root)))
+    if not figures:
+        raise UserError(f"Cannot plot {name} for {target}: it needs {known[name].needs}.")
+    for number, figure in enumerate(figures, 1):
+        path = output if len(figures) == 1 else output.with_stem(f"{output.stem}-{number}")
+        save_figure(path, figure.figure)
+        print(f"{path}: {figure.caption or figure.title}")

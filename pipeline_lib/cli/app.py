@@ -1,0 +1,67 @@
+"""Assemble the Typer app. Workflow jobs bypass it: see ``cli.job``."""
+
+import os
+from typing import Annotated
+
+import typer
+
+from pipeline_lib import __version__
+from pipeline_lib.cli import analysis, listing, maintenance, models, predict, workflow
+from pipeline_lib.utils.errors import UserError
+
+app = typer.Typer(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
+
+for panel, commands in {
+    "Workflow": [workflow.init, workflow.run, workflow.estimate, workflow.results, listing.app],
+    "Models": [predict.predict, models.train, models.evaluate, models.export, models.weights],
+    "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
+    "Analysis": [analysis.visualize, analysis.analyze],
+}.items():
+    for command in commands:
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, rich_help_panel=panel, no_args_is_help=True)
+        else:
+            # Everything after the target of `run` belongs to Snakemake.
+            settings = {"allow_interspersed_args": command is not workflow.run}
+            app.command(rich_help_panel=panel, context_settings=settings)(command)
+app.command(hidden=True)(maintenance.schema)
+
+
+@app.callback(invoke_without_command=True)
+def _root(
+    version: Annotated[bool, typer.Option("--version", "-V", help="Print versions and the device, and exit.")] = False,
+) -> None:
+    """Train, distill and evaluate action recognition models, starting from raw video."""
+    if not version:
+        return
+    import platform
+    from importlib import metadata
+
+    import torch
+
+    from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+    from pipeline_lib.utils.device import choose_device
+
+    device = choose_device("auto")
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{os.cpu_count()} cores"
+    print(f"flowdistill {__version__}")
+    print(f"python {platform.python_version()}, torch {torch.__version__}, snakemake {metadata.version('snakemake')}")
+    print(f"ffmpeg {ffmpeg_version()} ({ffmpeg_executable()})")
+    print(f"device {device.type} ({name})")
+    raise typer.Exit
+
+
+def run(words: list[str]) -> int:
+    """Run a user command and return its exit status."""
+    # Calling the app would swallow Ctrl-C, and a shell loop stops only if the process dies of the signal.
+    root = typer.main.get_command(app)
+    try:
+        with root.make_context("flowdistill", words) as context:
+            return root.invoke(context) or 0
+    except typer.Exit as stop:
+        return stop.exit_code
+    except typer.TyperException as error:
+        if not error.format_message():  # A group without a command has printed its help.
+            return error.exit_code
+        path = getattr(getattr(error, "ctx", None), "command_path", "flowdistill")
+        raise UserError(f"{error.format_message()} (see `{path} --help`)") from None

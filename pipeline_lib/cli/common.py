@@ -1,0 +1,170 @@
+"""Options and helpers that several commands share."""
+
+import json
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+from typer import Argument, Option
+
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import cores
+
+if TYPE_CHECKING:
+    from pipeline_lib.inference.predictor import Predictor
+    from pipeline_lib.orchestration.plan import Plan
+    from pipeline_lib.orchestration.run import Run
+
+
+def output_option(text: str) -> Any:
+    """Declare ``--output`` with a command's own help text."""
+    return Option("--output", "-o", help=text)
+
+
+def _config_option(name: str, text: str, metavar: str) -> Any:
+    return Option(name, help=text, metavar=metavar, rich_help_panel="Configuration")
+
+
+Project = Annotated[Path | None, _config_option("--project", "Folder of config.yaml.", "FOLDER")]
+ConfigFiles = Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")]
+Settings = Annotated[list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")]
+ConfigRoot = Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")]
+
+Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `selected`.")]
+Experiment = Annotated[str, Option(help="Name of the experiment.")]
+RunSplit = Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")]
+RunSeed = Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")]
+Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
+RunOutput = Annotated[Path | None, output_option("Where to write, instead of the run's folder in the output root.")]
+NumWorkers = Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")]
+
+Root = Annotated[Path, Option(help="Output root.")]
+Split = Annotated[int, Option(help="Dataset split of the run.")]
+Seed = Annotated[int, Option(help="Seed of the run.")]
+Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
+Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
+AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
+DEFAULT_ROOT = Path("output")
+
+
+def print_json(value: Any) -> None:
+    """Print indented JSON."""
+    print(json.dumps(value, indent=1, ensure_ascii=False))
+
+
+def parse_clips(text: str) -> int | Literal["all_frames"]:
+    """Parse the value of ``--clips``."""
+    if text == "all_frames":
+        return "all_frames"
+    if not (text.isdecimal() and int(text) > 0):
+        raise UserError(f"--clips {text}: expected a positive integer or all_frames.")
+    return int(text)
+
+
+def reject_options(mode: str, **options: object) -> None:
+    """Raise if any of these options was given, because it would have no effect."""
+    for name, value in options.items():
+        if value:
+            raise UserError(f"--{name.replace('_', '-')} does not apply to {mode}.")
+
+
+def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Path] = ()) -> None:
+    """Raise if ``output`` would overwrite one of the inputs, or has none of the given suffixes."""
+    if output.exists() and any(path.exists() and output.samefile(path) for path in inputs):
+        raise UserError(f"{output} is an input and would be overwritten. Choose another --output.")
+    if suffixes and (output.suffix not in suffixes or output.is_dir()):
+        raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
+
+
+def load_predictor(name: str, root: Path, split: int, seed: int, device: Device, threads: int | None) -> "Predictor":
+    """Load a model for inference; see ``pipeline_lib.load_model``."""
+    from pipeline_lib.inference.load import load_model
+
+    return load_model(name, root, split=split, seed=seed, device=device, num_threads=threads or cores())
+
+
+def read_plan(project: Path | None, configfiles: Sequence[Path] | None, settings: Sequence[str] | None) -> "Plan":
+    """Load the configuration that ``--project``, ``--configfile`` and ``--set`` describe."""
+    from pipeline_lib.orchestration.plan import load_plan
+
+    return load_plan(project, configfiles or (), settings=settings or ())
+
+
+def output_layout(plan: "Plan", project: Path | None, root: Path | None) -> Layout:
+    """Return the layout of ``--root``, or else of the configured output root.
+
+    A relative configured root is in the folder where Snakemake ran: the project's, or this one (``--directory``).
+    """
+    from pipeline_lib.config.load import CONFIGURATION_FILE
+
+    configured = plan.layout.root
+    if project is not None and (not configured.is_dir() or CONFIGURATION_FILE.exists()):
+        configured = project / configured
+    return Layout(root or configured)
+
+
+def resolve_target(plan: "Plan", target: str) -> str:
+    """Replace ``selected`` by the target that the config's ``select`` stands for."""
+    from pipeline_lib.config.root import SELECTED
+
+    return plan.selected if target == SELECTED else target
+
+
+def resolve_protocol(run: "Run", protocol: str | None, key: str = "protocols") -> str:
+    """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
+    from pipeline_lib.config.errors import nearest
+
+    default, valid = getattr(run.trained, key), run.configuration.protocols
+    protocol = protocol or (default if isinstance(default, str) else next(iter(default or ()), None))
+    if protocol is None or protocol not in valid:
+        problem = f"There is no protocol `{protocol}`" if protocol else f"experiments.{run.experiment}.{key} is not set"
+        raise UserError(f"{problem}. Pass --protocol NAME. {nearest(protocol or '', valid)}")
+    return protocol
+
+
+def split_settings(settings: Sequence[str], experiment: str) -> tuple[list[str], list[str]]:
+    """Separate top-level settings from an experiment's (``objective.weight``, ``recipe.steps``), and qualify those."""
+    from pipeline_lib.config import experiments
+    from pipeline_lib.config.overrides import split
+    from pipeline_lib.config.root import Config
+
+    top_level_keys = set(Config.model_fields) - set(experiments.Experiment.model_fields)
+    top_level, qualified = [], []
+    for setting in settings:
+        keys, value = split(setting)
+        if keys[0] in top_level_keys:
+            top_level.append(setting)
+            continue
+        if keys[0] == "recipe" and len(keys) > 1:
+            keys = ("overrides", *keys[1:])
+        qualified.append(f"experiments.{experiment}.{'.'.join(keys)}={value}")
+    return top_level, qualified
+
+
+def plan_experiment(
+    name: str, project: Path | None, configfiles: Sequence[Path], settings: Sequence[str]
+) -> tuple["Plan", str]:
+    """Apply settings that may include the experiment's own keys. Return the plan and the experiment to run.
+
+    Such keys are applied to a copy of the experiment, because others may be initialized from the original.
+    """
+    from pipeline_lib.config.overrides import SET
+    from pipeline_lib.orchestration.plan import load_plan
+
+    copy = f"{name}_trial"
+    top_level, qualified = split_settings(settings, copy)
+    plan = load_plan(project, configfiles, settings=top_level)
+    run = plan.run(name)
+    plan.datasets_behind(name)
+    if not qualified:
+        return plan, name
+    values = plan.configuration.experiments[name].model_dump(mode="json", exclude_unset=True)
+    # A key of the default objective is valid only together with that objective's name.
+    values.setdefault("objective", {"name": run.trained.objective.name})
+    try:
+        return load_plan(project, configfiles, {"experiments": {copy: values}}, [*top_level, *qualified]), copy
+    except UserError as error:
+        # Report keys as the user typed them.
+        message = str(error).replace(f"experiments.{copy}.overrides.", "recipe.")
+        raise UserError(message.replace(f"experiments.{copy}.", "").replace(f"{SET}: ", f"{SET} ")) from None

@@ -1,0 +1,207 @@
+"""List the experiments, paper tables, models and plots that exist."""
+
+import logging
+import shutil
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from typer import Argument, Option, Typer
+
+from pipeline_lib.cli import common
+from pipeline_lib.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.plan import Plan
+
+logger = logging.getLogger(__name__)
+app = Typer(name="list", help="List experiments, paper tables, models or plots.")
+
+_COLUMNS = ("experiment", "stage", "dataset", "model", "recipe", "depends on", "paper", "description")
+_KEYS = (
+    *("name", "description", "stage", "dataset", "modality", "motion", "model", "teacher", "init_from"),
+    *("flow_init_from", "members", "splits", "seeds", "protocols", "differs"),
+)
+_MIN_DESCRIPTION_WIDTH = 24
+
+
+def _print_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    from pipeline_lib.utils.text import text_table
+
+    print(text_table(columns, rows, left=range(len(columns))))
+
+
+@app.command()
+def experiments(
+    names: Annotated[list[str] | None, Argument(help="Experiments, targets, or words to search for.")] = None,
+    stage: Annotated[str | None, Option(help="Only this stage, such as distill or finetune.")] = None,
+    dataset: Annotated[str | None, Option(help="Only this dataset.")] = None,
+    as_json: common.AsJson = False,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+) -> None:
+    """List experiments with their dataset, model, recipe and published results."""
+    from pipeline_lib.config.errors import nearest
+
+    plan = common.read_plan(project, configfiles, settings)
+    valid = [*plan.configuration.experiments, *plan.targets]
+    selected = [name for name in names or () if name in valid]
+    entries = []
+    for name in plan.experiments_of(*selected) if selected else plan.configuration.experiments:
+        try:
+            entries.append(_experiment_entry(plan, name))
+        except UserError as error:
+            if selected:
+                raise
+            logger.warning(f"skipped: {error}")
+    for key, value in (("stage", stage), ("dataset", dataset)):
+        choices = {entry[key] for entry in entries}
+        if value is not None and value not in choices:
+            raise UserError(f"--{key} {value}: no experiment matches. {nearest(value, choices)}")
+        entries = [entry for entry in entries if value in (None, entry[key])]
+    for word in (name for name in names or () if name not in valid):
+        entries = [entry for entry in entries if any(word.lower() in cell.lower() for cell in _experiment_row(entry))]
+        if not entries:
+            raise UserError(f"No experiment or target matches `{word}`. {nearest(word, valid)}")
+    if as_json:
+        common.print_json(entries)
+    elif sys.stdout.isatty():
+        _print_fitted([_experiment_row(entry) for entry in entries], shutil.get_terminal_size().columns)
+    else:
+        _print_table(_COLUMNS, [_experiment_row(entry) for entry in entries])
+
+
+def _experiment_entry(plan: "Plan", name: str) -> dict[str, Any]:
+    summary = plan.reported(name)
+    return {key: getattr(summary, key) for key in _KEYS} | {
+        "reported": [result.model_dump() for result in summary.reported],
+        "recipe": getattr(plan.configuration.experiments[name], "recipe", None),
+    }
+
+
+def _experiment_row(entry: dict[str, Any]) -> tuple[str, ...]:
+    from pipeline_lib.config.experiments import RANDOM
+
+    sources = [*entry["members"], *(entry[key] for key in ("teacher", "init_from", "flow_init_from"))]
+    published = []
+    for result in entry["reported"]:
+        protocol = "" if result["protocol"] == entry["protocols"][0] else f" ({result['protocol']})"
+        metrics = ", ".join(f"{key} {value:g}" for key, value in result["figures"].items())
+        published.append(f"{result['source']}{protocol}: {metrics}")
+    return (
+        *(entry[key] for key in ("name", "stage", "dataset")),
+        f"{entry['model'] or ''} ({entry['modality']})".strip(),
+        entry["recipe"] or "",
+        ", ".join(source for source in sources if source not in (None, RANDOM)),
+        "; ".join(published),
+        entry["description"],
+    )
+
+
+def _print_fitted(rows: Sequence[tuple[str, ...]], width: int) -> None:
+    """Fit the table to a terminal: drop columns from the right until the description has space, then truncate it."""
+    # A header is padded by two characters, and columns are two apart.
+    widths = [max([len(name) + 2, *(len(row[i]) for row in rows)]) + 2 for i, name in enumerate(_COLUMNS[:-1])]
+    while len(widths) > 2 and sum(widths) + _MIN_DESCRIPTION_WIDTH > width:
+        widths.pop()
+    count, space = len(widths), max(2, width - sum(widths))
+    rows = [(*row[:count], row[-1] if len(row[-1]) <= space else row[-1][: space - 1] + "…") for row in rows]
+    _print_table((*_COLUMNS[:count], _COLUMNS[-1]), rows)
+    if hidden := _COLUMNS[count:-1]:
+        print(f"\n{len(rows)} experiments. Hidden columns: {', '.join(hidden)}. Pipe the output or use --json for all.")
+
+
+@app.command()
+def tables(
+    names: Annotated[list[str] | None, Argument(help="Tables to show row by row.")] = None,
+    as_json: common.AsJson = False,
+    write: Annotated[bool, Option("--write", help="Update the tables in docs/experiments.md.")] = False,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+) -> None:
+    """List the papers' tables and figures, and what you need to reproduce each."""
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.report.paper_tables.summary import counted, lacking, metric_names, missing, with_tables
+    from pipeline_lib.utils.text import text_table
+
+    plan = common.read_plan(project, configfiles, settings)
+    known = plan.configuration.tables
+    for name in names or ():
+        if name not in known:
+            raise UserError(f"There is no table `{name}`. {nearest(name, known)}")
+    selected = {name: known[name] for name in names or known}
+    if write:
+        if names or as_json:
+            raise UserError("--write updates all tables, and takes neither names nor --json.")
+        path = Path(project or ".", "docs", "experiments.md")
+        write_bytes(path, with_tables(path.read_text(encoding="utf-8"), plan).encode())
+        print(f"Wrote {path}.")
+    elif as_json:
+        entries = [
+            {"name": name, **table.model_dump(), "experiments": table.experiments, "missing": missing(plan, name)}
+            for name, table in selected.items()
+        ]
+        common.print_json(entries)
+    elif names:
+        for name, table in selected.items():
+            header = ["", *(column.label for column in table.columns.values()), "ours"]
+            rows = []
+            for row in table.rows:
+                values = [f"{row.reported[key]:g}" if key in row.reported else "" for key in table.columns]
+                rows.append([row.label, *values, row.standing()])
+            print(f"{name}: {table.source}. {table.description}")
+            print(text_table(header, rows, left=(0, len(header) - 1)), *table.notes, sep="\n")
+            print(f"To run it: {'; '.join(missing(plan, name)) or 'nothing is missing'}\n")
+    else:
+        rows = []
+        for name, table in selected.items():
+            needs = lacking(plan, name) or ("nothing" if table.experiments else "")
+            rows.append([name, table.source, counted(table), needs, metric_names(table)])
+        _print_table(("table", "paper", "coverage", "needs", "metrics"), rows)
+        print("\n`flowdistill list tables NAME` shows a table's rows and what you need to run it.")
+
+
+@app.command()
+def models(
+    names: Annotated[list[str] | None, Argument(help="Models to show.", show_default="all")] = None,
+    as_json: common.AsJson = False,
+) -> None:
+    """List models with their parameter counts and MACs, next to the published values."""
+    from pipeline_lib.models import registry
+    from pipeline_lib.report.paper_tables.complexity import describe, rows
+
+    for name in names or ():
+        registry.resolve(name)
+    entries = [describe(row) for row in rows() if not names or row.name in names]
+    if as_json:
+        common.print_json(entries)
+        return
+    columns = ("model", "input", "parameters", "GMACs", "published", "ours − published", "source")
+    _print_table(columns, [_model_row(entry) for entry in entries])
+    print("\n* Weight tensors only, as in the source. GMACs are per clip, from torch.utils.flop_counter.")
+
+
+def _model_row(entry: dict[str, Any]) -> tuple[str, ...]:
+    units = {"parameters": "", "parameters_m": " M", "gmacs": " GMACs"}
+    options = ", ".join(f"{key}={value}" for key, value in entry["options"].items())
+    return (
+        entry["name"] + (f" ({options})" if options else ""),
+        entry["input"],
+        f"{entry['parameters']:,}" + ("*" if entry["counting"] == "weights" else ""),
+        f"{entry['gmacs']:.3f}",
+        ", ".join(f"{value:,}{units[key]}" for key, value in entry["paper"].items()),
+        ", ".join(f"{value:+,}{units[key]}" for key, value in entry["difference"].items()),
+        "; ".join(filter(None, (entry["source"], entry["note"]))),
+    )
+
+
+@app.command()
+def plots() -> None:
+    """List the plots of `visualize plot`, and the results that each needs."""
+    from pipeline_lib.report.plots import registry
+
+    _print_table(("plot", "needs"), [(name, plot.needs) for name, plot in registry.plots().items()])

@@ -1,0 +1,176 @@
+"""Download and check datasets, and maintain the output root."""
+
+import json
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+from typer import Argument, Option, Typer
+
+from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts.layout import GENERATED, SCORES, SUMMARY, WEIGHTS, Layout
+from pipeline_lib.cli import common
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import cores
+
+if TYPE_CHECKING:
+    from pipeline_lib.orchestration.reruns import Reruns
+
+data = Typer(name="data", help="Download a dataset, or check which of its videos are usable.")
+
+# Folders that belong to one job, and that job's artifact.
+_FOLDERS = {"media/*": GENERATED, "manifests/*": SUMMARY, "experiments/*/*": WEIGHTS, "evaluations/*/*/*": SCORES}
+_SHARDS = ("frames/*/*", "motion/*/*/*", "proposals/*/*/*")
+
+
+@data.command()
+def download(
+    name: Annotated[str, Argument(help="A key of `downloads` in the config.")],
+    retry_failed: Annotated[bool, Option("--retry-failed", help="Retry the items that failed earlier.")] = False,
+    output: Annotated[Path | None, common.output_option("Summary to write, instead of one in the output root.")] = None,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+) -> None:
+    """Download a dataset's videos from mirrors, tar archives or YouTube."""
+    from pipeline_lib.cli import stages
+    from pipeline_lib.config.errors import nearest
+    from pipeline_lib.config.job_specs import DownloadSpec
+
+    plan = common.read_plan(project, configfiles, settings)
+    downloads = plan.configuration.downloads
+    if name not in downloads:
+        hint = nearest(name, downloads) if downloads else "See docs/download.md."
+        raise UserError(f"downloads.{name}: there is no such key. {hint}")
+    spec = DownloadSpec(name=name, download=downloads[name])
+    stages.download(spec, output or plan.layout.download_summary(name), retry_failed)
+
+
+@data.command()
+def check(
+    manifest: Annotated[Path, Argument(help="A manifest folder, such as output/manifests/kinetics400.")],
+    reason: Annotated[str | None, Option(help="List every video rejected for this reason, such as truncated.")] = None,
+    limit: Annotated[int, Option(help="Examples per reason.")] = 3,
+) -> None:
+    """Print how many of a dataset's videos are usable, and why the others are not."""
+    from pipeline_lib.data.manifest.summary import check_table
+
+    print(check_table(manifest, reason, limit))
+
+
+def verify(
+    folder: Annotated[Path, Argument(help="The output root or a folder in it.")] = common.DEFAULT_ROOT,
+    threads: common.Threads = None,
+) -> int:
+    """Verify checksums. Exit with 1 if an artifact is corrupt or missing."""
+    from pipeline_lib.report.verify import verify
+
+    result = verify(folder, threads or cores())
+    print("\n".join(result.lines()))
+    return 0 if result.is_sound else 1
+
+
+def provenance(
+    path: Annotated[Path, Argument(help="metrics.json, scores.h5, weights, a shard, a manifest or a report.")],
+    as_json: common.AsJson = False,
+) -> int:
+    """Trace an artifact to its inputs. Exit with 1 if one has changed."""
+    from pipeline_lib.report.provenance import chain_of
+
+    chain = chain_of(path)
+    print(json.dumps(chain.as_data(), ensure_ascii=False) if as_json else "\n".join(chain.lines()))
+    return 1 if any("changed since" in problem for problem in chain.problems()) else 0
+
+
+def schema(
+    write: Annotated[bool, Option("--write", help="Update the outdated schemas.")] = False,
+    project: common.Project = None,
+) -> int:
+    """Check or update the config's JSON schemas in workflow/schemas."""
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.config.schemas import FOLDER, outdated, schemas
+
+    folder = Path(project or ".", FOLDER)
+    names = outdated(folder)
+    for name in names:
+        if write:
+            write_bytes(folder / name, schemas()[name].encode())
+        print(f"{folder / name}: {'written' if write else 'outdated; run `flowdistill schema --write`'}")
+    if not names:
+        print(f"{folder}: {len(schemas())} schemas, all up to date")
+    return 1 if names and not write else 0
+
+
+def gc(
+    keep: Annotated[list[Path] | None, Option(help="Another config file with this output root. Repeatable.")] = None,
+    intermediates: Annotated[bool, Option("--intermediates", help="Select frames and flow instead.")] = False,
+    yes: Annotated[bool, Option("--yes", help="Remove what is listed.")] = False,
+    project: common.Project = None,
+    configfiles: common.ConfigFiles = None,
+    settings: common.Settings = None,
+) -> None:
+    """List superseded and unreferenced results; remove them with --yes."""
+    from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.reruns import Reruns
+
+    common.reject_options("--intermediates", keep=intermediates and keep)
+    plan = common.read_plan(project, configfiles, settings)
+    root = plan.layout.root
+    if not (root / ".jobs").is_dir():
+        raise UserError(f"{root} holds no results of the workflow. Run this where you ran Snakemake, with its config.")
+    if intermediates:
+        paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
+    else:
+        plans = [plan, *(load_plan(project, [path], {"output": str(root)}) for path in keep or ())]
+        paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
+        unknown = [path for path in paths if store.VERSIONS not in path.parts]
+        if unknown and not configfiles:
+            # One forgotten option must not delete everything that the user's own config file describes.
+            paths = [path for path in paths if path not in unknown]
+            print(
+                f"Keeping {len(unknown)} results that config.yaml has no job for, such as {unknown[0]}. To include "
+                "them, name your configuration with --configfile (config.yaml, if you have no other)."
+            )
+    sizes: Counter[Path] = Counter()
+    for path in paths:
+        # One line for all shards of a folder.
+        shard = next((parent for parent in path.parents if parent.name == store.VERSIONS), None)
+        label = shard if shard and not path.is_relative_to(root / "experiments") else path
+        sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
+    for label, size in sizes.items():
+        print(f"{size / 1e6:12,.1f} MB  {label}")
+    if yes:
+        for path in paths:
+            shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+    outcome = "removed" if yes else "can be removed with --yes"
+    print(f"{sizes.total() / 1e6:12,.1f} MB  {outcome}" if paths else "Nothing to remove.")
+
+
+def unreferenced(layout: Layout, plans: Sequence["Reruns"]) -> Iterator[Path]:
+    """Yield the folders of results that no plan has a job for, and the stored versions that no plan would restore."""
+    folders = _FOLDERS | dict.fromkeys(_SHARDS, "000.h5")
+    for pattern, file in folders.items():
+        for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
+            artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
+            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
+                yield folder
+                continue
+            for version in sorted(folder.glob(f"{store.VERSIONS}/*/*")):
+                # Unfinished work lies under the name of its folder: `checkpoints`, or `.NAME.part`.
+                name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
+                in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
+                if all(versions is not None and version.name not in versions for versions in in_use):
+                    yield version
+
+
+def _versions_in_use(reruns: "Reruns", artifact: Path) -> set[str] | None:
+    """Name the versions of an artifact that a plan needs; None if that is open until its jobs have run."""
+    from pipeline_lib.orchestration.jobs import UnknownArtifactError
+
+    try:
+        result = reruns.decide(reruns.jobs.name(artifact)).result
+    except UserError as error:
+        return set() if isinstance(error, UnknownArtifactError) else None
+    return None if result is None else {store.version_folder(artifact, result["digest"]).name}

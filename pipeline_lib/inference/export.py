@@ -1,0 +1,141 @@
+"""Export a trained model to ONNX, and write its model card."""
+
+import contextlib
+import io
+import logging
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.tasks import streams
+from pipeline_lib.data.loading.batches import CHANNELS
+from pipeline_lib.models.tracing import traceable
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
+from pipeline_lib.utils.templates import templates
+
+DATA_FILES = ("model_card.md.j2",)
+
+TOLERANCE = 1e-3
+"""Largest accepted difference between torch's and onnxruntime's float32 logits, relative to the largest logit."""
+_AXES = {0: "batch", 2: "frames", 3: "height", 4: "width"}
+
+
+def export_onnx(model: Any, num_frames: int, crop: int, path: Path) -> tuple[float, dict[str, str]]:
+    """Write ONNX with as many dynamic axes as the model allows, verified against torch at three input shapes.
+
+    Returns:
+        The largest relative error, and the axes that are static, each with the reason.
+
+    Raises:
+        UserError: If the ``export`` extra is not installed, or no export matches torch.
+    """
+    try:
+        import onnxruntime  # noqa: F401
+        import onnxscript  # noqa: F401
+    except ImportError as missing:
+        raise UserError(f"{missing}. Run `pip install 'flowdistill[export]'`, or pass --no-onnx.") from missing
+
+    static: dict[str, str] = {}
+    if model.input.num_frames is not None:
+        static["frames"] = f"the model takes clips of exactly {model.input.num_frames} frames"
+    if model.input.side is not None:
+        static["height and width"] = f"the model takes clips of exactly {model.input.side} × {model.input.side} px"
+    time = () if "frames" in static else (2,)
+    space = () if "height and width" in static else (3, 4)
+    problem = ""
+    with atomic_path(path) as temporary:
+        for axes in dict.fromkeys([(0, *time, *space), (0, *time), (0, *space), (0,)]):
+            previous_problem = problem
+            error, problem = _try_export(model, num_frames, crop, axes, temporary)
+            if problem:
+                continue
+            if time and 2 not in axes:
+                static["frames"] = f"with other lengths {previous_problem}"
+            if space and 3 not in axes:
+                static["height and width"] = f"with other sizes {previous_problem}"
+            return error, static
+        raise UserError(f"Cannot write {path}: {problem}")
+
+
+def _try_export(model: Any, num_frames: int, crop: int, axes: tuple[int, ...], path: Path) -> tuple[float, str]:
+    """Export with these dynamic axes. Return the largest relative error, and the problem if there is one."""
+    import onnxruntime
+
+    # Vary every dynamic axis, including odd lengths and sizes that no stride divides.
+    base = (2, model.input.channels, num_frames, crop, crop)
+    longer = (1, base[1], num_frames + 3, crop + 17, crop + 8)
+    other = (3, base[1], num_frames // 2 + 1 if num_frames >= 16 else 2 * num_frames, crop, crop + 25)
+    shapes = [base, *(tuple(shape[i] if i in axes else base[i] for i in range(5)) for shape in (longer, other))]
+    generator = torch.Generator().manual_seed(0)
+    clips = [torch.rand(*shape, generator=generator) * 2 - 1 for shape in shapes]
+    names: dict[str, Any] = {"input_names": ["clip"], "output_names": ["logits"], "verbose": False}
+    try:
+        with torch.no_grad(), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            expected = [model(clip) for clip in clips]
+            if axes == (0,):
+                # The dynamo exporter specializes on shape-dependent control flow, which is fine for a fixed clip shape.
+                batch = {"clip_BCTHW": {0: torch.export.Dim("batch")}}
+                torch.onnx.export(
+                    model, (clips[0],), path, **names, dynamic_shapes=batch, external_data=False, dynamo=True
+                )
+            else:
+                dynamic = {"clip": {axis: _AXES[axis] for axis in axes}, "logits": {0: "batch"}}
+                # On failure the exporter prints the whole graph.
+                logging.getLogger("torch.onnx").setLevel(logging.CRITICAL)
+                with contextlib.redirect_stdout(io.StringIO()), traceable(model):
+                    torch.onnx.export(
+                        model, (clips[0],), str(path), **names, dynamic_axes=dynamic, dynamo=False, opset_version=17
+                    )
+        options = onnxruntime.SessionOptions()
+        options.log_severity_level = 4
+        session = onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
+        actual = [torch.from_numpy(session.run(["logits"], {"clip": clip.numpy()})[0]) for clip in clips]
+    # The exporter and the runtime raise many types of errors for unsupported operations.
+    except Exception as failure:
+        first_line = str(failure).strip().partition("\n")[0]
+        detail = f": {first_line:.200}" if axes == (0,) else ""
+        return 0.0, f"the ONNX export fails ({type(failure).__name__}{detail})"
+    pairs = zip(actual, expected, strict=True)
+    error = max(float((logits - target).abs().max() / target.abs().max().clamp_min(1e-6)) for logits, target in pairs)
+    return error, "" if error < TOLERANCE else f"onnxruntime's logits have a relative error of {error:.1e}"
+
+
+def model_card(
+    layout: Layout,
+    run: tuple[str, int, int],
+    config: InferenceConfig,
+    metadata: Mapping[str, Any],
+    static_axes: Mapping[str, str] | None,
+) -> str:
+    """Render a run's model card as Markdown.
+
+    Args:
+        layout: The output root, whose evaluations of the run are listed.
+        run: Experiment, split and seed.
+        config: The inference config of the weights.
+        metadata: The metadata of the weights. Its training spec may come from another version and lack any key.
+        static_axes: The result of ``export_onnx``, or None without ONNX.
+    """
+    modalities = streams(config.modality)
+    inputs = metadata["provenance"].get("beside") or {}
+    template = templates(__package__, DATA_FILES).get_template(DATA_FILES[0])
+    return template.render(
+        run=run,
+        config=config,
+        spec=metadata.get("specification", {}),
+        provenance=metadata["provenance"],
+        manifest=next((digest for name, digest in inputs.items() if name.startswith("manifests/")), None),
+        sampling=metadata["config"]["sampling"],
+        modalities=modalities,
+        num_channels=sum(CHANNELS[modality] for modality in modalities),
+        static_axes=static_axes,
+        evaluations={path.parent.name: parse_json(path.read_text("utf-8")) for path in layout.evaluated(*run)},
+    )
