@@ -138,7 +138,8 @@ def request(paths):
 
 
 def runs_to_train():
-    names = [Path(name).parts for name in RERUNS.scheduled if name.startswith("experiments/")]
+    names = [name for name in RERUNS.closure(RERUNS.requested) if name.startswith("experiments/")]
+    names = [Path(name).parts for name in names if RERUNS.decide(name).action == "run"]
     return [PLAN.run(experiment, *run.split("-")) for _, experiment, run, _ in names]
 
 

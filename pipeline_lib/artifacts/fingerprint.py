@@ -133,7 +133,8 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
         return None if analysis["marked"] or (package and analyze(package) is None) else analysis
 
     hashes: dict[str, str] = {}
-    queue, visited = list(modules), set()
+    # Reading the version does not make a stage depend on the public API that ``__init__`` imports lazily.
+    queue, visited = list(modules), {f"{PACKAGE.name}:__version__"}
     while queue:
         if (origin := queue.pop()) in visited:
             continue

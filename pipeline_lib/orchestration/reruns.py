@@ -169,7 +169,7 @@ class Reruns:
         names = [self.jobs.name(path) for path in paths]
         self.requested |= dict.fromkeys(names)
         running = [name for name in self.closure(names) if self.decide(name).action == "run"]
-        self._wanted.update(running, *map(self.upstream, running))
+        self._wanted.update(names, running, *map(self.upstream, running))
         return [self.token(name) for name in dict.fromkeys([*names, *self._repairs(names)])]
 
     def _repairs(self, names: Iterable[str]) -> list[str]:
@@ -216,9 +216,10 @@ class Reruns:
         if token.startswith("restore-"):
             return [*head, json.dumps({"name": name, "description": self.decide(name).description})]
         job, words = self.build(name)
-        if "+" in token:
+        # A later target may have asked for another motion of the same flow after the token was named.
+        if motions := dict.fromkeys([*token.split("+")[1:], *self._same_flow(name)]):
             _, dataset, frame_format, *_ = name.split("/")
-            others = [self.plan.motion(dataset, frame_format, motion) for motion in token.split("+")[1:]]
+            others = [self.plan.motion(dataset, frame_format, motion) for motion in motions]
             words = [*words, "--beside", json.dumps([other.model_dump(mode="json") for other in others])]
         return [*head, json.dumps(asdict(job)), *(str(threads) if word == THREADS else word for word in words)]
 

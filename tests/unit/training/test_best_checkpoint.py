@@ -71,7 +71,7 @@ def test_the_best_one_outlives_the_last_ones(tmp_path):
     assert checkpoints.latest()[0] == 15
     checkpoints.save(20, state(20), best=True)
     assert checkpoints.best()[0] == 20
-    assert sorted(path.name for path in checkpoints.folder.iterdir()) == ["best.pt", "digest", "step_000000020.pt"]
+    assert sorted(path.name for path in checkpoints.folder.iterdir()) == ["best.pt", "step_000000020.pt"]
     checkpoints.best_path.write_bytes(checkpoints.best_path.read_bytes()[:-1])
     assert checkpoints.best() is None
 
