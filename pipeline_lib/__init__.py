@@ -17,12 +17,12 @@ __version__ = "0.1.0"
 
 # These are imported on first use: torch takes seconds to import, and most commands do not need it.
 _MODULES = {
-    "ClipDataset": "clips.clip_dataset",
+    "ClipDataset": "data.loading.clip_dataset",
     "Prediction": "inference.predictor",
     "Predictor": "inference.predictor",
     "compute_flow": "inference.video",
     "create_model": "inference.load",
-    "list_models": "models.catalog",
+    "list_models": "models.registry",
     "load_model": "inference.load",
 }
 
