@@ -154,9 +154,11 @@ class JpegFlow:
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
         """Return the flow JPEGs at the given frame indices. A frame without a partner repeats its nearest neighbor."""
-        video, gap = self.video, self.motion.frame_offset
-        # Pair i consists of the frames i and i + abs(gap).
-        pairs = np.clip(np.array(positions) + min(gap, 0), 0, video.num_frames - abs(gap) - 1).tolist()
+        video, frame_offset = self.video, self.motion.frame_offset
+        # Pair i consists of the frames i and i + abs(frame_offset).
+        pairs = np.clip(
+            np.array(positions) + min(frame_offset, 0), 0, video.num_frames - abs(frame_offset) - 1
+        ).tolist()
         missing = np.array(sorted(set(pairs) - self._jpegs.keys()), dtype=np.int64)
         batch_size = self.method.pairs_per_call(video.height, video.width)
         for run in np.split(missing, np.flatnonzero(np.diff(missing) > 1) + 1):
@@ -200,20 +202,20 @@ def memory_index(video: JpegVideo, flow: JpegFlow | None = None) -> ClipIndex:
 
 
 def compute_flow(
-    frames: Frames, method: str = "tvl1", *, gap: int = 1, device: str = "auto", **options: Any
+    frames: Frames, method: str = "tvl1", *, frame_offset: int = 1, device: str = "auto", **options: Any
 ) -> torch.Tensor:
     """Compute dense optical flow between frames, at their own resolution.
 
     Args:
         frames: uint8 RGB array or tensor of shape (T, H, W, 3) or (T, 3, H, W).
         method: ``tvl1`` (Zach et al. 2007), ``farneback`` (Farnebäck 2003) or ``raft`` (Teed and Deng 2020).
-        gap: Flow runs from frame t to frame t + gap. Negative values look back.
+        frame_offset: Flow runs from frame t to frame t + frame_offset. Negative values look back.
         device: ``auto``, ``cpu`` or ``cuda``. Farnebäck's method runs only on the CPU.
         **options: Parameters of the method (docs/flow.md).
 
     Returns:
-        float32 CPU tensor of shape (T - abs(gap), 2, H, W): displacement to the right (u) and down (v) in pixels,
-        neither clipped nor quantized.
+        float32 CPU tensor of shape (T - abs(frame_offset), 2, H, W): displacement to the right (u) and down (v) in
+        pixels, neither clipped nor quantized.
 
     Raises:
         UserError: If the frames have the wrong dtype or shape, there are too few, or an argument is invalid.
@@ -225,8 +227,8 @@ def compute_flow(
         >>> compute_flow(frames, "farneback").shape
         torch.Size([4, 2, 48, 64])
     """
-    motion = parsed(Motion, {"method": method, "gap": gap, "parameters": options}, "compute_flow")
+    motion = parsed(Motion, {"method": method, "frame_offset": frame_offset, "parameters": options}, "compute_flow")
     if device == "cuda" and not motion.uses_gpu:
         raise UserError(f"{method} runs only on the CPU; use device='cpu' or 'auto'.")
     estimator = create_method(motion, choose_device(device), torch.get_num_threads())
-    return torch.from_numpy(compute(estimator, to_uint8(frames), gap))
+    return torch.from_numpy(compute(estimator, to_uint8(frames), frame_offset))

@@ -337,7 +337,7 @@ def test_crops_and_batches() -> None:
     assert crop_positions(3, 10, 20) == [(0.5, 0.0), (0.5, 0.5), (0.5, 1.0)]
     assert crop_positions(3, 20, 10) == [(0.0, 0.5), (0.5, 0.5), (1.0, 0.5)]
     lengths = [*[64] * 9, 250, 250, 300]
-    index = cast(ClipIndex, SimpleNamespace(video=lambda row: StoredVideo(row, lengths[row], 256, 340)))
+    index = cast(ClipIndex, SimpleNamespace(in_memory=None, video=lambda row: StoredVideo(row, lengths[row], 256, 340)))
     sampling = SamplingConfig(num_frames=64, crop=224)
     clips = ProtocolClips(index, EvalConfig(num_clips="all_frames"), sampling, ["rgb"], range(12))
     assert [[row for row, _ in batch] for batch in clips.reads()] == [list(range(8)), [8], [9, 10], [11]]
@@ -349,7 +349,7 @@ def test_crops_and_batches() -> None:
 @pytest.mark.parametrize("num_crops", [1, 3])
 def test_an_evaluation_decodes_each_frame_of_a_video_once(num_crops: int) -> None:
     """In passes of at most eight clips of 64 × 224², of nearly equal sizes."""
-    index = cast(ClipIndex, SimpleNamespace(video=lambda row: StoredVideo(row, 250, 256, 340)))
+    index = cast(ClipIndex, SimpleNamespace(in_memory=None, video=lambda row: StoredVideo(row, 250, 256, 340)))
     protocol = EvalConfig(num_clips=10, num_crops=num_crops)
     clips = ProtocolClips(index, protocol, SamplingConfig(num_frames=64, crop=224), ["rgb"], range(3))
     reads = list(clips.reads())
