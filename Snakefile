@@ -1,11 +1,11 @@
 """From raw video to motion-distilled networks. `flowdistill experiments` lists the targets."""
 
 import signal
-import sys
 
 from snakemake.utils import min_version
 
-min_version("9.0")
+# Earlier versions run jobs that a checkpoint has made unnecessary.
+min_version("9.17")
 
 # SLURM sends SIGUSR1 to every process of a job shortly before its time limit. The stage catches it and saves a checkpoint;
 # the Snakemake process above it has to survive until then.
@@ -40,11 +40,10 @@ onsuccess:
 
 onerror:
     remove_tokens()
-    print("Not everything has finished. Finished work is kept, and the same command resumes.", file=sys.stderr)
+    say("Not everything has finished. Finished work is kept, and the same command resumes.")
     # The kernel's OOM killer leaves nothing in the job's log.
     if any("died with <Signals.SIGKILL" in Path(name).read_text(errors="replace") for name in log):
-        print(
+        say(
             "A job was killed (SIGKILL), probably for too little memory. Close other programs, or run one job at a time "
-            "(--cores 1).",
-            file=sys.stderr,
+            "(--cores 1)."
         )

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from snakemake.exceptions import WorkflowError
 
-from pipeline_lib.artifacts.progress import log_to_stderr
+from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr
 from pipeline_lib.utils.caches import PACKAGE, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
@@ -37,6 +37,11 @@ os.environ["PATH"] = os.pathsep.join(
 )
 LIBRARY = shlex.quote(str(PROJECT if (PROJECT / PACKAGE.name).is_dir() else linked_package()))
 shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
+
+
+def say(message):
+    # `flowdistill run` hides Snakemake's standard error. Otherwise standard output may be a graph or a table.
+    print(message, file=sys.stdout if STATUS_FOLDER in os.environ else sys.stderr, flush=True)
 
 
 @contextmanager
@@ -130,7 +135,7 @@ def request(paths):
     def tokens(wildcards):
         tokens = RERUNS.request(paths(wildcards))
         if reasons := RERUNS.explain():
-            print(reasons, file=sys.stderr)
+            say(reasons)
         check_fetchable(runs_to_train(), is_dry=True)
         return tokens
 
@@ -158,10 +163,9 @@ def remove_tokens():
 @combine_errors()
 def report_outdated():
     if outdated := RERUNS.outdated():
-        print(
+        say(
             f"{len(outdated)} results are not up to date yet, such as {outdated[0]}. Run the target again, without "
-            "--forcerun or --until, to update them.",
-            file=sys.stderr,
+            "--forcerun or --until, to update them."
         )
 
 
@@ -177,7 +181,7 @@ except WorkflowError:
 CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == len(os.sched_getaffinity(0)) >= cores() else 1
 NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
 if NUM_GPUS and (warning := outdated_driver()):
-    print(f"warning: {warning}. Until then jobs run on the CPU.", file=sys.stderr)
+    say(f"warning: {warning}. Until then jobs run on the CPU.")
     NUM_GPUS = 0
 
 

@@ -35,7 +35,7 @@ def run(options: argparse.Namespace) -> int:
         return main(options.words)
     layout, fields = Layout(options.root), options.job
     start, outcome = time.monotonic(), "failed"
-    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"))
+    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"), log=os.path.realpath("/proc/self/fd/2"))
     try:
         if not options.words:
             _restore(layout, **fields)
@@ -45,6 +45,8 @@ def run(options: argparse.Namespace) -> int:
         status = _run(layout, fields, options.token, options.words)
         if status == 0:
             outcome = "unchanged" if before == read_sidecar(layout.root / fields["name"]) else "done"
+        elif status == os.EX_TEMPFAIL:
+            outcome = "stopped"
         return status
     finally:
         publish(outcome=outcome, seconds=time.monotonic() - start)

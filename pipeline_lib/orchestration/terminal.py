@@ -72,6 +72,10 @@ def _describe(status: dict[str, Any]) -> str:
     return f"{status['count']}/{status['total']} {status['unit']}{left}  {status['note']}".rstrip()
 
 
+def _tail(log: Path, num_lines: int = 15) -> str:
+    return "\n".join(log.read_text(errors="replace").splitlines()[-num_lines:]) if log.is_file() else ""
+
+
 class JobDisplay:
     """Shows the status files that running jobs write into a folder (``artifacts.progress.publish``)."""
 
@@ -83,6 +87,7 @@ class JobDisplay:
         )
         self._tasks: dict[Path, TaskID] = {}
         self._printed: dict[Path, float] = {}
+        self.num_failed = 0
 
     def print(self, line: str, style: str = "") -> None:
         """Print a line above the bars."""
@@ -103,6 +108,9 @@ class JobDisplay:
             path.unlink()
             line = f"{outcome:10} {status['job']} ({status['seconds']:.0f} s)  {status.get('note', '')}".rstrip()
             self.print(line, "red" if outcome == "failed" else "")
+            if outcome == "failed":
+                self.num_failed += 1
+                self.print(f"{_tail(Path(status['log']))}\nLog: {status['log']}")
             return
         self.bars.update(
             self._tasks[path], total=status.get("total"), completed=status.get("count", 0), text=_describe(status)
@@ -120,16 +128,13 @@ def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) 
     """
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options))
-    command = snakemake_command(project, targets, ["--quiet", "all", *options])
+    command = snakemake_command(project, targets, ["--quiet", "rules", "progress", *options])
     # In the working folder, because the nodes of a cluster share that one.
     with tempfile.TemporaryDirectory(prefix=".progress-", dir=Path.cwd(), ignore_cleanup_errors=True) as folder:
         display = JobDisplay(Path(folder), Console(stderr=True))
-        pipes: dict[str, Any] = {
-            "stdout": subprocess.PIPE,
-            "stderr": subprocess.STDOUT,
-            "text": True,
-            "errors": "replace",
-        }
+        # The workflow's own messages come on standard output. Snakemake's matter only if it fails before any job does.
+        errors = Path(folder, "snakemake.log")
+        pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": errors.open("w"), "text": True}
         # Its own session, so that it gets each signal once: from this process, and not from the terminal too.
         process = subprocess.Popen(command, env=os.environ | {STATUS_FOLDER: folder}, start_new_session=True, **pipes)
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
@@ -148,4 +153,7 @@ def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) 
                 time.sleep(_POLL_SECONDS)
             display.update()
             reader.join(5)
+        pipes["stderr"].close()
+        if process.returncode and not display.num_failed:
+            display.print(_tail(errors))
     return process.returncode
