@@ -142,6 +142,7 @@ def path(name: str) -> Path:
     return REPOSITORY / "envs" / f"{name}.yaml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STAGES)
 def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> None:
     content = yaml.safe_load(path(name).read_text(encoding="utf-8"))
@@ -180,6 +181,7 @@ def test_an_installation_that_failed_halfway_is_mended(tmp_path: Path) -> None:
     subprocess.run([tmp_path / ".venv/bin/python", "-m", "pip", "--version"], check=True)
 
 
+@pytest.mark.slow
 def test_the_machine_that_only_decodes_needs_no_torch() -> None:
     assert not any(line.startswith("torch") for line in expected("media"))
     assert any(line.startswith("torch==") for line in expected("training"))

@@ -61,6 +61,7 @@ def test_the_table_shows_one_line_an_experiment(repository: Path, capsys: pytest
     assert all(line[start - 2 : start] == "  " and line[start] != " " for line in lines)
 
 
+@pytest.mark.slow
 def test_overlays_count_and_unknown_names_are_refused(
     repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -71,6 +72,7 @@ def test_overlays_count_and_unknown_names_are_refused(
     assert "`d3d_demo`" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_told_in_one_sentence(
     repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -85,6 +87,7 @@ def test_a_full_disk_is_told_in_one_sentence(
     assert capsys.readouterr().err.startswith("error: ")
 
 
+@pytest.mark.slow
 def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def names(*words: str) -> list[str]:
         return [entry["name"] for entry in listed(repository, capsys, *words)]

@@ -4,6 +4,8 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from pipeline_lib.report.paper_tables.summary import with_tables
 
 
@@ -41,6 +43,7 @@ def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) ->
     assert wanted - {"i3d_rgb_mini"} | {"i3d_mini"} <= set(configuration.experiments)
 
 
+@pytest.mark.slow
 def test_one_switch_changes_the_start_of_every_network_of_the_inception_family(planned: Any) -> None:
     plan = planned({"init_from": "imported/inception_v1"})
     (run,) = plan.runs("d3d_k400")

@@ -25,11 +25,13 @@ def problems(repository: Path, schema: str, document: Any) -> list[str]:
     return [error.message for error in jsonschema.Draft202012Validator(content).iter_errors(document)]
 
 
+@pytest.mark.slow
 def test_the_committed_schemas_are_those_of_the_models(repository: Path) -> None:
     committed = {path.name: path.read_text(encoding="utf-8") for path in (repository / FOLDER).glob("*.json")}
     assert committed == schemas(), "run: flowdistill schema --write"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pattern", "schema"), FILES)
 def test_every_file_of_the_project_fits_its_schema_and_names_it(repository: Path, pattern: str, schema: str) -> None:
     paths = sorted(repository.glob(pattern))
@@ -41,6 +43,7 @@ def test_every_file_of_the_project_fits_its_schema_and_names_it(repository: Path
         assert (path.parent / named).resolve() == (repository / FOLDER / schema).resolve(), path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schema", "document"),
     [
@@ -73,6 +76,7 @@ def test_keys_carry_their_explanation() -> None:
     assert recipe["properties"]["global_batch_size"]["description"] == "Clips per optimizer step over all devices."
 
 
+@pytest.mark.slow
 def test_the_command_checks_and_writes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["schema", "--project", str(tmp_path)]) == 1
     assert "recipe.json" in capsys.readouterr().out

@@ -15,6 +15,7 @@ from pipeline_lib.utils.errors import UserError
 WEIGHT = "experiments.d3d_demo.objective.weight"
 
 
+@pytest.mark.slow
 def test_a_dotted_key_of_the_commands_and_of_snakemake_is_the_same(repository: Path) -> None:
     settings = [f"{WEIGHT}=10", "experiments.d3d_demo.seeds=[0, 1]", "output=2024"]
     by_set = load_plan(repository, settings=settings).configuration

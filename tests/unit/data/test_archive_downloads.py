@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tarfile
 
+import pytest
 from download_runs import CONTENT, causes, fetch, settings, url_list
 from loopback_server import Resource, loopback_server
 
@@ -47,6 +48,7 @@ def test_archives_in_the_layout_of_cvdf(tmp_path):
     assert videos == first | second, "the clips, no archive, no part"
 
 
+@pytest.mark.slow
 def test_two_who_fetch_to_one_folder_do_not_mix_their_files(tmp_path):
     videos = {f"{number}.mp4": CONTENT[number:] for number in range(40)}
     fetching = (

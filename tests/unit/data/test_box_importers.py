@@ -78,6 +78,7 @@ def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path, planned: Any) ->
     assert source_digests(named_sources(list(map(Path, files)))) == listed_inputs(listing)
 
 
+@pytest.mark.slow
 def test_the_corrected_tubes_of_ucf101_24_are_bytes_whose_sums_do_not_fit_into_bytes(tmp_path: Path) -> None:
     tube = {"label": 2, "sf": 1, "ef": 3, "boxes": np.array([[201, 25, 100, 96], [1, 1, 32, 24]], np.uint8)}
     videos = {"Biking/v_Biking_g01_c01": {"numf": 4, "label": 2, "annotations": [tube]}}

@@ -150,6 +150,7 @@ def test_template_filled_from_official_annotations(tmp_path):
     assert (tmp_path / "videos" / "-AirDrum_02_000010_000020.mp4").read_bytes() == CONTENT
 
 
+@pytest.mark.slow
 def test_rates_and_workers_are_kept(tmp_path):
     names = [f"/{index}.mp4" for index in range(8)]
     with loopback_server({name: Resource(CONTENT[:1000], delay=0.15) for name in names}) as server:
@@ -210,6 +211,7 @@ def test_a_faulty_disk_is_no_failure_of_the_videos(tmp_path, monkeypatch):
         assert fetch(tmp_path, download)["done"] == 1
 
 
+@pytest.mark.slow
 def test_retry_after_is_obeyed(tmp_path):
     with loopback_server({"/a.mp4": Resource(CONTENT, statuses=[429], retry_after="1")}) as server:
         assert fetch(tmp_path, settings(tmp_path, urls=url_list(tmp_path, server, "/a.mp4")))["done"] == 1
@@ -240,6 +242,7 @@ def run_command(download: Download, output: Path, **options: object) -> subproce
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_stopped_in_the_middle_it_goes_on_with_what_it_has(tmp_path, number):
     with loopback_server({"/a.mp4": Resource(CONTENT * 5), "/b.mp4": Resource(CONTENT)}) as server:

@@ -53,6 +53,7 @@ def _decode(jpegs: Any) -> np.ndarray:
     return np.stack([simplejpeg.decode_jpeg(bytes(jpeg)) for jpeg in jpegs])
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize(
     ("file", "shape"),
@@ -150,6 +151,7 @@ def test_resampling_and_native_rate(tmp_path: Path) -> None:
     assert np.abs(first - last).mean() < 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "codec"),
     [("a.mp4", "mpeg4"), ("a.mkv", "libx264"), ("a.ts", "libx264"), ("a.mpg", "mpeg2video"), ("a.flv", "flv")],

@@ -265,6 +265,7 @@ FILES: dict[str, tuple[str, Callable[[Path], object], tuple[bytes, ...]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_cases", CASES)
 @pytest.mark.parametrize("name", FILES)
 def test_a_damaged_file_is_its_content_or_a_message(tmp_path: Path, name: str, num_cases: int) -> None:

@@ -22,6 +22,7 @@ def without(scene: Scene, number: int) -> Scene:
     return replace(scene, objects=others)
 
 
+@pytest.mark.slow
 def test_a_box_holds_all_pixels_that_change_without_its_object() -> None:
     seen = 0
     for index in range(12):
@@ -55,6 +56,7 @@ def test_objects_of_a_scene_move_in_ways_of_their_own() -> None:
     assert 5 < sum(not scene.present.all() for scene in scenes) < 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", CLASSES)
 def test_every_family_makes_company(family: str) -> None:
     scenes = [sample_scene(COMPANY.model_copy(update={"family": family}), "train", index) for index in range(20)]
@@ -62,6 +64,7 @@ def test_every_family_makes_company(family: str) -> None:
     assert {label for scene in scenes for one in scene.objects for label in one.labels} == set(CLASSES[family])
 
 
+@pytest.mark.slow
 def test_the_flow_of_several_objects_leads_to_the_same_colors() -> None:
     errors = []
     for index in range(6):

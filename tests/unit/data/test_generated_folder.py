@@ -72,6 +72,7 @@ def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
     assert any(height > width for height, width in sizes) and any(height < width for height, width in sizes)
 
 
+@pytest.mark.slow
 def test_bytes_depend_on_the_seed_and_not_on_threads(folder: Path, tmp_path: Path) -> None:
     generate("again", SMALL, tmp_path / "again", num_threads=1)
     assert _files(tmp_path / "again") == _files(folder)
@@ -80,6 +81,7 @@ def test_bytes_depend_on_the_seed_and_not_on_threads(folder: Path, tmp_path: Pat
     assert all(mine[path] != other[path] for path in mine if path.endswith(".mp4"))
 
 
+@pytest.mark.slow
 def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     marker = json.loads((folder / "generated.json").read_text())
     files = _files(folder)
@@ -107,6 +109,7 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
     assert _files(output) == _files(folder)
 
 
+@pytest.mark.slow
 def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tiny = Generated(family="trajectories", num_train=2, num_validation=1, num_frames=4)
     specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="generated", generated=tiny))

@@ -10,6 +10,7 @@ HEIGHT, WIDTH, NUM_FRAMES = 64, 80, 20
 ALL = sorted({label for labels in CLASSES.values() for label in labels})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("label", ALL)
 def test_marginals_are_uniform_at_every_frame(label: str) -> None:
     generator = np.random.default_rng(5)

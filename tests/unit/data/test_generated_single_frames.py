@@ -50,6 +50,7 @@ def _num_correct(network: torch.nn.Module, sample: Labeled) -> int:
         return int((network(sample[0]).argmax(1) == sample[1]).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", CLASSES)
 def test_single_frames_carry_no_information_about_the_class(family: str) -> None:
     generated, num_classes = Generated(family=family), len(CLASSES[family])
@@ -64,6 +65,7 @@ def test_single_frames_carry_no_information_about_the_class(family: str) -> None
         assert low <= _num_correct(network, validation[frame]) <= high, frame
 
 
+@pytest.mark.slow
 def test_misleading_hue_tempts_in_training_and_misleads_in_validation() -> None:
     misleading = Generated(misleading_fraction=0.8)
     train = _frames(misleading, "train", 480, (10,))

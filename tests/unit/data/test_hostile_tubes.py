@@ -59,6 +59,7 @@ MANY = (
 )
 
 
+@pytest.mark.slow
 def test_a_sound_pickle_of_every_protocol_gives_the_tubes(tmp_path: Path) -> None:
     path = tmp_path / "b.pkl"
     for protocol in (0, 2, 4, 5):

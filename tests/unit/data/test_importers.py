@@ -66,6 +66,7 @@ def test_official_hmdb51_splits(media: Path) -> None:
         assert counts["train"] == 3570 and counts["validation"] == 1530 and counts[""] == 1666
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize(
     ("name", "files", "num_groups"),

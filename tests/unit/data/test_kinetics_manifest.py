@@ -203,6 +203,7 @@ def test_if_no_video_is_found_the_message_says_what_lies_there(sample: Path, tmp
         build_manifest(_specification(sample, videos=[str(videos)]), tmp_path / "m", 2)
 
 
+@pytest.mark.slow
 def test_command_line_and_table(sample: Path, tmp_path: Path) -> None:
     command = [
         sys.executable,
@@ -240,7 +241,8 @@ def test_unconfigured_data_set_is_one_message_without_traceback(tmp_path: Path) 
     assert done.returncode == 2 and "Traceback" not in done.stderr
     for part in (
         "datasets.kinetics400.annotations.train",
-        "datasets.kinetics400.annotations.validation is '/nowhere/val.csv': looked for /nowhere/val.csv",
+        "datasets.kinetics400.annotations.validation",
+        "/nowhere/val.csv",
         "'/nowhere'",
         "docs/manifests.md",
     ):

@@ -371,6 +371,7 @@ def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.Mo
         extract_video({"id": "v", "path": str(path), "digest": "d"}, _specification())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("container", ["mkv", "mp4"])
 @pytest.mark.parametrize("order", [("small", "film"), ("film", "small")])
 def test_of_two_pictures_the_one_that_players_take(tmp_path: Path, container: str, order: tuple[str, str]) -> None:
@@ -445,6 +446,7 @@ def _fault_of(video: Video, folder: Path) -> str:
     return ""
 
 
+@pytest.mark.slow
 def test_every_kind_of_video_gives_its_frames_size_rate_and_colors(tmp_path: Path) -> None:
     """The right values are those of the film that was encoded, in closed form, and not another reader's."""
     videos = corpus()

@@ -29,6 +29,7 @@ def _found(tmp_path: Path, files: dict[str, str], **settings: Any) -> dict[str, 
     return {row["id"]: row["path"].removeprefix(f"{tmp_path}/") for row in rows if row["status"] == "accepted"}
 
 
+@pytest.mark.slow
 def test_kinetics_in_every_layout(media: Path, tmp_path: Path) -> None:
     with open(media / "annotations/kinetics-400_val.csv", newline="") as file:
         first = {row["label"]: row for row in reversed(list(csv.DictReader(file)))}

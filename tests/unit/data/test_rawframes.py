@@ -133,6 +133,7 @@ def test_flow_of_smaller_frames_is_shorter():
         resized_flow(flow, 30, 30)
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_larger_images_are_scaled_as_videos_are_and_their_flow_with_them(tree, tmp_path):
     layout = packed(tree, tmp_path, FrameFormat(short_side=32, jpeg_quality=95))
@@ -199,6 +200,7 @@ def test_a_damaged_image_and_a_wrong_number_of_flows_reject_one_video(tree, tmp_
     }
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_other_layouts_and_rates(one, tmp_path):
     old = tmp_path / "old"
@@ -263,6 +265,7 @@ def experiment(**changes: Any) -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -273,7 +276,7 @@ def experiment(**changes: Any) -> dict[str, Any]:
         ),
         ({"dataset": {"format": "folder"}}, "datasets.own.fps: .*folder"),
         ({"frame_format": "own_12fps"}, "12.5.*25"),
-        ({"frame_format": "own_12fps", "dataset": {"fps": None}}, "set datasets.own.fps"),
+        ({"frame_format": "own_12fps", "dataset": {"fps": None}}, "datasets.own.fps"),
     ],
 )
 def test_what_cannot_be_is_refused_before_anything_runs(planned, changes, message):

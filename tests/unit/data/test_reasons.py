@@ -76,6 +76,7 @@ def _make_files(folder: Path, media: Path) -> None:
     seed.unlink()
 
 
+@pytest.mark.slow
 def test_every_reason_is_found_on_a_real_file(media: Path, tmp_path: Path) -> None:
     videos = tmp_path / "videos"
     videos.mkdir()

@@ -62,6 +62,7 @@ def test_rectangles_lie_inside_any_frame_and_within_their_ranges(height, width, 
     assert ratios[0] <= aspect[1] + 1e-9 and ratios[1] >= aspect[0] - 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "area", "aspect"),
     [((256, 341), AREA, ASPECT), ((256, 341), (0.08, 1.0), USUAL), ((200, 90), AREA, USUAL)],

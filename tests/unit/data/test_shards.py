@@ -67,6 +67,7 @@ def test_round_trip_and_equal_bytes_in_any_order(videos: dict[str, list[bytes]],
         shard.close()
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.data())
 def test_a_part_cut_anywhere_goes_on_and_ends_with_the_same_bytes(data: st.DataObject) -> None:

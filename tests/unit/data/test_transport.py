@@ -109,6 +109,7 @@ def test_an_error_of_a_decoding_process_is_its_message_alone() -> None:
     assert str(caught.value) == "shard 000.h5 is damaged at 0: make it again"
 
 
+@pytest.mark.slow
 def test_an_error_that_is_kept_does_not_keep_the_processes() -> None:
     script = (
         f"import sys; sys.path.insert(0, {str(Path(__file__).parent)!r}); import test_transport as t\n"

@@ -28,6 +28,7 @@ def shape_of(path: Path) -> tuple[int, float, int, int]:
         return len(frames), len(frames) / float(stream.average_rate), stream.width, stream.height
 
 
+@pytest.mark.slow
 def test_the_annotated_interval_is_cut_to_the_frame(tmp_path, media):
     source = media / "clips"
     video = sorted(path for path in source.iterdir() if path.suffix == ".mp4")[0]
@@ -61,6 +62,7 @@ def test_a_full_disk_is_no_verdict_on_a_video(media):
         trim(ffmpeg_executable(), video, Path("/dev/full"), 0.0, 1.0)
 
 
+@pytest.mark.slow
 def test_clips_come_through_yt_dlp_and_failures_are_named(tmp_path, media):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4")
     annotation = tmp_path / "train.csv"
@@ -86,6 +88,7 @@ def test_clips_come_through_yt_dlp_and_failures_are_named(tmp_path, media):
         assert sum(server.requests.values()) == before
 
 
+@pytest.mark.slow
 def test_a_check_for_robots_stops_the_stage(tmp_path):
     annotation = tmp_path / "ids.csv"
     annotation.write_text("id\n" + "\n".join(f"id{index}" for index in range(10)))
@@ -99,6 +102,7 @@ def test_a_check_for_robots_stops_the_stage(tmp_path):
         assert len(server.requests) <= 3, "the others are left alone"
 
 
+@pytest.mark.slow
 def test_a_signal_that_ends_ffmpeg_too_is_no_verdict_on_a_video(tmp_path, media):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4").read_bytes()
     (tmp_path / "ids.csv").write_text("id,time_start,time_end\nclip,0,1\n")
@@ -128,6 +132,7 @@ def test_a_signal_that_ends_ffmpeg_too_is_no_verdict_on_a_video(tmp_path, media)
         assert fetch(tmp_path, download)["done"] == 1
 
 
+@pytest.mark.slow
 def test_a_server_that_never_answers_is_no_verdict_on_the_videos(tmp_path):
     """Firewalls drop packets, so that nobody even refuses."""
     (tmp_path / "ids.csv").write_text("id\nclip\n")
@@ -142,6 +147,7 @@ def test_a_server_that_never_answers_is_no_verdict_on_the_videos(tmp_path):
                 fetch(tmp_path, download)
 
 
+@pytest.mark.slow
 def test_all_workers_together_keep_the_rate(tmp_path):
     def words(**rates: float) -> str:
         session = Session(settings(tmp_path, urls="list.txt", workers=4, **rates), threading.Event())
@@ -152,6 +158,7 @@ def test_all_workers_together_keep_the_rate(tmp_path):
     assert "--limit-rate" not in words() and "--sleep-requests" not in words()
 
 
+@pytest.mark.slow
 def test_yt_dlp_goes_on_with_what_a_stop_left(tmp_path, media):
     video = next(path for path in sorted((media / "clips").iterdir()) if path.suffix == ".mp4").read_bytes()
     (tmp_path / "ids.csv").write_text("id\nclip\n")

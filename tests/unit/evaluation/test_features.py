@@ -108,6 +108,7 @@ def test_a_map_has_all_videos_or_as_many_as_the_papers() -> None:
     assert len(set(drawn.tolist())) == 2200 and (np.diff(drawn) > 0).all() and drawn[-1] > 9900
 
 
+@pytest.mark.slow
 def test_a_report_finds_where_a_network_looks_in_one_video_of_each_class(layout: Layout) -> None:
     training = training_specification("explained")
     make_run(layout, training)

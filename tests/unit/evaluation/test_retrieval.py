@@ -60,6 +60,7 @@ def test_features_that_are_no_numbers_are_refused_and_not_ranked() -> None:
         forward({"rgb": noise(network)})
 
 
+@pytest.mark.slow
 def test_the_stage_asks_the_training_videos(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -101,6 +101,7 @@ def test_three_crops_cover_the_longer_side(tree: Layout) -> None:
             np.testing.assert_allclose(scores.logits[row], network_logits(network, clip), atol=1e-3)
 
 
+@pytest.mark.slow
 def test_all_frames_is_one_clip_and_reverse_plays_backwards(tree: Layout) -> None:
     network = make_run(tree, training_specification("baseline"))
     forwards = run_protocol(tree, num_clips="all_frames")
@@ -112,6 +113,7 @@ def test_all_frames_is_one_clip_and_reverse_plays_backwards(tree: Layout) -> Non
     assert np.abs(forwards.logits - backwards.logits).max() > 1e-2
 
 
+@pytest.mark.slow
 def test_protocol_overrides_the_recipe(tree: Layout) -> None:
     network = make_run(tree, training_specification("baseline"))
     scores = run_protocol(tree, num_clips=1, num_frames=5, crop=HEIGHT, subset="train")
@@ -176,6 +178,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
     assert path.read_bytes() == whole
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{"num_clips": 10, "num_frames": 30}, {"num_clips": 7, "num_crops": 3, "crop": 40}])
 def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     tree: Layout, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
@@ -211,6 +214,7 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     assert path.read_bytes() == once
 
 
+@pytest.mark.slow
 def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> None:
     specification = training_specification("baseline")
     sampling = specification.recipe.sampling.model_copy(
@@ -236,6 +240,7 @@ def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> Non
         np.testing.assert_allclose(scores.logits[row], expected, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_other_weights_start_afresh(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     make_run(tree, training_specification("baseline"))
     run_protocol(tree, num_clips=1)
@@ -255,6 +260,7 @@ def test_missing_pieces_are_named(tree: Layout) -> None:
         run_protocol(tree, num_clips=1)
 
 
+@pytest.mark.slow
 def test_an_ensemble_reads_score_files_only(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", motion=True)
     for name, modality in (("baseline", "rgb"), ("teacher", "flow")):

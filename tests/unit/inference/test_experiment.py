@@ -53,6 +53,7 @@ def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
     assert lines[2].startswith("torch.Size([2, ") and "Mixed_4f" in lines[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cuda:1", "gpu", torch.device("cpu")])
 def test_a_device_is_not_silently_taken_for_another(tmp_path: Path, device: object) -> None:
     trained(tmp_path / "output", "baseline")
@@ -71,6 +72,7 @@ def test_frames_and_a_file_of_them_are_seen_alike(tmp_path: Path) -> None:
     assert from_frames.probabilities.sum() == pytest.approx(1)
 
 
+@pytest.mark.slow
 def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline")
     found = experiment.features(FRAMES, "logits", num_clips=3)
@@ -86,6 +88,7 @@ def test_features_are_the_networks_activations_of_the_center(tmp_path: Path) -> 
     assert experiment.features(FRAMES, endpoint).ndim == 5
 
 
+@pytest.mark.slow
 def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
     experiment, network = trained(tmp_path / "output", "baseline", sampling={"fps": 10.0})
 
@@ -106,6 +109,7 @@ def test_an_array_of_frames_is_read_at_its_rate(tmp_path: Path) -> None:
     np.testing.assert_array_equal(from_frames.probabilities, from_file.probabilities)
 
 
+@pytest.mark.slow
 def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "teacher", "flow")
     # It is made on the device that the caller has chosen for the network.
@@ -188,6 +192,7 @@ def test_a_file_of_weights_is_enough(tmp_path: Path) -> None:
         load_model(tmp_path / "d3d.pt")
 
 
+@pytest.mark.slow
 def test_weights_alone_see_a_video_at_the_rate_of_their_training(tmp_path: Path) -> None:
     trained(tmp_path / "output", "baseline")
     (weights,) = (tmp_path / "output").rglob("weights.safetensors")

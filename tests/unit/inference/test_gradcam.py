@@ -109,6 +109,7 @@ def test_what_the_classifier_does_not_read_has_no_map() -> None:
     assert class_activation(network, clip, network.endpoints[-2], 0, "space") is None
 
 
+@pytest.mark.slow
 def test_every_family_has_endpoints_with_space() -> None:
     for name in ("s3dg_slim", "r2d_18", "r2plus1d_18", "modist_r18", "s3dg_predicted_flow", "torchvision/swin3d_t"):
         network, clip = frozen(name)
@@ -136,6 +137,7 @@ def video(media: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, video: Path) -> None:
     student = load_model("student", root, device="cpu")
@@ -156,6 +158,7 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
     assert own.endpoint == "Mixed_3c"
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_pictures_and_films_show_two_networks(
     root: Path, video: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -46,6 +46,7 @@ def root(tmp_path: Path, network: torch.nn.Module, monkeypatch: pytest.MonkeyPat
     return tmp_path / "output"
 
 
+@pytest.mark.slow
 def test_a_public_network_predicts_as_its_publishers_code_does(
     root: Path, network: torch.nn.Module, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -83,6 +84,7 @@ def test_without_file_and_network_the_three_ways_out_are_said(
     assert f"flowdistill weights import {NAME} FILE --root {tmp_path}/output" in message
 
 
+@pytest.mark.slow
 def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) -> None:
     torch.manual_seed(0)
     torch.save(torchvision.models.resnet18(weights=None).state_dict(), tmp_path / "mine.pth")
@@ -92,6 +94,7 @@ def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) 
         load_model("torchvision/resnet18", root)
 
 
+@pytest.mark.slow
 def test_torchvisions_networks_are_judged_as_torchvision_says(repository: Path) -> None:
     plan = load_plan(repository)
     names = plan.configuration.targets["public_k400"].experiments

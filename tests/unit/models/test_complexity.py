@@ -12,12 +12,14 @@ from pipeline_lib.models.registry import MVIT, NETWORKS
 from pipeline_lib.report.paper_tables.complexity import count, describe, rows
 
 
+@pytest.mark.slow
 def test_the_paper_counted_i3d_without_its_second_branch() -> None:
     found = count("i3d", 64, 224, counting="weights", options={"branch_2_kernel": 1})
     assert found.parameters / 1e6 == pytest.approx(12.06, abs=0.005)
     assert found.gmacs == pytest.approx(107.89, abs=0.01)
 
 
+@pytest.mark.slow
 def test_torchvisions_counts() -> None:
     for name, frames, side, parameters, gmacs in (
         ("torchvision/s3d", 16, 224, 8_320_048, 17.979),
@@ -30,6 +32,7 @@ def test_torchvisions_counts() -> None:
         assert found.gmacs == pytest.approx(gmacs, abs=0.0006)
 
 
+@pytest.mark.slow
 def test_table_2_of_r2plus1d() -> None:
     table = [row for row in rows() if row.source == "R(2+1)D, Table 2"]
     assert len(table) == 12
@@ -41,6 +44,7 @@ def test_table_2_of_r2plus1d() -> None:
             assert round(found, 1) == row.paper["parameters_m"], row.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["r2plus1d_18", "r2plus1d_34"])
 def test_factorized_pairs_have_about_as_many_weights_as_3d(name: str) -> None:
     full = count(name.replace("2plus1d", "3d"), 8, 32, counting="weights").parameters
@@ -65,6 +69,7 @@ def test_each_pair_of_r2plus1d_has_its_own_width(depth: int) -> None:
     assert f"{expected / 1e6:.1f}" == {18: "33.3", 34: "63.6"}[depth]
 
 
+@pytest.mark.slow
 def test_every_network_of_the_papers_tables_stands_beside_its_figure() -> None:
     found = {(row.name, tuple(row.options)): row for row in rows() if row.source.startswith("S3D-G")}
     assert {name for name, options in found if not options} == {
@@ -77,6 +82,7 @@ def test_every_network_of_the_papers_tables_stands_beside_its_figure() -> None:
         assert agrees == (name == "i3d" and bool(options)) != ("no variant" in row.note or "DeepMind" in row.note)
 
 
+@pytest.mark.slow
 def test_gating_never_makes_a_network_cheaper() -> None:
     """Table 2 has S3D-G above S3D in parameters and in multiply-adds."""
     plain, gated = count("s3d_paper", 64, 224), count("s3dg_paper", 64, 224)
@@ -88,6 +94,7 @@ def test_gating_never_makes_a_network_cheaper() -> None:
     assert gated.parameters - plain.parameters == sum(c * c + c for c in widths)
 
 
+@pytest.mark.slow
 def test_gating_costs_next_to_nothing() -> None:
     assert count("s3dg_slim", 64, 224).gmacs - count("s3d_slim", 64, 224).gmacs < 0.01
     assert count("s3dg_slim", 64, 224).parameters - count("s3d_slim", 64, 224).parameters == pytest.approx(
@@ -95,6 +102,7 @@ def test_gating_costs_next_to_nothing() -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_table_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["models", "--json", "torchvision/s3d", "fast_s3d"]) == 0
     table = json.loads(capsys.readouterr().out)

@@ -85,6 +85,7 @@ def _run_the_cards_code(out: Path) -> None:
     assert all(name in done.stdout for name in CLASSES) and "(1, 3)" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 6, 7, 8, 13])
 def test_what_a_traced_head_weighs_is_the_mean_over_its_windows(size: int) -> None:
     values = torch.rand(1, 1, size, generator=torch.Generator().manual_seed(size))
@@ -122,6 +123,7 @@ def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
     assert "- Teacher: `temporal` (`s3dg_slim`, sees flow of `tvl1`, trained on `tiny`), its loss weighted by" in card
 
 
+@pytest.mark.slow
 def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     plain = training_specification("pretrained")

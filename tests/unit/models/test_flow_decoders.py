@@ -26,6 +26,7 @@ def network(name: str = "s3dg_slim") -> VideoNetwork:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["simple", "spatial", "pwc"])
 @pytest.mark.parametrize(
     ("name", "endpoint"),
@@ -63,6 +64,7 @@ def test_no_decoder_looks_at_other_frames(kind: str) -> None:
     assert changed.tolist() == [False, False, True, False, False]
 
 
+@pytest.mark.slow
 def test_a_decoder_learns_flow_that_its_features_hold() -> None:
     torch.manual_seed(0)
     flow = torch.randn(4, 2, 2, 6, 6)

@@ -223,6 +223,7 @@ def test_gates_of_a_started_network_follow_the_seed_of_its_training(googlenet: t
         assert torch.equal(tensor, second[0].state_dict()[name]), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "options", "words"),
     [

@@ -53,6 +53,7 @@ def logits(network: nn.Module, clip: Tensor) -> Tensor:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SIZES)
 def test_equal_weights_give_equal_logits(name: str) -> None:
     theirs, ours = pair(name)
@@ -70,6 +71,7 @@ def test_equal_weights_give_equal_logits(name: str) -> None:
             assert (logits(ours, clip) - logits(theirs, clip)).abs().max() < 1e-9
 
 
+@pytest.mark.slow
 def test_imported_weights_take_clips_between_minus_one_and_one() -> None:
     theirs, ours = pair("mc3_18")
     mean, std = (torch.tensor(v, dtype=torch.float64).view(3, 1, 1, 1) for v in TORCHVISION_VIDEO)
@@ -80,6 +82,7 @@ def test_imported_weights_take_clips_between_minus_one_and_one() -> None:
     assert (logits(ours, clip) - expected).abs().max() > 1e-2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "parameters"), [("s3d", 8_320_048), ("r3d_18", 33_371_472)])
 def test_parameters_are_torchvisions(name: str, parameters: int) -> None:
     with torch.device("meta"):
@@ -87,6 +90,7 @@ def test_parameters_are_torchvisions(name: str, parameters: int) -> None:
     assert sum(p.numel() for p in network.parameters()) == parameters
 
 
+@pytest.mark.slow
 def test_a_torchvision_style_network_learns_as_torchvisions_does() -> None:
     theirs, ours = pair("r2plus1d_18")
     ours._rescales = False

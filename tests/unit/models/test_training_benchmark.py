@@ -18,6 +18,7 @@ def benchmark(repository: Path, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     return importlib.import_module("training_step")
 
 
+@pytest.mark.slow
 def test_losses_are_torchvisions_step_by_step(benchmark: ModuleType) -> None:
     """In float64, where rounding tips no ReLU over: three steps of training, the same losses."""
     torch.set_default_dtype(torch.float64)
@@ -28,6 +29,7 @@ def test_losses_are_torchvisions_step_by_step(benchmark: ModuleType) -> None:
     assert found["largest_difference"] <= 1e-9 and found["last"] == found["last_of_ours"]
 
 
+@pytest.mark.slow
 def test_another_function_is_noticed_in_float32(benchmark: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
     # One step, because what rounding does to the second depends on the processor.
     found = benchmark.compare_losses(1, CPU, compiled=False, side=32, frames=8)

@@ -82,6 +82,7 @@ def test_equal_weights_give_torchvisions_logits(name: str, size: tuple[int, int,
         assert torch.allclose(network(clip * 2 - 1), reference((clip - mean) / std), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "normalization"), [(MVIT, PYSLOWFAST), (SWIN, IMAGENET)])
 def test_the_named_networks_take_the_public_weights(name: str, normalization: Any) -> None:
     """Names, shapes and normalization; the weights themselves cannot be fetched in a test."""
@@ -100,6 +101,7 @@ def test_the_named_networks_take_the_public_weights(name: str, normalization: An
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_public_weights_start_a_network_for_other_classes_and_for_flow(name: str, tmp_path: Path) -> None:
     reference = theirs(name, 400)
@@ -222,6 +224,7 @@ def test_a_transformer_is_evaluated_and_exported(
 # Adapters
 
 
+@pytest.mark.slow
 def test_the_documents_overlay_for_an_own_folder_is_valid(repository: Path, planned: Any) -> None:
     (example,) = [
         yaml.safe_load(text)

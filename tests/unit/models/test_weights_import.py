@@ -57,6 +57,7 @@ def test_a_mismatch_lists_every_key() -> None:
     assert "head.fc.weight: (5, 7)" in text and "(5, 64)" in text
 
 
+@pytest.mark.slow
 def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "r3d.pth"
     torch.save(torchvision.models.video.r3d_18(weights=None).state_dict(), file)
@@ -69,6 +70,7 @@ def test_weights_of_another_network_are_refused(tmp_path: Path, capsys: pytest.C
     assert not out.exists()
 
 
+@pytest.mark.slow
 def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     state = torchvision.models.video.r3d_18(weights=None).state_dict()
     state["layer1.0.conv1.0.weight"][0, 0] = 1e5
@@ -79,6 +81,7 @@ def test_weights_that_are_not_finite_are_refused(tmp_path: Path, capsys: pytest.
     assert not out.exists()
 
 
+@pytest.mark.slow
 def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
     torch.manual_seed(0)
     theirs = torchvision.models.video.mc3_18(weights=None)
@@ -104,6 +107,7 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
     assert out.read_bytes() == first
 
 
+@pytest.mark.slow
 def test_a_classifier_of_as_many_other_classes_stays_random(tmp_path: Path) -> None:
     source = built("modist_r18", 3, width=8)
     path = tmp_path / "weights.safetensors"

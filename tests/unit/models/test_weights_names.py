@@ -17,6 +17,7 @@ from pipeline_lib.models.pretrained.publishers import convert
 from pipeline_lib.models.pretrained.sources import SOURCES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("source", "name", "stem"), [("slim/s3dg", "s3dg_slim", 7), ("slim/i3d", "i3d", 7)])
 def test_every_slim_name_finds_its_place(source: str, name: str, stem: int, tmp_path: Path) -> None:
     torch.manual_seed(0)
@@ -74,6 +75,7 @@ def to_caffe2(name: str) -> str:
     return f"{stage}_{block}_{where}_" + ("w" if kind == "conv" else f"bn_{leaves[leaf]}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "name", "to_theirs", "key"),
     [
@@ -108,6 +110,7 @@ def test_caffe2_pickles_are_read_without_running_them(protocol: int, tmp_path: P
         assert torch.equal(state[ours], tensor), ours
 
 
+@pytest.mark.slow
 def test_slims_2d_inception_is_read_with_its_misnamed_layer() -> None:
     assert names.slim("InceptionV1/InceptionV1/Mixed_5b/Branch_2/Conv2d_0a_3x3/weights") == (
         "stages.Mixed_5b.Branch_2.Conv2d_0b_3x3.spatial.conv.weight"

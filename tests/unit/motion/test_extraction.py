@@ -61,6 +61,7 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, frame_offset: 
     assert shard.record["inputs"] == {source.path.name: source.record["content"]}
 
 
+@pytest.mark.slow
 def test_unusable_videos_are_rejected_with_their_reason(tmp_path: Path) -> None:
     frames = write_frames_shard(
         tmp_path / "frames.h5",
@@ -94,6 +95,7 @@ def test_damage_of_the_frames_ends_the_stage_and_is_no_rejected_video(tmp_path: 
     assert not (tmp_path / "motion.h5").exists()
 
 
+@pytest.mark.slow
 def test_bytes_depend_on_nothing_but_the_inputs(tmp_path: Path) -> None:
     videos = {f"v{index}": moving_frames(5, 40, 48, (index % 3, 1), seed=index) for index in range(6)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
@@ -266,6 +268,7 @@ def of_one_flow(tmp_path: Path) -> tuple[Path, dict[str, MotionSpec]]:
     return frames, kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first", "second"), [("edges", "flow"), ("flow", "edges")])
 def test_flow_and_its_edges_are_made_in_one_pass(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]], first: str, second: str
@@ -281,6 +284,7 @@ def test_flow_and_its_edges_are_made_in_one_pass(
         assert {one.name for one in path.parent.iterdir()} == {"000.h5", "000.h5.run.json", ".000.h5.lock"}
 
 
+@pytest.mark.slow
 def test_what_only_trainings_read_is_made_of_training_videos(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]]
 ) -> None:
@@ -302,6 +306,7 @@ def test_what_only_trainings_read_is_made_of_training_videos(
     assert [video.id for video in Shard(places["edges"]).videos] == ["v0", "v1", "v2", "v4"]
 
 
+@pytest.mark.slow
 def test_an_interrupted_pass_goes_on_for_both(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -327,6 +332,7 @@ def test_an_interrupted_pass_goes_on_for_both(
         assert path.read_bytes() == (tmp_path / "apart" / name / "000.h5").read_bytes()
 
 
+@pytest.mark.slow
 def test_what_another_job_has_begun_is_left_to_it(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]]
 ) -> None:

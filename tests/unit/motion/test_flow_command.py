@@ -23,6 +23,7 @@ CLIP = Path("clips") / "flipping_a_pancake.mkv"
 SMALL = ["--short-side", "64", "--frames", "5"]
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
 def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
@@ -37,6 +38,7 @@ def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: st
     assert np.abs(left - source).mean() < 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", ["25/2", "30000/1001", "1/2"])
 def test_a_film_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
     pictures = np.zeros((6, 64, 64, 3), np.uint8)
@@ -54,6 +56,7 @@ def test_numbers_are_the_flow(media: Path, tmp_path: Path) -> None:
         assert np.isfinite(file["motion"][:]).all() and np.abs(file["motion"][:]).max() > 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "compare.png"
@@ -66,6 +69,7 @@ def test_compare_prints_errors_and_draws_them(media: Path, tmp_path: Path, capsy
     assert image.shape[0] == 128 and image[64:, : image.shape[1] // 4].max() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "inputs.png"
@@ -103,6 +107,7 @@ def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pyt
         assert expected in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path) -> None:
     """As broadcasts and joined recordings do."""
     parts = []
@@ -117,6 +122,7 @@ def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path)
     assert len(frames) > 6 and frames.shape[1:] == (48, 64, 3)
 
 
+@pytest.mark.slow
 def test_no_motion_keeps_its_gray_in_a_film_of_differences() -> None:
     fields = np.zeros((3, 1, 16, 16), np.float32)
     fields[1, 0, 0, 0], fields[2, 0, 0, 0] = -9.0, 9.0

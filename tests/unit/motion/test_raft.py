@@ -49,6 +49,7 @@ def chairs(media: Path, index: int) -> tuple[torch.Tensor, np.ndarray]:
     return torch.from_numpy(np.stack(frames)).permute(0, 3, 1, 2), read_flo(folder / f"{index}flow.flo")
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("index", [0, 1])
 def test_trained_weights_give_a_trained_networks_error(media: Path, small: RAFT, index: int) -> None:
@@ -75,6 +76,7 @@ def test_equals_torchvisions_forward(media: Path, small: RAFT) -> None:
             assert endpoint_error(row.numpy(), plain.numpy()).mean() < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["large", "small"])
 def test_less_work_gives_torchvisions_flow(tmp_path: Path, model: Literal["large", "small"]) -> None:
     """The context's share of the units and the look-ups, computed another way: both networks, random weights."""
@@ -93,6 +95,7 @@ def test_less_work_gives_torchvisions_flow(tmp_path: Path, model: Literal["large
     assert endpoint_error(flow.numpy(), wanted.numpy()).mean() < 1e-3
 
 
+@pytest.mark.slow
 def test_a_call_that_runs_out_of_memory_leaves_none_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Tensors without values go the way of a GPU's: torchvision's correlations, which take most of the memory."""
     torch.save(torchvision.models.optical_flow.raft_small(weights=None).state_dict(), tmp_path / "random.pth")
@@ -170,6 +173,7 @@ def every_fifth_frame(label: str) -> Scene:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("label", ["move_left", "move_right", "move_up", "move_down"])
 def test_fast_motion_is_raft_s_and_not_tvl1_s(small: RAFT, label: str) -> None:
@@ -186,6 +190,7 @@ def test_fast_motion_is_raft_s_and_not_tvl1_s(small: RAFT, label: str) -> None:
     assert errors["raft"] < 0.5 * errors["tvl1"], errors
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_sixteen_bits_stay_near_float32(media: Path, weights: Path, small: RAFT) -> None:
     reduced = RAFT(RAFTParameters(model="small", weights=str(weights / "raft-small.pth"), autocast_cpu="bfloat16"), CPU)
@@ -194,6 +199,7 @@ def test_sixteen_bits_stay_near_float32(media: Path, weights: Path, small: RAFT)
     assert 0 < endpoint_error(rounded, exact).mean() < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_awkward_and_small_sizes(small: RAFT) -> None:
     for height, width in ((133, 150), (61, 84), (16, 200)):
@@ -211,6 +217,7 @@ def test_padding_is_whole_blocks_and_at_least_128() -> None:
     assert float(padded[0, 0, 34, 2]) == 0.0 and float(padded[0, 0, 0, 0]) == 0.0
 
 
+@pytest.mark.slow
 def test_key_map_covers_the_large_network() -> None:
     """Every name of torchvision's raft_large comes from exactly one name of the original (core/extractor.py)."""
     state = torchvision.models.optical_flow.raft_large(weights=None).state_dict()
@@ -274,6 +281,7 @@ def test_wrong_weights_say_what_is_wrong(tmp_path: Path, weights: Path, monkeypa
         load_weights(models.raft_small(weights=None), RAFTParameters(model="small", weights="C_T_V2"))
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_named_weights_come_from_the_hub_cache(tmp_path: Path, weights: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     models = torchvision.models.optical_flow
@@ -289,6 +297,7 @@ def test_named_weights_come_from_the_hub_cache(tmp_path: Path, weights: Path, mo
         assert torch.equal(value, state[key])
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_path: Path, weights: Path) -> None:
     file = tmp_path / "mine.pth"
@@ -309,6 +318,7 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     assert decide(plan, motion).action == "done"
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_stage_stores_backward_flow_of_five_frames(tmp_path: Path, weights: Path) -> None:
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(7, 96, 128, (1, 0))})
@@ -351,6 +361,7 @@ def test_flow_edges_outline_what_moves_alone(tmp_path: Path) -> None:
     assert (stored["channels"], stored["zero"], stored["scale"], stored["bound"]) == (["edges"], 0, 255, 10.0)
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_rafts_flow_edges_outline_the_true_motion(media: Path, weights: Path, tmp_path: Path) -> None:
     """MoDist's edges from trained weights on FlyingChairs: near those of the true flow, and in the strength table."""

@@ -48,6 +48,7 @@ def defined(first: np.ndarray, second: np.ndarray, parameters: TVL1Parameters) -
     return defined_tvl1(pair[0], pair[1], parameters)[0].numpy()
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("short_side", [128, 256])
 @pytest.mark.parametrize(("name", "start", "frame_offset"), SLOW)
@@ -64,6 +65,7 @@ def test_agrees_with_opencv_on_slow_motion(
     assert fixed["p99"] <= 0.25
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize(("name", "start", "frame_offset"), FAST)
 def test_agrees_with_opencv_on_fast_motion(gray_clip: GrayClip, name: str, start: int, frame_offset: int) -> None:
@@ -76,6 +78,7 @@ def test_agrees_with_opencv_on_fast_motion(gray_clip: GrayClip, name: str, start
     assert fixed["fraction_within_0.1"] > 0.4
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("index", [pytest.param(0, marks=pytest.mark.soak), 1])
 def test_error_against_flying_chairs_is_opencvs(media: Path, index: int) -> None:
@@ -89,6 +92,7 @@ def test_error_against_flying_chairs_is_opencvs(media: Path, index: int) -> None
     assert error["fixed"] <= 1.02 * error["reference"]
 
 
+@pytest.mark.slow
 def test_error_against_the_generated_sets_true_flow_is_opencvs() -> None:
     """One pair of each of eight videos: the sums of the errors, since a single small pair is a matter of luck."""
     errors = {"reference": 0.0, "opencv": 0.0, "fixed": 0.0}
@@ -106,6 +110,7 @@ def test_error_against_the_generated_sets_true_flow_is_opencvs() -> None:
     assert errors["fixed"] / 8 < 1.5
 
 
+@pytest.mark.slow
 def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
     """Over whole small videos; docs/flow.md has the figures."""
     motion = yaml.safe_load((REPOSITORY / "config.yaml").read_text())["motions"]["tvl1_small"]
@@ -123,6 +128,7 @@ def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
     assert errors["shorter"] <= 1.03 * errors["whole"]
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_only_slow_motion_gets_few_iterations(gray_clip: GrayClip) -> None:
     """It changes by less than storing it in 8 bits does, and fast motion does not change at all."""
@@ -140,6 +146,7 @@ def test_definition_agrees_with_opencv_and_with_the_loops(gray_clip: GrayClip) -
     assert summarize(defined(frames[0], frames[1], FIXED), fast(frames[0], frames[1], FIXED))["mean"] <= 0.005
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["opencv", "fixed"])
 def test_loops_equal_the_definition_step_by_step(mode: str) -> None:
     """Few iterations, so that rounding has no time to grow: any wrong term shows."""
@@ -161,6 +168,7 @@ def test_whole_translations_are_found(dx: int, dy: int, mode: str, seed: int) ->
     assert np.median(flow[1, 12:-12, 12:-12]) == pytest.approx(dy, abs=0.15)
 
 
+@pytest.mark.slow
 @settings(max_examples=10, deadline=None)
 @given(st.integers(16, 40), st.integers(16, 40), st.integers(0, 255), st.integers(0, 255))
 def test_no_motion_and_no_texture_give_zero(height: int, width: int, first: int, second: int) -> None:
@@ -189,6 +197,7 @@ def test_not_a_number_is_refused() -> None:
         fast(*frames, FIXED)
 
 
+@pytest.mark.slow
 def test_a_batch_is_its_pairs() -> None:
     pairs = [moving_frames(2, 32, 40, step, seed=seed) for seed, step in enumerate([(1, 0), (0, 2), (0, 0)])]
     first, second = (torch.from_numpy(np.stack([pair[i] for pair in pairs]))[:, None] for i in (0, 1))
@@ -198,6 +207,7 @@ def test_a_batch_is_its_pairs() -> None:
             np.testing.assert_allclose(row, defined(pair[0], pair[1], parameters), atol=5e-3)
 
 
+@pytest.mark.slow
 def test_pyramids_are_shared_between_pairs() -> None:
     frames = torch.from_numpy(moving_frames(3, 32, 40, (1, 1)))[:, None]
     levels = pyramid(frames, FIXED)

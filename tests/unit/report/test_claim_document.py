@@ -94,6 +94,7 @@ def table(records: Records, dataset: str) -> str:
     return "\n".join([f"| | step {step} | − baseline | end | − baseline |", "| --- " * 5 + "|", *rows])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dataset", [*TABLES, "egogestar_modist", "jhmdb_modist"])
 def test_no_run_of_the_target_is_left_out(dataset: str, repository: Path) -> None:
     # A pre-training is judged only by what starts from it.
@@ -102,12 +103,14 @@ def test_no_run_of_the_target_is_left_out(dataset: str, repository: Path) -> Non
     assert [(run["experiment"], run["split"], run["seed"]) for run in published(repository, dataset)] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dataset", TABLES)
 def test_a_table_is_what_its_runs_give(dataset: str, repository: Path) -> None:
     page = (repository / "docs" / "claim.md").read_text(encoding="utf-8")
     assert table(published(repository, dataset), dataset) in page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("runs", "first", "second"),
     [
@@ -135,6 +138,7 @@ def test_modist_and_the_students_are_compared_with_the_same_baseline(repository:
     assert first == second
 
 
+@pytest.mark.slow
 def test_a_hierarchical_bootstrap_gives_the_reports_interval(repository: Path) -> None:
     """It draws groups, the same for all splits, and the seeds of each split; it shares no code with the report."""
     runs, random = by_experiment(published(repository, "jhmdb")), np.random.default_rng(0)
@@ -183,6 +187,7 @@ def table_of_starts(records: Records, protocol: str, step: int | None) -> str:
     return "\n".join(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dataset", "protocol", "step"),
     [("egogestar", "linear", None), ("egogestar", "full", 150), ("jhmdb", "linear", None), ("jhmdb", "full", 100)],

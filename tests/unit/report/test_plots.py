@@ -166,6 +166,7 @@ def test_the_videos_of_a_result_are_those_of_all_its_splits() -> None:
     assert (found.num_videos, found.counts) == (113, {"listed": 114})
 
 
+@pytest.mark.slow
 def test_of_many_classes_the_25_best_and_the_25_worst_are_drawn() -> None:
     def classes(num_classes: int) -> Result:
         per_class = [
@@ -183,6 +184,7 @@ def test_of_many_classes_the_25_best_and_the_25_worst_are_drawn() -> None:
     assert [len(panel) for panel in names(30)] == [25, 5] and [len(panel) for panel in names(4)] == [4]
 
 
+@pytest.mark.slow
 def test_long_names_of_classes_leave_room_for_the_bars() -> None:
     # As long as those of Something-something.
     name = "Putting something that can't roll onto a slanted surface, so it stays where it is"
@@ -197,6 +199,7 @@ def test_long_names_of_classes_leave_room_for_the_bars() -> None:
     assert all(below.y1 < above.y0 for above, below in pairwise(names))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tables", [_class_tables, tables_of_actions], ids=["classification", "detection"])
 def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(tables: Any) -> None:
     def judged(shares: list[int]) -> Result:
@@ -245,6 +248,7 @@ def test_leads_are_drawn_of_several_seeds_with_one_schedule() -> None:
     assert np.allclose(axes.lines[0].get_xydata(), [[10, 25], [20, 0]])
 
 
+@pytest.mark.slow
 def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
     """A video of two frames in a clip of six: each time comes three times, with maps of its own."""
     random = np.random.default_rng(0)
@@ -259,6 +263,7 @@ def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
     assert np.array_equal(row.beside(shorter, 0, 1), row.at(0, 1))
 
 
+@pytest.mark.slow
 def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
     layout, count = Layout(tmp_path), 12
     one = reported("net", "train_baseline", features="two")
@@ -276,6 +281,7 @@ def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
     assert lines[0].get_label() == "other classes" and len(lines) == 11
 
 
+@pytest.mark.slow
 def test_the_command_lists_what_the_document_describes(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["figure"]) == 0
     listed = {line.split()[0] for line in capsys.readouterr().out.splitlines()[2:]}
@@ -285,6 +291,7 @@ def test_the_command_lists_what_the_document_describes(capsys: pytest.CaptureFix
     assert "`costs`" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_dollar_signs_in_names_make_no_formulas() -> None:
     with mpl.rc_context(STYLE):
         figure = Figure()

@@ -43,6 +43,7 @@ def test_flow_pictures_show_the_stored_flow(tree: Layout) -> None:
     assert color_wheel_image().uri.startswith("data:image/png;base64,")
 
 
+@pytest.mark.slow
 def test_without_shards_there_are_no_pictures_but_a_page(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
@@ -68,6 +69,7 @@ def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
     return sorted(found)
 
 
+@pytest.mark.slow
 def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_path: Path) -> None:
     report = collect(SPECIFICATION, tree.root)
     comparisons = compare(report)

@@ -64,6 +64,7 @@ def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
     assert "ensemble" in told and f"predict VIDEO --weights {paths}`" in told
 
 
+@pytest.mark.slow
 def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     experiments = [
         ReportedExperiment(
@@ -87,6 +88,7 @@ def test_report_writes_to_its_place_and_prints_the_table(tree: Layout, capsys: p
     assert re.search(rf"both +RGB +{value:.1f}", shown)
 
 
+@pytest.mark.slow
 def test_results_reads_the_projects_targets(
     tree: Layout, repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -100,6 +102,7 @@ def test_results_reads_the_projects_targets(
     assert "Traceback" not in message
 
 
+@pytest.mark.slow
 def test_results_are_those_of_the_folder_where_snakemake_worked(
     repository: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -32,6 +32,7 @@ def test_a_fresh_separable_layer_is_the_identity_at_offset_0() -> None:
         np.testing.assert_allclose(entry.spread, [0, width**-0.5, 0])
 
 
+@pytest.mark.slow
 def test_an_inflated_network_has_equal_weights_at_all_offsets() -> None:
     network = small("i3d")
     image = {name: t.mean(2, keepdim=True) if t.dim() == 5 else t for name, t in network.state_dict().items()}
@@ -58,6 +59,7 @@ def test_layers_stand_from_the_pixels_up() -> None:
     assert [entry.layer for entry in found] == ["body.conv_proj", "body.blocks.2.pool", "body.blocks.10.pool"]
 
 
+@pytest.mark.slow
 def test_the_command_draws_layers_of_a_training_or_of_a_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

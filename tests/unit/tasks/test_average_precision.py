@@ -173,6 +173,7 @@ def test_what_is_found_where_nobody_is() -> None:
     assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
 
 
+@pytest.mark.slow
 def test_the_interval_holds_what_the_detector_reaches_on_very_many_films() -> None:
     generator, num_classes = np.random.default_rng(0), 12
 

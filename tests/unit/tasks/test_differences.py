@@ -25,6 +25,7 @@ def test_groups_of_equal_videos_have_students_interval_over_the_groups(num_group
     assert found.over == "groups of videos; one training run each"
 
 
+@pytest.mark.slow
 def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
     random = np.random.default_rng(0)
     sizes = random.integers(1, 12, size=300)
@@ -37,6 +38,7 @@ def test_a_large_group_weighs_as_many_videos_as_it_has() -> None:
     assert (found.low, found.high) == pytest.approx(tuple(expected.confidence_interval), abs=0.015)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_groups", "num_splits"), [(5, 1), (4, 4), (30, 1)])
 def test_equal_methods_are_seldom_told_apart_by_some_lucky_groups(num_groups: int, num_splits: int) -> None:
     random = np.random.default_rng(0)

@@ -72,6 +72,7 @@ def specified(packed: PackedSet, **recipe: Any) -> TrainingSpec:
     return tiny_detector(packed, objective=OBJECTIVE, recipe={"global_batch_size": 2, "sampling": SAMPLING, **recipe})
 
 
+@pytest.mark.slow
 def test_two_networks_that_see_rgb_and_flow_share_a_detector(packed: PackedSet) -> None:
     starts = {}
     for experiment, seen in (("rgb_boxes", "rgb"), ("flow_boxes", "flow")):
@@ -112,6 +113,7 @@ def prepared(packed: PackedSet, **objective_settings: Any) -> tuple[Any, Any, An
     return objective, clips, objective.attach(first_network(specification, packed.layout, ("a", "b", "c"), Alone()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("class_agnostic", [True, False])
 def test_it_learns_two_keyframes_and_finds_who_does_what(packed: PackedSet, class_agnostic: bool) -> None:
     objective, clips, module = prepared(packed, class_agnostic_boxes=class_agnostic)

@@ -303,6 +303,7 @@ def without(scores: Scores, lacking: set[str]) -> MemoryScores:
     return MemoryScores([scores.videos[row] for row in kept], scores.classes, Clips(video, *columns), scores.record)
 
 
+@pytest.mark.slow
 @settings(max_examples=20, deadline=None)
 @given(st.sets(st.integers(0, 59), max_size=30), st.sets(st.integers(0, 59), max_size=28))
 def test_an_ensemble_and_a_difference_take_the_videos_that_all_have(

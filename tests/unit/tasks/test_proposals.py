@@ -139,7 +139,7 @@ def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_pa
             list(read_boxes(path, ["a"]))
     pickled = tmp_path / "boxes.pkl"
     pickled.write_bytes(pickle.dumps({"a,0001": np.array([[64.0, 48.0, 160.0, 200.0, 0.9]])}))
-    with pytest.raises(UserError, match=r"\.csv"):
+    with pytest.raises(UserError, match=r"boxes\.pkl"):
         list(read_boxes(pickled, ["a"]))
 
 

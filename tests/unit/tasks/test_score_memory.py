@@ -49,6 +49,7 @@ def few(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "CLIPS_PER_CHUNK", 128)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("few")
 def test_memory_does_not_grow_with_the_clips(tmp_path: Path) -> None:
     first, second = tmp_path / "first.h5", tmp_path / "second.h5"

@@ -51,6 +51,7 @@ def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, t
     return at_most, found | dict(network.named_buffers())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAMILIES)
 def test_gradients_and_statistics_are_the_same_and_less_is_kept(name: str) -> None:
     plain = small(name, dropout=0.5).train()

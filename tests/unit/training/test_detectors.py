@@ -27,6 +27,7 @@ def losses(folder: Path) -> list[float]:
     return [json.loads(line)["total"] for line in (folder / "metrics.jsonl").read_text().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_detector_that_was_interrupted_ends_with_the_same_bytes(packed, tmp_path, monkeypatch):
     # Dropout draws random numbers, which depend on the step alone.
     recipe = {"steps": 5, "save_every": 2, "dropout": 0.5, "val_every": 0}

@@ -114,6 +114,7 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
         built(None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("decoder", ["simple", "spatial", "pwc"])
 @pytest.mark.parametrize("freeze", [False, True])
 def test_what_learns(decoder, freeze):

@@ -132,6 +132,7 @@ def test_gradients_reach_both_online_pathways_and_no_slow_one(packed):
         assert torch.allclose(value, before[name] + 0.1, atol=1e-5), name
 
 
+@pytest.mark.slow
 def test_a_pretraining_leaves_the_visual_trunk(packed, tmp_path):
     specification = tiny_modist(packed, recipe={"steps": 12, "precise_bn_batches": 2})
     assert train(specification, packed.root, tmp_path / "a", 0) == 0
@@ -283,6 +284,7 @@ def test_settings_that_cannot_work_are_refused(packed, changes, words):
         tiny_modist(packed, **changes)
 
 
+@pytest.mark.slow
 def test_the_motion_pathway_takes_any_kind_of_motion():
     settings = MotionDistillation(motion_network={"name": "modist_motion_r50", "options": {"depth": 18, "width": 8}})
     for method, channels in (("flow_edges", 1), ("frame_difference", 1), ("tvl1", 2), ("raft", 2)):

@@ -68,6 +68,7 @@ def scores(final: Path, ids: Iterable[str], finish: bool) -> None:
             part.write([LabeledVideo(id, "validation", ("a",)) for id in IDS], {"stage": "test"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [frames, scores])
 def test_parts_of_frames_motion_and_scores_go_on_to_the_same_bytes(
     make: Callable[[Path, Iterable[str], bool], None], tmp_path: Path

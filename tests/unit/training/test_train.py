@@ -56,6 +56,7 @@ def student(packed: PackedSet, teacher: TrainingSpec, **changes: object) -> Trai
     return tiny_training(packed, **{**defaults, "objective": {"name": "distillation"}, **changes})
 
 
+@pytest.mark.slow
 def test_a_network_learns_and_its_file_says_all(packed, teacher):
     folder = packed.layout.experiment("flow_tiny", "1", "0")
     log = lines(folder)
@@ -202,6 +203,7 @@ def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, t
     assert contents(stopped) == contents(tmp_path / "fresh")
 
 
+@pytest.mark.slow
 def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tmp_path, monkeypatch):
     first, second = (tiny_training(packed, recipe={"steps": steps}) for steps in (2, 3))
     assert train(first, packed.root, tmp_path, 0) == 0
@@ -217,6 +219,7 @@ def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tm
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "objective",
     [{"name": "distillation"}, {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0}],
@@ -296,6 +299,7 @@ def test_accumulated_passes_give_the_gradient_of_the_whole_batch(packed, tmp_pat
     assert left != right
 
 
+@pytest.mark.slow
 def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
     recipe = {"steps": 2, "global_batch_size": 8, "schedule": {"lr": 0.01, "base_batch_size": 2}}
     train(tiny_training(packed, recipe=recipe), packed.root, tmp_path / "scaled", 0)
@@ -383,6 +387,7 @@ def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, 
     assert set(steps) == {2, 3}
 
 
+@pytest.mark.slow
 def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeypatch):
     seen: set[int] = set()
     original = Trainer._forward

@@ -33,6 +33,7 @@ def movement(before: dict[str, torch.Tensor], after: dict[str, torch.Tensor]) ->
     return torch.cat([(after[name].double() - before[name].double()).flatten() for name in names])
 
 
+@pytest.mark.slow
 def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
     rate, norm = 0.5, 0.05
     schedule = {"lr": rate}
@@ -48,6 +49,7 @@ def test_a_gradient_is_clipped_to_its_norm(packed, tmp_path):
     assert torch.equal(unclipped, free)
 
 
+@pytest.mark.slow
 def test_averaged_weights_follow_their_formula(packed, tmp_path):
     decay, num_steps = 0.7, 4
     average = trained(packed, tmp_path / "0", schedule={"lr": NO_STEP})
