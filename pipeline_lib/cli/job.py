@@ -37,7 +37,7 @@ def run(words: list[str]) -> int:
     except ValueError:
         raise UserError("Expected `job STAGE --option VALUE …` or `job ROOT TOKEN JSON STAGE …`.") from None
     start, outcome = time.monotonic(), "failed"
-    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"))
+    publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"), log=os.path.realpath("/proc/self/fd/2"))
     try:
         if not command:
             _restore(layout, **fields)
@@ -47,6 +47,8 @@ def run(words: list[str]) -> int:
         status = _run(layout, fields, token, command)
         if status == 0:
             outcome = "unchanged" if before == read_sidecar(layout.root / fields["name"]) else "done"
+        elif status == os.EX_TEMPFAIL:
+            outcome = "stopped"
         return status
     finally:
         publish(outcome=outcome, seconds=time.monotonic() - start)
