@@ -15,7 +15,7 @@ import time
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.tasks.detection.average_precision import VARIANTS, judge, mean_average_precision
+from pipeline_lib.tasks.detection.average_precision import VARIANTS, match_detections, mean_average_precision
 from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
 
 
@@ -129,7 +129,7 @@ def main() -> None:
         if plain:
             found = plain_average_precisions(*few, arguments.classes, status[:count], arguments.variant)
         else:
-            found = judge(*few, arguments.classes, status[:count], arguments.variant).average_precisions()
+            found = match_detections(*few, arguments.classes, status[:count], arguments.variant).average_precisions()
         return time.process_time() - start, mean_average_precision(found)
 
     count = min(arguments.reference_keyframes, arguments.keyframes)

@@ -16,7 +16,7 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
 # Importing torch and loading a configuration create millions of objects, which the default threshold scans many times.
 gc.set_threshold(50_000)
 
-# The same examples on every run: what a submission is judged by must not depend on luck.
+# The same examples on every run: the outcome must not depend on luck.
 settings.register_profile("repeatable", derandomize=True, deadline=None)
 settings.load_profile("repeatable")
 

@@ -7,9 +7,9 @@ import pytest
 
 
 def pretend_gpus(folder: Path, patch: pytest.MonkeyPatch, *names: str) -> None:
-    """Let ``nvidia-smi`` print these cards, ``INDEX, UUID``.
+    """Let ``nvidia-smi`` print these GPUs, ``INDEX, UUID``.
 
-    The number of this process is added to each UUID, because the whole machine shares the cards.
+    The number of this process is added to each UUID, because the whole machine shares the GPUs.
     """
     program = folder / "bin" / "nvidia-smi"
     program.parent.mkdir(exist_ok=True)

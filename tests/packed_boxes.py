@@ -21,14 +21,14 @@ SIDE = 16
 
 def make_packed_boxes(
     root: Path,
-    name: str = "films",
+    name: str = "scenes",
     num_train: int = 8,
     num_validation: int = 4,
     num_frames: int = 10,
     shape: tuple[int, int] = (36, 64),
     seed: int = 0,
 ) -> PackedSet:
-    """Films ``f000`` … with a keyframe every second frame; the last keyframe is empty, the first one excluded.
+    """Videos ``f000`` … with a keyframe every second frame; the last keyframe is empty, the first one excluded.
 
     A third square, gray, has a box and no class.
     """
@@ -36,7 +36,7 @@ def make_packed_boxes(
     height, width = shape
     parts = {shard: ShardPart(layout.frames(name, "short36", shard), "test") for shard in shard_names(2)}
     motion = {shard: ShardPart(layout.motion(name, "short36", "exact", shard), "test") for shard in shard_names(2)}
-    films, keyframes, boxes = [], [], []
+    videos, keyframes, boxes = [], [], []
     for number in range(num_train + num_validation):
         id, shard = f"f{number:03d}", shard_names(2)[number % 2]
         labels = [str(label) for label in random.choice(list(COLORS), 2)] + [""]
@@ -63,14 +63,14 @@ def make_packed_boxes(
         motion[shard].append(id, flows, *shape, 25.0)
         known = sorted(set(labels) - {""})
         subset = "train" if number < num_train else "validation"
-        films.append({"id": id, "labels": known, "subset_1": subset, "shard": shard, "status": "accepted"})
+        videos.append({"id": id, "labels": known, "subset_1": subset, "shard": shard, "status": "accepted"})
     stored = {"bound": 4.0, "quantization": Quantization(("u", "v"), 4.0).attributes()}
     for written, parameters in ((parts, {"frames": FRAME_FORMAT}), (motion, stored)):
         for part in written.values():
             part.finish({"digest": "test", "parameters": parameters}, sorted(part.done))
     boxes = [box for box in boxes if box[1] != 0.0]
     layout.manifest_folder(name).mkdir(parents=True, exist_ok=True)
-    write_table(layout.manifest(name), pa.Table.from_pandas(pd.DataFrame(films)))
+    write_table(layout.manifest(name), pa.Table.from_pandas(pd.DataFrame(videos)))
     tables = (
         (layout.keyframes(name), keyframes, ["id", "time", "status", "seconds"]),
         (layout.boxes(name), boxes, ["id", "time", "x1", "y1", "x2", "y2", "label", "person"]),

@@ -160,7 +160,7 @@ class DatasetConfig(Section):
     def _check_max_seconds(self) -> Self:
         if self.max_seconds is not None:
             if self.has_boxes:
-                raise ValueError("max_seconds: keyframes may lie outside the middle of a film; take the key away")
+                raise ValueError("max_seconds: keyframes may lie outside the middle of a video; remove the key")
             if FORMATS[self.format].folders_of_frames:
                 raise ValueError("max_seconds: folders of images are used whole; take the key away")
             if self.probe == "none":

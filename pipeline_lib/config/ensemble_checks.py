@@ -39,9 +39,9 @@ def ensemble_incompatibilities(ensemble: Ensemble, configuration: Config) -> Ite
         task = experiment.objective.task
         tasks.add(task)
         if task is not None and not TASKS[task].averages:
-            yield ("members",), f"`{member}` is judged by the task `{task}`, whose predictions cannot be averaged."
+            yield ("members",), f"`{member}` is evaluated with the task `{task}`, whose predictions cannot be averaged."
         elif task != "classification" and ensemble.average == "logits":
-            yield ("average",), f"`{member}` is judged by the task `{task}`, which keeps scores and no logits."
+            yield ("average",), f"`{member}` is evaluated with the task `{task}`, which keeps scores and no logits."
         if experiment.objective.proposes_boxes:
             yield ("members",), f"`{member}` finds boxes of its own, and only scores of the same boxes can be averaged."
         if "@" in member and seed not in experiment.seeds:
@@ -55,4 +55,4 @@ def ensemble_incompatibilities(ensemble: Ensemble, configuration: Config) -> Ite
     if len(datasets) > 1:
         yield ("members",), "the members are evaluated on different datasets; an ensemble needs one."
     elif len(tasks) > 1:
-        yield ("members",), "the members are judged by different tasks; an ensemble needs one."
+        yield ("members",), "the members are evaluated with different tasks; an ensemble needs one."

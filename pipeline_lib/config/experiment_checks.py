@@ -256,7 +256,7 @@ class _ExperimentChecks:
             if protocol is not None and protocol.proposals is not None:
                 yield (
                     ("protocols",),
-                    f"`{name}` judges the boxes of `{protocol.proposals}`, and the objective `{self.objective.name}` "
+                    f"`{name}` evaluates the boxes of `{protocol.proposals}`, and the objective `{self.objective.name}` "
                     "finds its own. Take a protocol without `proposals`, such as `keyframes`.",
                 )
         for name in self.experiment.protocols:
@@ -265,13 +265,13 @@ class _ExperimentChecks:
                 changed = "reverse" if protocol.reverse else "num_crops"
                 yield (
                     ("protocols",),
-                    f"`{name}` sets `{changed}`, and a detector is judged on whole frames in their order.",
+                    f"`{name}` sets `{changed}`, and a detector is evaluated on whole frames in their order.",
                 )
         if options is not None and options.clip_side is not None:
             yield (
                 ("model",),
                 f"{self.experiment.model.name} takes clips of {options.clip_side}×{options.clip_side} pixels only; a "
-                "detector is judged on whole frames.",
+                "detector is evaluated on whole frames.",
             )
         proposals = self.objective.learned_boxes.proposals
         if proposals is not None:
@@ -366,7 +366,7 @@ class _ExperimentChecks:
         if is_evaluated and "flow" in eval_modalities(self.objective.task or "classification", experiment.modality):
             yield (
                 ("motion",),
-                f"`{experiment.motion}` is made of training videos only, and this experiment is judged by what it sees "
+                f"`{experiment.motion}` is made of training videos only, and this experiment is evaluated by what it sees "
                 f"of it. Remove motions.{experiment.motion}.training_videos_only.",
             )
 

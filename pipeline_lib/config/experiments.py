@@ -28,7 +28,7 @@ def check_not_imported(name: str) -> None:
     if qualify_weights_name(name).startswith(IMPORTED):
         raise UserError(
             f"{name} are imported weights, and this takes a trained experiment. `predict VIDEO --weights {name}` "
-            f"judges videos by them as they are; an experiment with `init_from: {name}` trains on them (docs/using.md)."
+            f"runs inference with them; an experiment with `init_from: {name}` trains on them (docs/using.md)."
         )
 
 
@@ -151,7 +151,7 @@ class EvalConfig(Section):
     @model_validator(mode="after")
     def _check_clip_lengths(self) -> "EvalConfig":
         if self.num_clips != "all_frames" and self.num_clips < 1:
-            raise ValueError(f"num_clips: {self.num_clips} clips judge nothing; give at least 1, or all_frames")
+            raise ValueError(f"num_clips: {self.num_clips} is too small; give at least 1, or all_frames")
         for key in ("min_frames", "max_frames"):
             if getattr(self, key) is not None and self.num_clips != "all_frames":
                 raise ValueError(f"{key}: it bounds the clip of `num_clips: all_frames`; other clips have `num_frames`")

@@ -131,7 +131,7 @@ class TrainingSpec(Section):
 
 
 class EvaluationSpec(Section):
-    """What the evaluation gets: the run whose weights are judged, the protocol, and the task that it is judged by."""
+    """What the evaluation gets: the run whose weights are evaluated, the protocol, and the task that it is evaluated by."""
 
     task: str = "classification"
 

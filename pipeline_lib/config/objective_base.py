@@ -137,7 +137,7 @@ class ObjectiveSettings(Section):
         if recipe.val_every and self.task is None:
             yield (
                 "val_every",
-                f"the objective `{self.name}` has no classifier to judge on the validation list; set 0",
+                f"the objective `{self.name}` has no classifier to validate; set 0",
             )
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen network keeps its batch-norm statistics; set 0"

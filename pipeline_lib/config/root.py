@@ -43,7 +43,7 @@ class Hardware(Section):
     """Compute activations again in the backward pass, so that they are not kept: the same weights with a fraction of
     the memory, in about a third more time. ``auto`` does it where a GPU has no room for them."""
     decode_on_gpu: bool = False
-    """Decode stored frames on the GPU (nvJPEG) and not in the loader's processes, where a card has few cores beside it.
+    """Decode stored frames on the GPU (nvJPEG) and not in the loader's processes, where there are few CPU cores per GPU.
     Recipes with RandAugment keep the processes, and so does the CPU."""
 
     @model_validator(mode="after")

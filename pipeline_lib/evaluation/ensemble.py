@@ -34,7 +34,7 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
             experiment, _, run = member.partition("/")
             split, _, seed = run.partition("-")
             members[member] = layout.scores(experiment, split, seed, specification.protocol_name)
-        # The members judge the same list of one manifest.
+        # The members evaluate the same list of one manifest.
         counted = read_metrics(members[specification.members[-1]].with_name(METRICS))
         named = read_record(members[specification.members[0]]) or {}
         if stage.reuse(
@@ -49,7 +49,7 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
             },
             {path: content_digest(path) for path in members.values()},
             distribution_versions(["numpy", "h5py"]),
-            # A comparison needs the manifest to know that two files judge the same videos.
+            # A comparison needs the manifest to know that two files evaluate the same videos.
             {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")},
         ):
             return read_metrics(metrics)

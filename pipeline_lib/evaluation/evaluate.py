@@ -27,7 +27,7 @@ from pipeline_lib.utils.device import loader_workers
 
 @dataclass(frozen=True)
 class Evaluator:
-    """A trained network and how it is judged: what the stages ``evaluate`` and ``retrieve`` have in common.
+    """A trained network and how it is evaluated: what the stages ``evaluate`` and ``retrieve`` have in common.
 
     Attributes:
         specification: the run and the protocol.
@@ -134,7 +134,7 @@ class Evaluator:
 
 
 def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
-    """Load the network of a run, to judge it.
+    """Load the network of a run, to evaluate it.
 
     Args:
         specification: the run and the protocol.

@@ -1,4 +1,4 @@
-"""The modules of the stages that judge a network. Imports no torch, so that a workflow can ask while it is parsed."""
+"""The modules of the stages that evaluate a network. Imports no torch, so that a workflow can ask while it is parsed."""
 
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.tasks.files import combination_module, metrics_module, task_module

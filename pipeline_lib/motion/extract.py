@@ -197,7 +197,7 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
 def _when_there_is_room(
     methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int
 ) -> list[np.ndarray]:
-    """``motion_images``; waits if not even one pair finds room, because another process may hold the card.
+    """``motion_images``; waits if not even one pair finds room, because another process may hold the GPU.
 
     Raises:
         UserError: there still is no room. No video is rejected for that: the job fails, and continues when retried.
@@ -320,7 +320,7 @@ def extract_motion(
         CorruptFileError: the frames shard is damaged.
     """
     kind = specification.motion_kind
-    # A job that needs no GPU reserves none: the cards are other jobs'.
+    # A job that needs no GPU reserves none: the GPUs are other jobs'.
     device = choose_device(specification.device if kind.uses_gpu else "cpu", without_gpu="warn")
     left_out = eval_only or ()
     with Stage("extract_motion", motion_modules(kind), output) as stage:
@@ -394,8 +394,8 @@ def _run(
                         first = figures.pairs == 0
                         figures.pairs += len(images[0])
                         figures.device += time.perf_counter() - now
-                        for rows, one, pictures in zip(current.rows, made, images, strict=True):
-                            rows += [encoders.submit(encode_image, row, one.kind.jpeg_quality) for row in pictures]
+                        for rows, one, row_images in zip(current.rows, made, images, strict=True):
+                            rows += [encoders.submit(encode_image, row, one.kind.jpeg_quality) for row in row_images]
                         if first and device.type == "cpu" and kind.uses_gpu:
                             _estimate(figures, total_pairs, specification.device, kind.method)
                 if chunk.last:

@@ -81,7 +81,7 @@ def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.n
     return np.concatenate(chunks)
 
 
-def picture(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
+def field_to_rgb(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:
     """Render a (C, H, W) motion field as uint8 RGB, using the color wheel for flow and grayscale for one channel.
 
     In grayscale, zero maps to mid-gray if ``signed`` and to black otherwise.
@@ -97,12 +97,12 @@ def largest(fields: np.ndarray) -> float:
     return max(float(np.percentile(np.linalg.norm(fields, axis=1), 99)), 0.5)
 
 
-def write_video(path: Path, pictures: Iterator[np.ndarray], fps: float) -> None:
+def write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
     """Atomically write equally sized (H, W, 3) RGB frames as an H.264 MP4."""
     with atomic_path(path) as temporary:
         with av.open(str(temporary), "w", format="mp4") as container:
             stream: Any = None
-            for image in pictures:
+            for image in frames:
                 # 4:2:0 chroma subsampling requires even dimensions.
                 even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
                 if stream is None:
@@ -121,7 +121,7 @@ def side_by_side(frames: np.ndarray, fields: np.ndarray, frame_offset: int) -> I
     """Yield each frame next to its motion visualization."""
     maximum, signed = largest(fields), bool((fields < 0).any())
     for (first, _), field in zip(pair_indices(len(frames), frame_offset), fields, strict=True):
-        yield np.concatenate([frames[first], picture(field, maximum, signed)], axis=1)
+        yield np.concatenate([frames[first], field_to_rgb(field, maximum, signed)], axis=1)
 
 
 def write_hdf5(path: Path, fields: np.ndarray, attributes: dict[str, Any]) -> None:
@@ -149,7 +149,7 @@ def comparison_image(frame: np.ndarray, fields: Sequence[np.ndarray]) -> np.ndar
     maximum = largest(np.stack(flows)) if flows else 0.0
     scales = [maximum if len(field) == 2 else _brightest(field) for field in fields]
     scaled_fields = zip(fields, scales, strict=True)
-    top = [frame, *(picture(field, scale, bool((field < 0).any())) for field, scale in scaled_fields)]
+    top = [frame, *(field_to_rgb(field, scale, bool((field < 0).any())) for field, scale in scaled_fields)]
     if len(flows) < 2:
         return np.concatenate(top, axis=1)
     bottom = [np.zeros_like(frame)]

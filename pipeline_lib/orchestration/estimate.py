@@ -378,7 +378,7 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
 
     # torchvision's "_ops" is in GMACs at the model's default image size.
     gmacs = get_model_weights(settings.model)["COCO_V1"].meta["_ops"]
-    stage.basis = f"{keyframes:,.0f} keyframes × {gmacs:.1f} G multiply-adds"
+    stage.basis = f"{keyframes:,.0f} keyframes × {gmacs:.1f} GMACs"
     return _compute(stage, 2e9 * gmacs * keyframes, speeds, gpu)
 
 
@@ -390,7 +390,7 @@ def _training(run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:
         gmacs += _gmacs(run.teacher)
     clips = num_runs * recipe.steps * recipe.global_batch_size
     stage = StageCost("training", run.experiment, num_runs, rule=specification.stage)
-    stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} G multiply-adds"
+    stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
     return _compute(stage, 2e9 * gmacs * clips, speeds, gpu)
 
 

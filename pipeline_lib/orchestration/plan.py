@@ -328,17 +328,17 @@ class Plan:
         return [path for run in runs for path in (*run.metrics, *run.retrievals)]
 
     def report_inputs(self, name: str) -> list[Path]:
-        """What a report shows: figures, scores, what pictures need, and the weights beside which the logs lie."""
+        """What a report shows: figures, scores, what images need, and the weights beside which the logs lie."""
         names = self.experiments_of(name)
         runs = self.runs(*names)
         scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]
         firsts = [self.runs(one)[0] for one in names]
-        pictured = [run.features for run in firsts]
-        pictured += [run.gradcam for run in firsts if run.experiment in self.report(name).explained]
+        plot_inputs = [run.features for run in firsts]
+        plot_inputs += [run.gradcam for run in firsts if run.experiment in self.report(name).explained]
         return [
             *self.results(name),
             *scores,
-            *(path for path in pictured if path is not None),
+            *(path for path in plot_inputs if path is not None),
             *(run.weights for run in runs if isinstance(run.entry, Experiment)),
         ]
 

@@ -270,7 +270,7 @@ class Run:
 
     @property
     def task(self) -> str:
-        """What it is judged by. Features of a network without a classifier are compared by the videos' classes."""
+        """What it is evaluated by. Features of a network without a classifier are compared by the videos' classes."""
         if isinstance(self.entry, Ensemble):
             return self.members[0].task
         return self.trained.objective.task or "classification"
@@ -301,13 +301,13 @@ class Run:
 
     @property
     def proposal_shards(self) -> dict[str, list[Path]]:
-        """The tables of all proposals that its training learns or a protocol judges, by their names."""
+        """The tables of all proposals that its training learns or a protocol evaluates, by their names."""
         learned = self.trained.objective.learned_boxes.proposals if isinstance(self.entry, Experiment) else None
-        judged = [self.configuration.protocols[protocol].proposals for protocol in self.entry.protocols]
-        return {name: self._proposals(name) for name in (learned, *judged) if name is not None}
+        evaluated = [self.configuration.protocols[protocol].proposals for protocol in self.entry.protocols]
+        return {name: self._proposals(name) for name in (learned, *evaluated) if name is not None}
 
     def proposals(self, protocol: str) -> list[Path]:
-        """The tables of proposals whose boxes a protocol judges; none if it takes the annotated boxes."""
+        """The tables of proposals whose boxes a protocol evaluates; none if it takes the annotated boxes."""
         return self._proposals(self.configuration.protocols[protocol].proposals)
 
     def _proposals(self, name: str | None) -> list[Path]:

@@ -30,7 +30,7 @@ from pipeline_lib.report.flow_gallery import Gallery, color_wheel_image, galleri
 from pipeline_lib.report.page_file import with_placeholder, write_page
 from pipeline_lib.report.paper_tables.build import paper_views
 from pipeline_lib.report.plots.inputs import PlotInputs
-from pipeline_lib.report.plots.registry import pictures
+from pipeline_lib.report.plots.registry import render_plots
 from pipeline_lib.report.results_table import Table, result_tables
 from pipeline_lib.report.stage_modules import REPORT
 from pipeline_lib.tasks.classification.gallery import MistakeGallery, mistake_galleries
@@ -154,7 +154,7 @@ def page(
         legends=_legends(report, tables),
         headline=headline,
         sections=_sections(report),
-        pictures=pictures(PlotInputs(report, comparisons)),
+        plots=render_plots(PlotInputs(report, comparisons)),
         num_classes=num_classes,
         comparisons=comparisons,
         distances=distances,

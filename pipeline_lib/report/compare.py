@@ -73,7 +73,7 @@ def compare(report: Report) -> list[Comparison]:
             names = (first_name, second_name)
             try:
                 if first.task != second.task:
-                    raise UserError(f"{first_name} and {second_name} are judged by different tasks.")
+                    raise UserError(f"{first_name} and {second_name} are evaluated with different tasks.")
                 per_split, difference_fn = [], load_presentation(first.task).difference
                 for first_runs, second_runs in runs_by_split(first, second):
                     paired = [run.seed for run in first_runs] == [run.seed for run in second_runs]

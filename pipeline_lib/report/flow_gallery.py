@@ -26,7 +26,7 @@ IMAGE_HEIGHT = 112
 
 
 @dataclass(frozen=True)
-class Picture:
+class Thumbnail:
     """An image as a data URI, with its display size in pixels."""
 
     uri: str
@@ -42,7 +42,7 @@ class Strip:
     labels: str
     longest: float
     """Motion magnitude of full saturation, in pixels."""
-    moments: list[tuple[int, Picture, Picture]]
+    moments: list[tuple[int, Thumbnail, Thumbnail]]
     shards: tuple[Path, Path]
     """The frame shard and the motion shard."""
 
@@ -57,7 +57,7 @@ class Gallery:
     unit: str = "px"
 
 
-def picture(image: np.ndarray, height: int = IMAGE_HEIGHT, photo: bool = False) -> Picture:
+def thumbnail(image: np.ndarray, height: int = IMAGE_HEIGHT, photo: bool = False) -> Thumbnail:
     """Resize a uint8 (H, W, 3) RGB image and encode it as a data URI: JPEG if ``photo``, otherwise PNG."""
     scale = height / image.shape[0]
     width = max(1, round(image.shape[1] * scale))
@@ -66,10 +66,10 @@ def picture(image: np.ndarray, height: int = IMAGE_HEIGHT, photo: bool = False) 
     codec = "jpeg" if photo else "png"
     parameters = [cv2.IMWRITE_JPEG_QUALITY, 82] if photo else [cv2.IMWRITE_PNG_COMPRESSION, 9]
     encoded = cv2.imencode("." + codec, np.ascontiguousarray(resized[..., ::-1]), parameters)[1]
-    return Picture(f"data:image/{codec};base64,{base64.b64encode(encoded.tobytes()).decode()}", width, height)
+    return Thumbnail(f"data:image/{codec};base64,{base64.b64encode(encoded.tobytes()).decode()}", width, height)
 
 
-def color_wheel_image(size: int = 120) -> Picture:
+def color_wheel_image(size: int = 120) -> Thumbnail:
     """Render the flow color wheel."""
     axis = np.linspace(-1.08, 1.08, 2 * size, dtype=np.float32)
     u, v = np.meshgrid(axis, axis)
@@ -77,7 +77,7 @@ def color_wheel_image(size: int = 120) -> Picture:
     alpha = np.where(np.hypot(u, v) <= 1, 255, 0).astype(np.uint8)
     image = np.dstack([rgb[..., ::-1], alpha])
     encoded = cv2.imencode(".png", np.ascontiguousarray(image), [cv2.IMWRITE_PNG_COMPRESSION, 9])[1]
-    return Picture(f"data:image/png;base64,{base64.b64encode(encoded.tobytes()).decode()}", size, size)
+    return Thumbnail(f"data:image/png;base64,{base64.b64encode(encoded.tobytes()).decode()}", size, size)
 
 
 def motion_to_rgb(values: np.ndarray, longest: float) -> np.ndarray:
@@ -144,7 +144,7 @@ def _strip(frames: Shard, motions: Shard, quantization: Quantization, id: str, l
     magnitudes = np.concatenate([np.sqrt((value**2).sum(axis=0)).ravel() for value in values.values()])
     max_magnitude = max(float(np.quantile(magnitudes, 0.995)), 0.5)
     thumbnails = [
-        (index, picture(images[index], photo=True), picture(motion_to_rgb(values[index], max_magnitude)))
+        (index, thumbnail(images[index], photo=True), thumbnail(motion_to_rgb(values[index], max_magnitude)))
         for index in indices
     ]
     return Strip(id, labels, max_magnitude, thumbnails, (frames.path, motions.path))

@@ -163,14 +163,14 @@ def result_tables(report: Report) -> list[Table]:
                 mark = f"m{position}"
                 notes[mark] = (
                     f"Evaluated on another manifest ({manifests[position][:12]}) than the first row "
-                    f"({manifests[0][:12]}): these rows judge different videos."
+                    f"({manifests[0][:12]}): these rows are evaluated on different videos."
                 )
                 manifest_marks.append(mark)
             if result.splits != results[0].splits:
                 current, base = (", ".join(map(str, other.splits)) for other in (result, results[0]))
                 mark = f"s{splits.index(result.splits)}"
                 notes[mark] = (
-                    f"Judged on other splits ({current}) than the first row ({base}): these are different videos."
+                    f"Evaluated on other splits ({current}) than the first row ({base}): these are different videos."
                 )
                 manifest_marks.append(mark)
             first = result.runs[0].metrics["metrics"]

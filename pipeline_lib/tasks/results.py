@@ -219,7 +219,7 @@ class Presentation(Protocol):
 
     Attributes:
         columns: columns of the results table. The first is the primary metric, used for ranking and comparisons.
-        drawings: task-specific plots. The shared ones are in ``reporting/drawings``.
+        plots: task-specific plots. The shared ones are in ``report/plots``.
     """
 
     columns: tuple[Column, ...]

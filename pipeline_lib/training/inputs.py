@@ -71,7 +71,7 @@ def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | N
     if not recipe.val_every and not wants_curve:
         return None
     dataset_and_format = (specification.dataset, specification.frame_format)
-    assert task is not None, "only a network that a task judges is validated"
+    assert task is not None, "validation needs a task"
     motion = specification.motion if "flow" in eval_modalities(task, specification.modality) else None
     try:
         index = build_index(

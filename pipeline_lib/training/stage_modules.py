@@ -18,6 +18,6 @@ def training_modules(specification: TrainingSpec) -> list[str]:
     modules = {RUN, specification.objective.module, *(resolve(model.name)[0] for model in networks)}
     task = specification.objective.task
     if specification.recipe.val_every and task is not None:
-        # What is judged on the way decides which weights are the best.
+        # Validation selects the best weights.
         modules |= {task_module(task), metrics_module(task)}
     return sorted(modules)

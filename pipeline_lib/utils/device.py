@@ -46,7 +46,7 @@ def _unusable() -> str:
         return ""
     return (
         f"torch cannot use the GPU here ({reason}). Restart the machine if its driver was just updated; else install "
-        "a newer driver, or the torch that fits driver and card (docs/cluster.md, Software environments)"
+        "a newer driver, or the torch that fits driver and GPU (docs/cluster.md, Software environments)"
     )
 
 

@@ -21,7 +21,7 @@ NO_ANSWER = frozenset(
 _TOO_MANY = frozenset({errno.EMFILE, errno.ENFILE})
 # Libraries that write with C or Rust code (HDF5, safetensors, Arrow) only say the number in their message.
 _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
-# What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a card that is full
+# What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a GPU that is full
 # before a job begins, its very first call fails with "CUDA error: out of memory". But for nccl's only the first line
 # counts: below it a loader's process may say the same of the machine's own memory, which it locks.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")

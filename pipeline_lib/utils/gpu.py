@@ -1,8 +1,8 @@
 """The GPUs of one machine, shared out among jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
 
-Jobs of one machine would all take the first card. This command waits until ``COUNT`` cards are free, tells the command
-which they are (``CUDA_VISIBLE_DEVICES``), and becomes it. A card is held by the name of a socket, which the kernel
-frees when the command and all its children have ended, however they ended. On a cluster the scheduler shares the cards
+Jobs of one machine would all take the first GPU. This command waits until ``COUNT`` GPUs are free, tells the command
+which they are (``CUDA_VISIBLE_DEVICES``), and becomes it. A GPU is held by the name of a socket, which the kernel
+frees when the command and all its children have ended, however they ended. On a cluster the scheduler shares the GPUs
 out.
 """
 
@@ -28,7 +28,7 @@ SHAPES_NO_ARTIFACT = True
 CONTROL_GROUP = Path("/sys/fs/cgroup")
 
 CORES_PER_GPU = 17
-"""More do not help a job with a card: 16 processes decode for it, and one feeds it."""
+"""More do not help a job with a GPU: 16 processes decode for it, and one feeds it."""
 
 
 def visible_gpus() -> dict[str, str]:
@@ -38,7 +38,7 @@ def visible_gpus() -> dict[str, str]:
     """
     try:
         command = ["nvidia-smi", "--query-gpu=index,uuid", "--format=csv,noheader"]
-        # Its status does not count: it is 14 where a card that works has a damaged infoROM, with a warning in the list.
+        # Its status does not count: it is 14 where a GPU that works has a damaged infoROM, with a warning in the list.
         listed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
     except (OSError, subprocess.SubprocessError):
         listed = ""
@@ -46,7 +46,7 @@ def visible_gpus() -> dict[str, str]:
     named = os.environ.get("CUDA_VISIBLE_DEVICES")
     if named is None:
         return installed
-    # As CUDA reads it: nothing is visible from the first name on that no card can have, such as -1. SLURM gives a job
+    # As CUDA reads it: nothing is visible from the first name on that no GPU can have, such as -1. SLURM gives a job
     # without GPUs the name NoDevFiles.
     names = (name.strip() for name in named.split(",") if name.strip())
     return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
@@ -74,7 +74,7 @@ def outdated_driver() -> str | None:
 
 
 def _lock(uuid: str) -> int | None:
-    """Take a card without waiting: the open socket that holds it, or None if another job has it."""
+    """Take a GPU without waiting: the open socket that holds it, or None if another job has it."""
     taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
@@ -89,16 +89,16 @@ def _lock(uuid: str) -> int | None:
 
 
 def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[str]:
-    """Wait until ``count`` of the cards are free, and hold them until this process and its children have ended.
+    """Wait until ``count`` of the GPUs are free, and hold them until this process and its children have ended.
 
     Args:
-        count: how many cards are needed, at least 1.
-        of: the cards, as ``visible_gpus`` gives them. Each is locked by its UUID, because two jobs of a cluster may
-            have different cards of one machine, and each of them calls its own 0.
+        count: how many GPUs are needed, at least 1.
+        of: the GPUs, as ``visible_gpus`` gives them. Each is locked by its UUID, because two jobs of a cluster may
+            have different GPUs of one machine, and each of them calls its own 0.
         poll_seconds: pause between two looks.
 
     Raises:
-        UserError: there are fewer cards.
+        UserError: there are fewer GPUs.
     """
     if count > len(of):
         raise UserError(
@@ -147,7 +147,7 @@ def _cores_of_container() -> int | None:
 
 
 def main(words: Sequence[str]) -> NoReturn:
-    """Hold as many cards as the first word says, and become the command of the others."""
+    """Hold as many GPUs as the first word says, and become the command of the others."""
     if len(words) < 2 or not words[0].isdecimal() or words[0] == "0":
         print("usage: python -m pipeline_lib.utils.gpu COUNT COMMAND [ARGUMENT …]", file=sys.stderr)
         sys.exit(2)

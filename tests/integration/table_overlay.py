@@ -119,7 +119,7 @@ def _table(name: str, clips: list[Path], folder: Path) -> dict[str, Any]:
 
 
 def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:
-    """Two keyframes a clip, with a person in each half of the picture."""
+    """Two keyframes a clip, with a person in each half of the image."""
     folder.mkdir(parents=True)
     lines = ["path,time,x1,y1,x2,y2,label,subset"]
     for number, clip in enumerate(clips):

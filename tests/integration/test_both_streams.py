@@ -43,7 +43,7 @@ def logits(project: Project, name: str) -> np.ndarray:
     return found
 
 
-def test_two_trained_streams_judge_and_teach_as_one(project: Project) -> None:
+def test_two_trained_streams_predict_and_teach_as_one(project: Project) -> None:
     with (project.folder / "small.yaml").open("a") as small:
         small.write(BOTH)
     outcome = project.succeed("taught_by_both", "output/evaluations/both/1-0/two_clips/metrics.json")

@@ -1,4 +1,4 @@
-"""Action detection through Snakemake: films with boxes, two detectors, their ensemble, the report with keyframes."""
+"""Action detection through Snakemake: videos with boxes, two detectors, their ensemble, the report with keyframes."""
 
 import json
 from pathlib import Path
@@ -38,7 +38,7 @@ def test_two_detectors_and_their_ensemble_become_a_report(repository: Path, tmp_
     jobs = project.succeed("both_demo_boxes").jobs
     assert (jobs["finetune"], jobs["evaluate_run"], jobs["ensemble"]) == (2, 2, 1)
     figures = json.loads((project.output / "evaluations/both_demo_boxes/1-0/keyframes/metrics.json").read_text())
-    # Keyframes at frames 2, 6 and 10 of three films, as far as none is excluded.
+    # Keyframes at frames 2, 6 and 10 of three videos, as far as none is excluded.
     assert 7 <= figures["num_clips"] <= 9 and figures["num_boxes"] > 0
     assert set(figures["evaluators"]) == {"pascal", "ava", "pyslowfast", "act"}
     page = (project.output / "report/both_demo_boxes.html").read_text(encoding="utf-8")

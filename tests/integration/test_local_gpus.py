@@ -1,4 +1,4 @@
-"""On a machine with GPUs, each job of Snakemake has a card of its own, without a cluster."""
+"""On a machine with GPUs, each job of Snakemake has a GPU of its own, without a cluster."""
 
 import re
 import subprocess
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def machine(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Project:
-    """The small project on a machine whose driver names two cards; torch sees none, so that the CPU computes."""
+    """The small project on a machine whose driver names two GPUs; torch sees none, so that the CPU computes."""
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b")
     return sources.copy(tmp_path / "project")
 
@@ -25,7 +25,7 @@ def test_a_lock_is_removed_without_a_number_of_cores(machine: Project) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_jobs_get_cards_of_their_own(machine: Project) -> None:
+def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
     shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(2)]
     outcome = machine.succeed(*shards)
     assert outcome.jobs["extract_motion"] == 2 and "Provided resources: gpu_permille=" in outcome.text
@@ -43,7 +43,7 @@ def test_jobs_get_cards_of_their_own(machine: Project) -> None:
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)
     refused = machine.run(training, options=("--dry-run",))
     assert refused.status != 0 and "hardware.gpus_per_training: 3, but 2 GPUs can be used here" in refused.text
-    # A job without a GPU needs no card.
+    # A CPU job reserves no GPU.
     overlay.write_text("hardware: {device: cpu}\n" + small)
     assert "pipeline_lib.utils.gpu" not in machine.plan(training, options=("--printshellcmds",)).text
 
@@ -61,7 +61,7 @@ def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(mach
 def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypatch: pytest.MonkeyPatch) -> None:
     overlay = machine.folder / "small.yaml"
     overlay.write_text(overlay.read_text().replace("num_shards: 2", "num_shards: 4", 1))
-    # A job with the only card needs both cores.
+    # A job with the only GPU needs both cores.
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(4)]
     text = machine.succeed(*shards).text

@@ -35,7 +35,7 @@ experiments:
   as_published:
     description: torchvision's R3D-18 as it is
     stage: train_baseline
-    dataset: judged
+    dataset: eval_set
     frame_format: short64_native
     model: {name: torchvision/r3d_18}
     init_from: torchvision/r3d_18
@@ -43,7 +43,7 @@ experiments:
     overrides: {sampling: {num_frames: 8, crop: 48, short_side: [48, 48]}}
     protocols: [two_clips]
 """
-JUDGED = "datasets:\n  judged: {subset_of: generated_transfer, own_shards: true, filter: {total: {train: 0}}}\n"
+EVAL_ONLY = "datasets:\n  eval_set: {subset_of: generated_transfer, own_shards: true, filter: {total: {train: 0}}}\n"
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def public(sources: Project, tmp_path: Path) -> Project:
     """The small project with an experiment that starts from torchvision's S3D."""
     project = sources.copy(tmp_path / "project")
     small = project.folder / "small.yaml"
-    small.write_text(small.read_text().replace("\nexperiments:\n", EXPERIMENT, 1).replace("datasets:\n", JUDGED, 1))
+    small.write_text(small.read_text().replace("\nexperiments:\n", EXPERIMENT, 1).replace("datasets:\n", EVAL_ONLY, 1))
     return project
 
 
@@ -143,7 +143,7 @@ def test_training_starts_from_weights_that_were_imported_from_a_file(public: Pro
     assert {name for name in trained if trained[name].shape != imported[name].shape}
 
 
-def test_a_public_network_is_judged_as_it_is_on_a_validation_list_alone(public: Project) -> None:
+def test_a_public_network_is_evaluated_as_it_is_on_a_validation_list_alone(public: Project) -> None:
     torch.manual_seed(7)
     torch.save(torchvision.models.video.r3d_18(weights=None, num_classes=6).state_dict(), public.folder / "mine.pth")
     command = [sys.executable, "-m", "pipeline_lib", "weights", "import", "torchvision/r3d_18", "mine.pth"]
@@ -151,9 +151,11 @@ def test_a_public_network_is_judged_as_it_is_on_a_validation_list_alone(public: 
     outcome = public.succeed("as_published")
     assert outcome.jobs["train_baseline"] == 1 and outcome.jobs["extract_motion"] == 0
     weights = public.output / "experiments/as_published/1-0/weights.safetensors"
-    imported, judged = load_file(public.output / "imported/torchvision/r3d_18.safetensors"), load_file(weights)
-    assert imported.keys() == judged.keys() and all(torch.equal(judged[name], own) for name, own in imported.items())
-    manifest = pandas.read_parquet(public.output / "manifests/judged/manifest.parquet")
+    imported, evaluated = load_file(public.output / "imported/torchvision/r3d_18.safetensors"), load_file(weights)
+    assert imported.keys() == evaluated.keys() and all(
+        torch.equal(evaluated[name], own) for name, own in imported.items()
+    )
+    manifest = pandas.read_parquet(public.output / "manifests/eval_set/manifest.parquet")
     assert set(manifest["subset_1"]) == {"validation"}
     metrics = json.loads((public.output / "evaluations/as_published/1-0/two_clips/metrics.json").read_text())
     assert metrics["num_videos"] == len(manifest)

@@ -123,7 +123,7 @@ def _probe_all(
     return result, num_cached
 
 
-def _judge(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
+def _status_and_reason(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
     """Status and reason of one video."""
     if video.reason:
         return REJECTED, video.reason
@@ -238,7 +238,7 @@ def _columns(
     subsets = subset_columns(dataset.num_splits)
     for video, path in zip(videos, paths, strict=True):
         probe = probes.get(path)
-        status, reason = _judge(video, path, probe, dataset)
+        status, reason = _status_and_reason(video, path, probe, dataset)
         probe = probe or nothing
         columns["id"].append(video.id)
         columns["path"].append(path)
@@ -319,14 +319,14 @@ def _shard_video(
         video["eval_only"] = True
     if listed.trim and listed.start is not None and listed.end is not None:
         if FORMATS[dataset.format].often_pretrimmed:
-            # Nobody can tell from a film that was cut before how long it should be.
+            # Nobody can tell from a video that was cut before how long it should be.
             video["seconds"] = listed.end - listed.start
-        # Copies of AVA's films are often cut to the annotated minutes already.
+        # Copies of AVA's videos are often cut to the annotated minutes already.
         held = math.inf if probe is None or probe.seconds is None else probe.seconds
         if not FORMATS[dataset.format].often_pretrimmed or held >= listed.end - listed.start + 2:
             video |= {"start": listed.start, "end": listed.end}
             if probe is not None and probe.sampled_digest:
-                # A film of hours may have a hundred parts, and each of them is compared with it.
+                # A video of hours may have a hundred parts, and each of them is compared with it.
                 video["sampled_digest"] = probe.sampled_digest
     return video
 

@@ -232,10 +232,10 @@ def probe_file(path: Path, decode: bool) -> Probe:
         if not streams:
             stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
             return Probe(content_digest=digest, problem=f"no video stream: the file holds {stream_types}")
-        return _decode(container, streams, _film(streams), path, size, head, digest, decode)
+        return _decode(container, streams, _main_stream(streams), path, size, head, digest, decode)
 
 
-def _film(streams: Sequence["av.VideoStream"]) -> int:
+def _main_stream(streams: Sequence["av.VideoStream"]) -> int:
     """Select the main video stream as players do: the default one, then the largest, then the first.
 
     Single-frame streams are treated as cover art even if they are not flagged as such.
@@ -253,14 +253,14 @@ def _film(streams: Sequence["av.VideoStream"]) -> int:
 def _decode(
     container: "av.container.InputContainer",
     streams: Sequence["av.VideoStream"],
-    film: int,
+    stream_index: int,
     path: Path,
     size: int,
     head: bytes,
     digest: str,
     decode: bool,
 ) -> Probe:
-    stream = streams[film]
+    stream = streams[stream_index]
     if stream.codec_context is None:
         return Probe(content_digest=digest, problem="undecodable: no decoder for its codec")
     stream.codec_context.thread_count = 1
@@ -344,7 +344,7 @@ def _decode(
         content_digest=digest,
         problem=problem,
         usable=True,
-        stream=film,
+        stream=stream_index,
         passing=transient,
         seconds=seconds,
         sampled_digest=content_digest(path, size, whole=False) if decode else "",

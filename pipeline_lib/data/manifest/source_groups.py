@@ -29,10 +29,10 @@ class Rule(NamedTuple):
 
 
 RULES = (
-    Rule(r"(v_\w+_g[0-9]+)_c[0-9]+$", "a group of UCF101's names (v_Class_gNN_cNN): clips of one film"),
+    Rule(r"(v_\w+_g[0-9]+)_c[0-9]+$", "a group of UCF101's names (v_Class_gNN_cNN): clips of one video"),
     Rule(
         r"(?:^|/)([^/]+?)_[a-z_]+_[fuhl]_(?:cm|nm)_np[0-9]_(?:fr|ba|le|ri)_(?:goo|med|bad)_[0-9]+$",
-        "the film that HMDB51's names begin with",
+        "the movie that HMDB51's names begin with",
     ),
     Rule(r"S[0-9]{3}C[0-9]{3}(P[0-9]{3})R[0-9]{3}A[0-9]{3}", "a person of NTU RGB+D's names (P001 …)"),
     Rule(
@@ -42,7 +42,7 @@ RULES = (
     Rule(
         rf"(?:^|/)(?!(?i:{_GENERIC_PREFIXES})[_. -]*[0-9]+$)"
         r"([^/]*[^/0-9_. -])[_. -]+(?:part|clip|cut|segment|scene|shot|take|p|c|s)?[_. -]?[0-9]+$",
-        "what stands before the number at the end of a name: parts of one film",
+        "what stands before the number at the end of a name: parts of one video",
     ),
     Rule(
         r"([0-9]+)$",

@@ -60,7 +60,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
     Args:
         video: an entry of a shard list: ``path``, optionally ``digest``, ``start`` and ``end`` (seconds), ``stream``
             and ``fps``; of a folder of images ``images_per_second``; of a part of a file
-            ``sampled_digest``, which is compared in place of ``digest``; of a film whose picture begins late ``late``.
+            ``sampled_digest``, which is compared in place of ``digest``; of a video whose image begins late ``late``.
         specification: size, rate and quality.
         num_threads: of ffmpeg's decoder; the frames do not depend on it.
 
@@ -148,7 +148,7 @@ def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) ->
         return options.images_per_second or 0.0
     known = float(video.get("fps") or 0.0)
     # At the native rate the manifest's: it places annotations that count frames by it, and it has measured the rate of
-    # films that name none, of which ffmpeg gives the ticks of their clock.
+    # videos that name none, of which ffmpeg gives the ticks of their clock.
     return known if known and options.fps is None else raw.fps or known
 
 
@@ -264,7 +264,7 @@ def _results(
 def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | None) -> str:
     """What is wrong with the number of frames of a video whose length the list gives; empty if nothing is.
 
-    AVA's films have 27,030 frames at 30 a second. With fewer, their keyframes would lie elsewhere: a film was converted
+    AVA's movies have 27,030 frames at 30 a second. With fewer, their keyframes would lie elsewhere: a video was converted
     at another rate, or ends before its time.
 
     Args:

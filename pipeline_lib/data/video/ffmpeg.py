@@ -62,7 +62,7 @@ def _problem(executable: str) -> str:
     frames = result.stdout.split(b"FRAME\n")[1:]
     if result.returncode != 0 or len(frames) != len(_COLORS):
         stderr_lines = result.stderr.decode(errors="replace").strip().splitlines() or ["no message"]
-        return f"version {version} cannot convert a small picture: {stderr_lines[-1]}"
+        return f"version {version} cannot convert a test frame: {stderr_lines[-1]}"
     plane_offsets = (0, _SIDE**2, _SIDE**2 + (_SIDE // 2) ** 2)
     for frame, color in zip(frames, _COLORS.values(), strict=True):
         actual = tuple(frame[offset] for offset in plane_offsets)

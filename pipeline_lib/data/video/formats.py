@@ -1,4 +1,4 @@
-"""What ffmpeg and PyAV may read: files of containers that hold their own picture, and nothing that a file names.
+"""What ffmpeg and PyAV may read: files of containers that hold their own frames, and nothing that a file names.
 
 A playlist (HLS, DASH, ffconcat, IMF) that is called ``x.mp4`` would be opened by its content. It makes the reader open
 other files and addresses, and repeats them without a bound. So every call that reads a file names the protocols and the

@@ -77,7 +77,7 @@ def _encoded(image: np.ndarray, kind: str) -> str:
 def _decoded(text: str, flags: int) -> np.ndarray:
     image = cv2.imdecode(np.frombuffer(base64.b64decode(text), np.uint8), flags)
     if image is None:
-        raise ValueError("a picture cannot be decoded")
+        raise ValueError("an image cannot be decoded")
     return image
 
 

@@ -35,7 +35,7 @@ class Row:
     cam: GradCam
     overlaid: bool
 
-    def picture(self, second: float) -> np.ndarray:
+    def nearest(self, second: float) -> np.ndarray:
         """Render the frame nearest to a timestamp, uint8 (H, W, 3)."""
         distance = np.abs(self.cam.seconds - second)
         clip, frame = np.unravel_index(int(np.nanargmin(distance)), distance.shape)
@@ -46,7 +46,7 @@ class Row:
         # Prefer indices, because looped clips repeat timestamps.
         if np.array_equal(self.cam.seconds, first.seconds, equal_nan=True):
             return self.at(clip, frame)
-        return self.picture(float(first.seconds[clip, frame]))
+        return self.nearest(float(first.seconds[clip, frame]))
 
     def at(self, clip: int, frame: int) -> np.ndarray:
         """Render one frame of a clip, uint8 (H, W, 3)."""

@@ -33,7 +33,7 @@ def check_starts(runs: Iterable[Run]) -> None:
         f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(found)}. Set `model` and its "
         "options to what the file holds, or start from other weights (docs/models.md)."
         for run in _first_of_each(runs)
-        if _starts_imported(run) and (found := _misfits(run))
+        if _starts_imported(run) and (found := _incompatibilities(run))
     ]
     if problems:
         raise combine_errors(problems)
@@ -93,7 +93,7 @@ def _some(keys: list[str], most: int = 3) -> str:
     return ", ".join(keys[:most]) + (f" and {len(keys) - most} more" if len(keys) > most else "")
 
 
-def _misfits(run: Run) -> list[str]:
+def _incompatibilities(run: Run) -> list[str]:
     path, source = run.layout.start(run.first_weights), _source(run.first_weights)
     if path.is_file():
         metadata = read_metadata(path)

@@ -246,7 +246,7 @@ def look(folder: Path, chosen: Path | None = None) -> DatasetScan:
 def _given_groups(videos: Sequence[ListedVideo]) -> str:
     """Describe the groups defined by the CSV, phrased to complete a sentence."""
     if all(video.trim and video.group == split_suffix(video.names[0])[0] for video in videos if video.group):
-        return "the file that they are parts of (of a film in several files the CSV's column `group` tells it)"
+        return "the file that they are parts of (of a video in several files the CSV's column `group` tells it)"
     return "the CSV's column `group`"
 
 

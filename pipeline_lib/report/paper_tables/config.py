@@ -14,7 +14,7 @@ METRICS: dict[str, tuple[str, str]] = {
     "video_top5": ("%", "top-5 over videos"),
     "clip_top1": ("%", "top-1 over clips"),
     "parameters_m": ("M", "parameters"),
-    "gmacs": ("G", "multiply-adds of one clip"),
+    "gmacs": ("G", "MACs per clip"),
     "training_hours": ("h", "hours of training"),
     "end_point_error": ("px", "end-point error of flow"),
     "end_point_error_zeros": ("px", "end-point error of no motion"),

@@ -122,7 +122,7 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
         for axes, key, panel_points in zip(grid.flat, panels, points, strict=False):
             _panel(axes, panel_points, names)
             axes.set_title(f"{key.dataset}, {key.protocol}, clips of {key.num_frames} frames")
-            axes.set_xlabel("multiply-adds of one clip, 10⁹")
+            axes.set_xlabel("GMACs per clip")
             axes.set_ylabel(load_presentation(key.task).columns[0].with_unit)
         handles = {
             label: handle
@@ -134,7 +134,12 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
         "A line joins the networks of a family; the number at a point takes the place of * in its name. Bars: standard "
         "deviation over training runs, where there are several."
     )
-    return [RenderedPlot(figure, "Accuracy against multiply-adds", caption)]
+    return [RenderedPlot(figure, "Accuracy vs. MACs", caption)]
 
 
-PLOT = Plot("cost", "results", "two different networks that were trained on clips of one length and judged alike", draw)
+PLOT = Plot(
+    "cost",
+    "results",
+    "two different networks that were trained on clips of one length and evaluated with one protocol",
+    draw,
+)

@@ -31,7 +31,7 @@ def plots() -> dict[str, Plot[PlotInputs]]:
     return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.PLOT, *analysis)}
 
 
-def pictures(material: PlotInputs) -> dict[str, list[tuple[Markup, str]]]:
+def render_plots(material: PlotInputs) -> dict[str, list[tuple[Markup, str]]]:
     """Render all applicable plots and return section anchor → (SVG, caption) pairs."""
     by_section: dict[str, list[tuple[Markup, str]]] = {}
     for plot in plots().values():

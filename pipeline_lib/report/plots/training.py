@@ -171,7 +171,7 @@ def errors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
         return []
     caption = (
         "Share of the training clips, and of the videos of the validation list, that are taken for another class; of "
-        "detectors the share of people. The validation is judged on the way, on one central clip of each video or of a "
+        "detectors the share of people. The validation runs during training, on one central clip of each video or of a "
         "fixed part of them, so that it is only near the results above."
     )
     if any(len(runs) >= MIN_BAND_RUNS for runs in curves.values()):

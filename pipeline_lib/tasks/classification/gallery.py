@@ -11,7 +11,7 @@ from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.compare import Comparison
-from pipeline_lib.report.flow_gallery import MOMENTS, Picture, picture
+from pipeline_lib.report.flow_gallery import MOMENTS, Thumbnail, thumbnail
 from pipeline_lib.tasks.results import Mistake, Mistakes, Result, load_presentation
 from pipeline_lib.utils.errors import UserError
 
@@ -33,7 +33,7 @@ class ShownMistake:
 
     mistake: Mistake
     recognized_by: list[str]
-    moments: list[tuple[int, Picture]]
+    moments: list[tuple[int, Thumbnail]]
     shard: Path | None
 
 
@@ -82,7 +82,7 @@ def _frame_format(report: Report, result: Result) -> str | None:
     return experiment.frame_format or next((name for name in formats if name is not None), None)
 
 
-def _moments(path: Path, id: str) -> list[tuple[int, Picture]]:
+def _moments(path: Path, id: str) -> list[tuple[int, Thumbnail]]:
     """Load a few thumbnails of a video, or none if the shard is unreadable or lacks it."""
     try:
         with closing(Shard(path)) as shard:
@@ -92,7 +92,7 @@ def _moments(path: Path, id: str) -> list[tuple[int, Picture]]:
         images = [simplejpeg.decode_jpeg(jpeg, colorspace="RGB") for jpeg in jpegs]
     except (UserError, KeyError, ValueError):
         return []
-    return [(index, picture(image, IMAGE_HEIGHT, photo=True)) for index, image in zip(indices, images, strict=True)]
+    return [(index, thumbnail(image, IMAGE_HEIGHT, photo=True)) for index, image in zip(indices, images, strict=True)]
 
 
 def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list[MistakeGallery]:

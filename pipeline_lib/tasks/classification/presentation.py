@@ -60,7 +60,7 @@ class ClassificationPresentation:
         reported = [column for column in self.columns if column.reported and column.is_informative(metrics)]
         available = [column for column in reported if column.name in metrics["metrics"]]
         if not available:
-            return f"{metrics['num_videos']} videos, {metrics['num_clips']} clips, without labels to judge them by"
+            return f"{metrics['num_videos']} videos, {metrics['num_clips']} clips, without labels"
         summary = ", ".join(f"{column.label} {100 * metrics['metrics'][column.name]:.2f} %" for column in available)
         return f"{summary} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
 

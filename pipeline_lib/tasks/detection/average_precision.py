@@ -139,7 +139,7 @@ def _area(true: npt.NDArray[np.bool_], count: npt.NDArray[np.integer] | float, n
     return float((height * hits).sum() / num_truth)
 
 
-def judge(
+def match_detections(
     truth: Boxes,
     detections: Boxes,
     num_classes: int,
@@ -180,16 +180,16 @@ def judge(
     )
 
 
-def _counted(detections: Boxes, judged: npt.NDArray[np.bool_], rules: Variant) -> Positions:
+def _counted(detections: Boxes, evaluated: npt.NDArray[np.bool_], rules: Variant) -> Positions:
     """Return the indices of the detections to evaluate, by keyframe and in matching order."""
-    kept = np.flatnonzero(judged[detections.keyframe])
+    kept = np.flatnonzero(evaluated[detections.keyframe])
     kept = kept[sorting(detections.keyframe[kept])]
     if rules.by_score:
-        counts = np.bincount(detections.keyframe[kept], minlength=len(judged))
+        counts = np.bincount(detections.keyframe[kept], minlength=len(evaluated))
         kept = kept[_falling(detections.score[kept], counts)]
     if rules.maximum is not None:
         keyframe = detections.keyframe[kept]
-        starts = np.searchsorted(keyframe, np.arange(len(judged)))
+        starts = np.searchsorted(keyframe, np.arange(len(evaluated)))
         kept = kept[np.arange(len(kept)) - starts[keyframe] < rules.maximum]
     x1, y1, x2, y2 = detections.corners[kept].T
     # Degenerate boxes are dropped only now, so they still count toward the per-keyframe limit.

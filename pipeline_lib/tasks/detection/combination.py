@@ -36,7 +36,7 @@ def paired_boxes(files: Mapping[str, DetectionFile]) -> Iterator[list[Scored]]:
             if not (
                 np.array_equal(member.keyframe, boxes[0].keyframe) and np.array_equal(member.corners, boxes[0].corners)
             ):
-                raise UserError(f"{name} and {other} judge different boxes of {id}: use the same proposals.")
+                raise UserError(f"{name} and {other} are evaluated on different boxes of {id}: use the same proposals.")
         yield boxes
 
 

@@ -37,11 +37,11 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
         if manifest_hash(other.file.record) != manifest_hash(first.file.record):
             raise UserError(f"{pair} were evaluated on different manifests: evaluate them again.")
         if other.names != first.names:
-            raise UserError(f"{pair} judge different classes.")
+            raise UserError(f"{pair} are evaluated on different classes.")
         rules = [run.protocol.evaluator for run in (first, other)]
         if rules[0] != rules[1]:
             raise UserError(
-                f"{pair} are judged by the rules of different evaluators, `{rules[0]}` and `{rules[1]}`, which alone "
+                f"{pair} are evaluated by the rules of different evaluators, `{rules[0]}` and `{rules[1]}`, which alone "
                 "move a frame-mAP by points: use one protocol."
             )
     times = [{video.id: video.times.tolist() for video in run.file.videos} for run in evaluations]
@@ -49,7 +49,7 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
     if not common:
         raise UserError(f"{pair} have no video in common.")
     if any(run_times[id] != times[0][id] for run_times in times for id in common):
-        raise UserError(f"{pair} judge different keyframes: use one protocol.")
+        raise UserError(f"{pair} are evaluated on different keyframes: use one protocol.")
     id_to_index = {id: index for index, id in enumerate(common)}
     indices = [np.array([id_to_index.get(video.id, -1) for video in run.file.videos]) for run in evaluations]
     compared = [Compared(run, index[run.video_of_keyframe]) for run, index in zip(evaluations, indices, strict=True)]
@@ -86,7 +86,7 @@ def difference(
     """
     compared, ids = _compared([*first, *second], names)
     resampled = ResampledGroups.of(ids, groups)
-    matches = [run.evaluation.judged() for run in compared]
+    matches = [run.evaluation.match() for run in compared]
     rng = np.random.default_rng(0)
 
     def means(counts: np.ndarray) -> np.ndarray:
@@ -124,7 +124,7 @@ def class_differences(
     compared, ids = _compared([*first, *second], names)
     weights = [run.weights(np.ones(len(ids), np.int64)) for run in compared]
     aps = np.array(
-        [run.evaluation.judged().average_precisions(weight) for run, weight in zip(compared, weights, strict=True)]
+        [run.evaluation.match().average_precisions(weight) for run, weight in zip(compared, weights, strict=True)]
     )
     first_aps, second_aps = aps[: len(first)].mean(axis=0), aps[len(first) :].mean(axis=0)
     reference = compared[0].evaluation

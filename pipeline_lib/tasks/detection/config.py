@@ -19,7 +19,7 @@ class Detection(ObjectiveSettings):
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     unsuited: ClassVar[dict[str, str]] = {
         "rand_augment": "has boxes, which do not follow the pixels that it moves",
-        "mixing": "has boxes, and those of two clips do not fit one picture",
+        "mixing": "has boxes, and those of two clips do not fit one image",
     }
     endpoint: str = "res5"
     """Backbone layer that feeds the RoI head. It should have a spatial stride of 16: ``res5`` of a Slow network with

@@ -38,7 +38,7 @@ class Shown:
     Attributes:
         id: video id.
         time: keyframe timestamp, as in the annotations.
-        picture: base64-encoded JPEG.
+        image: base64-encoded JPEG.
         width: image width in pixels.
         height: image height in pixels.
         truth: corners in percent and class names of each annotated person.
@@ -48,7 +48,7 @@ class Shown:
 
     id: str
     time: float
-    picture: str
+    image: str
     width: int
     height: int
     truth: list[tuple[tuple[float, float, float, float], str]]

@@ -62,8 +62,7 @@ class Detector:
         if settings.short_side is not None:
             if "shortest_edge" not in dict(processor.size):
                 raise UserError(
-                    f"proposals: {settings.model} sees pictures of {dict(processor.size)} alone: leave `short_side` "
-                    "out."
+                    f"proposals: {settings.model} sees images of {dict(processor.size)} alone: leave `short_side` out."
                 )
             # Allow aspect ratios up to 3:1, which covers real videos.
             self.size = {"size": {"shortest_edge": settings.short_side, "longest_edge": 3 * settings.short_side}}

@@ -101,7 +101,7 @@ class RCNNModule(TrainModule):
     ) -> Outputs:
         """Compute ``actions``, ``boxes`` and ``top1`` over the sampled proposals, weighted by ``shares``."""
         head, settings = self.head, self.head.settings
-        logits, deltas = head.judge(features, to_rois(boxes))
+        logits, deltas = head.predict_boxes(features, to_rois(boxes))
         class_loss = box_losses(logits, actions, settings.activation)
         if settings.activation == "sigmoid":
             # TF-OD sums over classes.

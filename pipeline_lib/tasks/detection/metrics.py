@@ -17,7 +17,7 @@ from pipeline_lib.tasks.detection.average_precision import (
     MatchedDetections,
     covered_fraction,
     false_positives_on_empty,
-    judge,
+    match_detections,
     mean_average_precision,
 )
 from pipeline_lib.tasks.detection.boxes import Boxes
@@ -147,10 +147,10 @@ class Evaluation:
             parts.append(candidates.take(candidates.score > 0.0))
         return Boxes.concatenate(parts)
 
-    def judged(self, variant: str | None = None) -> MatchedDetections:
+    def match(self, variant: str | None = None) -> MatchedDetections:
         """Match detections to ground truth with the given evaluator (default: the protocol's)."""
         evaluator = variant or self.protocol.evaluator
-        return judge(self.truth, self.detections, len(self.eval_classes), self.statuses, evaluator)
+        return match_detections(self.truth, self.detections, len(self.eval_classes), self.statuses, evaluator)
 
     def tubes(self) -> dict[str, np.ndarray]:
         """Compute per-class video AP for each IoU threshold.
@@ -181,11 +181,11 @@ class Evaluation:
         return np.bincount(self.truth.label, minlength=len(self.eval_classes)) / max(1, len(self.people))
 
 
-def _interval(evaluation: Evaluation, judged: MatchedDetections) -> dict[str, float]:
+def _interval(evaluation: Evaluation, matches: MatchedDetections) -> dict[str, float]:
     """Return the CI of frame-mAP, or nothing if there is only one video or no ground truth."""
     if len(evaluation.file.videos) < 2 or not len(evaluation.truth):
         return {}
-    low, high = judged.interval(evaluation.video_of_keyframe)
+    low, high = matches.interval(evaluation.video_of_keyframe)
     return {"frame_map_interval_low": low, "frame_map_interval_high": high}
 
 
@@ -196,7 +196,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         UserError: the file is unreadable or has no videos.
     """
     evaluation = Evaluation.of(predictions)
-    file, matches = evaluation.file, evaluation.judged()
+    file, matches = evaluation.file, evaluation.match()
     precisions, priors = matches.average_precisions(), evaluation.class_priors
     false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
@@ -218,7 +218,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         "metrics": {name: round(value, 6) for name, value in metrics.items()} if len(evaluation.truth) else {},
         # Without ground truth mAP is NaN, which JSON cannot represent.
         "evaluators": {
-            name: round(mean_average_precision(evaluation.judged(name).average_precisions()), 6)
+            name: round(mean_average_precision(evaluation.match(name).average_precisions()), 6)
             for name in (VARIANTS if len(evaluation.truth) else ())
         },
         "video_maps": {name: round(mean_average_precision(values), 6) for name, values in tubes.items()},

@@ -63,4 +63,4 @@ def action_differences(shown: TaskResults) -> Sequence[RenderedPlot]:
     return plots
 
 
-PLOTS = (Plot("action-differences", "actions", "two detectors that judged the same keyframes", action_differences),)
+PLOTS = (Plot("action-differences", "actions", "two detectors evaluated on the same keyframes", action_differences),)

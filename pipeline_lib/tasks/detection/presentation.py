@@ -42,7 +42,7 @@ class DetectionPresentation:
             "below it stands the 95 % interval by a bootstrap over videos, or the deviation over several runs, of all "
             "splits and seeds.",
             "video_map": "Video-mAP is the same of tubes, the boxes of one action linked from frame to frame.",
-            "proposal_recall": "The recall of boxes is the share of the people whom a judged box covers: no network "
+            "proposal_recall": "The recall of boxes is the share of the people whom an evaluated box covers: no network "
             "finds the others.",
             "class_fraction": "“Guess” is the mean share of the people who do what a class says: where every box is "
             "somebody's, a guess reaches it.",
@@ -54,7 +54,7 @@ class DetectionPresentation:
         """Format the metrics of one evaluation as a log line."""
         counts = f"({metrics['num_videos']} videos, {metrics['num_clips']} keyframes, {metrics['num_boxes']} boxes)"
         if not metrics["metrics"]:
-            return f"nothing to judge by {counts}"
+            return f"no ground truth {counts}"
         value = 100 * metrics["metrics"]["frame_map"]
         return f"Frame-mAP {value:.2f} % by the rules of `{metrics['evaluator']}` {counts}"
 

@@ -194,7 +194,7 @@ class RCNNHead(RoIHead):
             boxes, losses = self.proposals(images, {"0": features.float()}, targets)
         return boxes, losses
 
-    def judge(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> tuple[Tensor, Tensor]:
+    def predict_boxes(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> tuple[Tensor, Tensor]:
         """Return action logits (as in ``forward``) and box deltas, (N, 1, 4) if class-agnostic or else (N, C, 4)."""
         with torch.autocast(features_BCTHW.device.type, enabled=False):
             pooled = self.dropout(self.cells(features_BCTHW, boxes_N5).mean(dim=(2, 3)))
@@ -202,13 +202,13 @@ class RCNNHead(RoIHead):
 
     def forward(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> Tensor:
         """See ``RoIHead.forward``."""
-        return self.judge(features_BCTHW, boxes_N5)[0]
+        return self.predict_boxes(features_BCTHW, boxes_N5)[0]
 
     def detect(self, features_BCTHW: Tensor, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[Tensor]:  # noqa: ARG002
         """Detect actions on the RPN's proposals, ignoring ``boxes_N5``. See the module-level ``detect``."""
         height, width = clip_BCTHW.shape[-2:]
         proposals, _ = self.propose(clip_BCTHW)
-        logits, deltas = self.judge(features_BCTHW, to_rois(proposals))
+        logits, deltas = self.predict_boxes(features_BCTHW, to_rois(proposals))
         scores = box_scores(logits, self.settings, self.num_classes)
         decoded = self.box_coder.decode(deltas.flatten(1), proposals).view_as(deltas)
         corners = clip_boxes_to_image(decoded, (height, width))

@@ -109,7 +109,7 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
     for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in probes):
         group = [result for result in probes if (result.experiment.dataset, result.protocol) == (dataset, protocol)]
         endpoint, best = best_layer(group)
-        samples = [FlowScores(result.runs[0].predictions).pictures() for result in best]
+        samples = [FlowScores(result.runs[0].predictions).samples() for result in best]
         for id in samples[0]:
             flows = [
                 PredictedFlow(result.name, endpoint, result.experiment.motion or "flow", *by_id[id])

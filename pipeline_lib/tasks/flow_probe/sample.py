@@ -6,7 +6,7 @@ from typing import NamedTuple
 import numpy as np
 
 
-class Picture(NamedTuple):
+class FlowSample(NamedTuple):
     """One clip, sampled at the T' time steps of the decoder's grid.
 
     Attributes:
@@ -29,14 +29,14 @@ class Picture(NamedTuple):
         return buffer.getvalue()
 
     @classmethod
-    def unpacked(cls, packed: bytes) -> "Picture":
+    def unpacked(cls, packed: bytes) -> "FlowSample":
         """Deserialize the output of ``packed``."""
         buffer = io.BytesIO(packed)
         return cls(*(np.load(buffer, allow_pickle=False) for _ in cls._fields))
 
 
 class PredictedFlow(NamedTuple):
-    """A ``Picture`` with its experiment, the probed layer and the ``method`` that computed the reference flow."""
+    """A ``FlowSample`` with its experiment, the probed layer and the ``method`` that computed the reference flow."""
 
     experiment: str
     endpoint: str

@@ -1,7 +1,7 @@
 """I/O for files of flow errors, which hold per-video error sums (see ``sums``).
 
 Layout of ``scores.h5``: ``videos/id``, ``videos/sums`` float64 (num_videos, num_sums), ``videos/clips`` int64; ``sums``
-(column names) and ``provenance`` as JSON. ``pictures`` holds a group with the arrays of a ``Picture`` for each of the
+(column names) and ``provenance`` as JSON. ``samples`` holds a group with the arrays of a ``FlowSample`` for each of the
 first few videos. The provenance holds a digest of everything else. The tables take about 150 bytes per video and are
 loaded whole.
 """
@@ -21,7 +21,7 @@ from pipeline_lib.artifacts.journal import Part
 from pipeline_lib.artifacts.records import ContentDigest, Record
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unsealed
 from pipeline_lib.tasks.files import manifest_hash
-from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.tasks.flow_probe.sample import FlowSample
 from pipeline_lib.utils.errors import UserError
 
 
@@ -55,16 +55,16 @@ _MAKER = "the rule evaluate_run makes it"
 _BYTES = 8 * len(Sums._fields)
 
 
-def _samples_digest(pictures: Mapping[str, Picture]) -> str:
+def _samples_digest(samples: Mapping[str, FlowSample]) -> str:
     digest = ContentDigest()
-    for id, sample in pictures.items():
+    for id, sample in samples.items():
         digest.add(id, sample.packed())
     return digest.hexdigest()
 
 
-def _content(ids: Sequence[str], clips: np.ndarray, sums: np.ndarray, pictures: str) -> str:
+def _content(ids: Sequence[str], clips: np.ndarray, sums: np.ndarray, samples_digest: str) -> str:
     digest = ContentDigest()
-    digest.add("pictures", pictures.encode())
+    digest.add("samples", samples_digest.encode())
     digest.add("videos", canonical_json([list(ids), clips.tolist()]).encode())
     digest.add("sums", canonical_json(Sums._fields).encode(), np.ascontiguousarray(sums, "<f8").tobytes())
     return digest.hexdigest()
@@ -91,20 +91,21 @@ class FlowScores:
             names = read_json_set(file, "sums")
             self.ids = tuple(file["videos/id"].asstr()[:])
             self.clips, self.sums = file["videos/clips"][:], file["videos/sums"][:]
-            self._pictures = str(file["pictures"].attrs["digest"])
-        content = _content(self.ids, self.clips, self.sums, self._pictures)
+            self._samples_digest = str(file["samples"].attrs["digest"])
+        content = _content(self.ids, self.clips, self.sums, self._samples_digest)
         if names != list(Sums._fields) or self.record.get("content") != content:
             raise CorruptFileError(path, "its tables do not agree with their digest")
 
-    def pictures(self) -> dict[str, Picture]:
+    def samples(self) -> dict[str, FlowSample]:
         """Load the visualization samples by video id. Raise ``CorruptFileError`` on a digest mismatch."""
         with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
-            groups = (file["pictures"][name] for name in sorted(file["pictures"]))
+            groups = (file["samples"][name] for name in sorted(file["samples"]))
             samples = {
-                str(group.attrs["id"]): Picture(*(group[name][()] for name in Picture._fields)) for group in groups
+                str(group.attrs["id"]): FlowSample(*(group[name][()] for name in FlowSample._fields))
+                for group in groups
             }
-        if _samples_digest(samples) != self._pictures:
-            raise CorruptFileError(self.path, "its pictures do not agree with their digest")
+        if _samples_digest(samples) != self._samples_digest:
+            raise CorruptFileError(self.path, "its samples do not agree with their digest")
         return samples
 
     def of(self, name: str) -> np.ndarray:
@@ -140,15 +141,15 @@ def common_ids(scores: Sequence[FlowScores]) -> list[str]:
 
 def check(path: Path) -> None:
     """Verify all digests of a file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
-    FlowScores(path).pictures()
+    FlowScores(path).samples()
 
 
 class PartialFlowScores(Part):
     """A partially written file of flow errors. See ``Part``."""
 
-    def add(self, id: str, num_clips: int, sums: np.ndarray, picture: Picture | None = None) -> None:
-        """Store one video's sums so that they survive a killed process. ``picture.seconds`` holds frame indices."""
-        chunks = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if picture is None else picture.packed()]
+    def add(self, id: str, num_clips: int, sums: np.ndarray, sample: FlowSample | None = None) -> None:
+        """Store one video's sums so that they survive a killed process. ``sample.seconds`` holds frame indices."""
+        chunks = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if sample is None else sample.packed()]
         self.journal.append({"id": id, "clips": num_clips}, chunks)
 
     def write(self, ids: Iterable[str], record: Record, rates: Mapping[str, float] | None = None) -> None:
@@ -162,7 +163,7 @@ class PartialFlowScores(Part):
                 id, content = entry.item["id"], blob.read(entry.num_bytes)
                 sums_of[id], clips_of[id] = np.frombuffer(content[:_BYTES], "<f8"), entry.item["clips"]
                 if len(content) > _BYTES:
-                    samples[id] = Picture.unpacked(content[_BYTES:])
+                    samples[id] = FlowSample.unpacked(content[_BYTES:])
         ordered, string_dtype = sorted(ids), h5py.string_dtype()
         sums, clips = np.stack([sums_of[id] for id in ordered]), np.array([clips_of[id] for id in ordered], np.int64)
         timed = {id: samples[id]._replace(seconds=samples[id].seconds / fps) for id, fps in (rates or {}).items()}
@@ -177,7 +178,7 @@ class PartialFlowScores(Part):
             group.create_dataset("id", data=np.array(ordered, dtype=object), dtype=string_dtype)
             group.create_dataset("clips", data=clips)
             group.create_dataset("sums", data=sums)
-            group = file.create_group("pictures")
+            group = file.create_group("samples")
             group.attrs["digest"] = samples_digest
             for i, (id, sample) in enumerate(timed.items()):
                 subgroup = group.create_group(f"{i:03d}")

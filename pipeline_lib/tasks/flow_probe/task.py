@@ -14,7 +14,7 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.tasks.flow_probe.head import FlowHead, predicted_flow
-from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.tasks.flow_probe.sample import FlowSample
 from pipeline_lib.tasks.flow_probe.scores import PartialFlowScores, Sums
 from pipeline_lib.tasks.flow_probe.sums import error_sums
 from pipeline_lib.tasks.flow_probe.truth import TRUE_FLOW, TrueFlowClips
@@ -26,7 +26,7 @@ class ClipErrors(NamedTuple):
     """A clip's error sums, float64 (num_sums,), and its visualization sample if it has one."""
 
     sums: torch.Tensor
-    picture: Picture | None
+    sample: FlowSample | None
 
 
 def _of_video(found: VideoOutputs) -> torch.Tensor:
@@ -37,9 +37,9 @@ def _of_video(found: VideoOutputs) -> torch.Tensor:
     return total
 
 
-def _pictured(found: VideoOutputs) -> Picture | None:
+def _first_sample(found: VideoOutputs) -> FlowSample | None:
     """Return the sample of a video's first clip, with frame indices relative to the video."""
-    sample: Picture | None = found.outputs[0].picture
+    sample: FlowSample | None = found.outputs[0].sample
     if sample is None:
         return None
     request = found.requests[0]
@@ -53,7 +53,7 @@ class PartialVideoFlow(PartialFlowScores):
 
     def append(self, id: str, found: VideoOutputs) -> None:
         """Store one video's error sums and its visualization sample, if any."""
-        self.add(id, len(found.outputs), _of_video(found).numpy(), _pictured(found))
+        self.add(id, len(found.outputs), _of_video(found).numpy(), _first_sample(found))
 
     def finish(self, index: ClipIndex, _subset: str, record: Record) -> None:
         """Write the final file."""
@@ -79,12 +79,12 @@ class Flow:
         readout = network.ending
         assert isinstance(readout, FlowHead)
 
-        def judged(batch: dict[str, torch.Tensor]) -> list[ClipErrors]:
+        def clip_errors(batch: dict[str, torch.Tensor]) -> list[ClipErrors]:
             polar, reference = predicted_flow(network, batch[seen]), batch["flow"] * readout.bound
             sums = error_sums(polar, reference, batch["flow_scale"], batch.get(TRUE_FLOW)).cpu()
             return list(map(ClipErrors, sums, flow_samples(polar, batch, reference)))
 
-        return judged
+        return clip_errors
 
     def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
         """Accept any dataset, since flow needs no labels."""

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.tasks.flow_probe.sample import FlowSample
 
 NUM_SAMPLES = 3
 """The first clip of this many leading videos is kept for visualization."""
@@ -37,14 +37,14 @@ def flow_on_grid(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor)
     return (predicted / scale).float(), (reference / scale).float()
 
 
-def flow_samples(polar_B3THW: Tensor, batch: dict[str, Tensor], reference_B2THW: Tensor) -> list[Picture | None]:
-    """Return a ``Picture`` for each clip of the first ``NUM_SAMPLES`` videos, and None for the other clips.
+def flow_samples(polar_B3THW: Tensor, batch: dict[str, Tensor], reference_B2THW: Tensor) -> list[FlowSample | None]:
+    """Return a ``FlowSample`` for each clip of the first ``NUM_SAMPLES`` videos, and None for the other clips.
 
     At this point ``seconds`` holds frame indices within the clip.
     """
     rows: Sequence[int] = batch["videos"].tolist()
     indices = [index for index, row in enumerate(rows) if row < NUM_SAMPLES]
-    samples: list[Picture | None] = [None] * len(rows)
+    samples: list[FlowSample | None] = [None] * len(rows)
     if not indices:
         return samples
     fields = flow_on_grid(polar_B3THW[indices], reference_B2THW[indices], batch["flow_scale"][indices])
@@ -55,5 +55,5 @@ def flow_samples(polar_B3THW: Tensor, batch: dict[str, Tensor], reference_B2THW:
         clips = batch["rgb"][indices][:, :, torch.from_numpy(frame_indices)]
         frames = (clips + 1).mul(127.5).round().clamp(0, 255).to(torch.uint8).permute(0, 2, 3, 4, 1).cpu().numpy()
     for i, index in enumerate(indices):
-        samples[index] = Picture(frames[i], frame_indices.astype(np.float64), predicted[i], reference[i])
+        samples[index] = FlowSample(frames[i], frame_indices.astype(np.float64), predicted[i], reference[i])
     return samples

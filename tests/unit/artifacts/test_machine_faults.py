@@ -75,7 +75,7 @@ def test_a_full_gpu_is_one_message() -> None:
     # As torch writes it.
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of …")
     assert "memory left (CUDA out of memory. Tried to allocate 2.00 GiB.). Close what" in str(machine_fault(error))
-    # A card that was full before: the first call of a job.
+    # A GPU that was full before: the first call of a job.
     first = torch.AcceleratorError("CUDA error: out of memory\nSearch for `cudaErrorMemoryAllocation' in …")
     assert "memory left (CUDA error: out of memory). Close what" in str(machine_fault(first))
     for text in (
@@ -268,7 +268,7 @@ def test_folders_that_cannot_be_written_are_known(tmp_path: Path) -> None:
 
 
 def test_a_file_is_called_by_its_own_name_while_it_has_another(tmp_path: Path) -> None:
-    for path in (tmp_path / "a folder.d", Path("/proc/film.mp4")):
+    for path in (tmp_path / "a folder.d", Path("/proc/video.mp4")):
         (tmp_path / "a folder.d").mkdir(exist_ok=True)
         with pytest.raises(OSError) as problem:
             write_bytes(path, b"")

@@ -34,7 +34,7 @@ def test_own_boxes_in_shares_or_pixels_with_several_labels_none_or_no_box(tmp_pa
         _own(tmp_path, "a.mp4,3,32,24,160,120,run,320,240\n", "path,frame,x1,y1,x2,y2,label,width,height")
     )
     assert pixels.boxes == [Box("a", 3.0, 0.1, 0.1, 0.5, 0.5, "run", -1)] and pixels.counts_frames
-    # A film in which nobody does anything is kept: it teaches and counts what is wrongly detected.
+    # A video in which nobody does anything is kept: it teaches and counts what is wrongly detected.
     summary = build_manifest(ManifestSpec(name="own", dataset=_own(tmp_path, rows)), tmp_path / "m", 1)
     assert summary["status"] == {"accepted": 2} and summary["classes"] == ["run", "talk"]
     assert pq.read_table(tmp_path / "m/keyframes.parquet")["seconds"].to_pylist() == [1.5, 2.0, 0.0]

@@ -18,7 +18,7 @@ def request(**changes: object) -> ClipRequest:
 
 
 def test_a_clip_lies_around_its_keyframe_as_in_pyslowfast() -> None:
-    # Second 902 of a film that is cut at 900, at 30 frames a second: index 60; 8 frames at a stride of 8.
+    # Second 902 of a video that is cut at 900, at 30 frames a second: index 60; 8 frames at a stride of 8.
     assert window(60, 8, 8, 27030) == (28, 36, 44, 52, 60, 68, 76, 84)
     assert window(0, 4, 2, 5) == (0, 0, 0, 2) and window(4, 4, 2, 5) == (0, 2, 4, 4)
     assert window(10, 5, 1, 100) == (8, 9, 10, 11, 12)

@@ -43,7 +43,7 @@ def seen_columns(request: ClipRequest, height: int, width: int) -> tuple[float, 
         (SamplingConfig(num_frames=1, crop=112, short_side=(128, 128)), (180, 320), 112 / 228),
     ],
 )
-def test_a_crop_sees_its_share_of_the_resized_width(sampling, shape, share):
+def test_a_crop_sees_its_fraction_of_the_resized_width(sampling, shape, share):
     height, width = shape
     (request,) = video_requests(EvalConfig(num_clips=1), sampling, StoredVideo(0, 10, height, width))
     first, last = seen_columns(request, height, width)
@@ -126,7 +126,7 @@ def test_no_column_of_a_frame_is_lost_however_small_it_becomes(width):
 @pytest.mark.media
 @pytest.mark.parametrize("size", [(256, 256), (224, 298), (128, 171), (100, 133)])
 def test_resized_frames_are_near_to_the_ideal(media, size):
-    """Torch's bicubic filter without aliasing, within 36 dB: a JPEG of quality 75 is 34 to 40 dB from its picture."""
+    """Torch's bicubic filter without aliasing, within 36 dB: a JPEG of quality 75 is 34 to 40 dB from its image."""
     with av.open(str(sorted((media / "clips").glob("*.mp4"))[0])) as container:
         image = next(container.decode(video=0)).to_ndarray(format="rgb24")
     image = cv2.resize(image, (341, 256), interpolation=cv2.INTER_AREA)

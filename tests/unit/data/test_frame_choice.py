@@ -88,9 +88,9 @@ def test_a_stride_in_seconds_needs_the_video_s_rate():
 def test_beyond_the_end_a_clip_loops_clamps_or_is_padded(pad_mode: PadMode, expected):
     assert frame_indices(0, 6, 3.0, 10, pad_mode).tolist() == expected
     sampling = SamplingConfig(num_frames=6, stride=3, pad_mode=pad_mode, **SMALL)
-    (judged,) = video_requests(EvalConfig(num_clips=1), sampling, video(10))
+    (evaluated,) = video_requests(EvalConfig(num_clips=1), sampling, video(10))
     trained = random_request(sampling, np.full(NUM_UNIFORM, 0.9), video(10), 0, -1, False)
-    assert judged.indices(10).tolist() == trained.indices(10).tolist() == expected
+    assert evaluated.indices(10).tolist() == trained.indices(10).tolist() == expected
     # The protocol's word counts if it says one.
     (looped,) = video_requests(EvalConfig(num_clips=1, pad_mode="loop"), sampling, video(10))
     assert looped.indices(10).tolist() == [0, 3, 6, 9, 2, 5]

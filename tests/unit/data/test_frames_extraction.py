@@ -75,8 +75,8 @@ def test_real_clips_against_pyav(media: Path, file: str, shape: tuple[int, int, 
             turned = np.rot90(
                 frame.to_ndarray(format="rgb24"), k=-round(frame.rotation / -90) % 4 if frame.rotation else 0
             )
-            picture = av.VideoFrame.from_ndarray(np.ascontiguousarray(turned), format="rgb24")
-            expected.append(picture.reformat(shape[2], shape[1], interpolation="BICUBIC").to_ndarray(format="rgb24"))
+            image = av.VideoFrame.from_ndarray(np.ascontiguousarray(turned), format="rgb24")
+            expected.append(image.reformat(shape[2], shape[1], interpolation="BICUBIC").to_ndarray(format="rgb24"))
     error = np.abs(_decode(video.frames).astype(int) - np.stack(expected))
     assert error.mean() < 2.5 and error.mean(axis=(1, 2, 3)).max() < 4
 
@@ -303,7 +303,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
     version = 'if [ "$1" = -version ]; then echo "ffmpeg version %s Copyright"; exit; fi; '
     faults = {
         version % "4.4.2-0ubuntu": "version 4.4.2-0ubuntu is older than 5.1",
-        version % "5.1.6" + "echo 'Unrecognized option bsf' >&2; exit 1": "small picture: Unrecognized option bsf",
+        version % "5.1.6" + "echo 'Unrecognized option bsf' >&2; exit 1": "test frame: Unrecognized option bsf",
         # It overlooks the matrix that the video names.
         version % "6.1"
         + f'for word; do shift; set -- "$@" "$(echo "$word" | sed s/=bt709:/=bt470bg:/)"; done; exec "{real}" "$@"': (
@@ -319,7 +319,7 @@ def test_the_pinned_ffmpeg_decodes_unless_a_good_one_is_named(tmp_path: Path) ->
 
 @pytest.mark.parametrize("side", [16, 32, 63])
 def test_small_sizes_keep_the_luma_of_bt709(tmp_path: Path, side: int) -> None:
-    """Flat colors of a large picture, against the two matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
+    """Flat colors of a large image, against the two matrices: ITU-R BT.709 item 3 and BT.601 item 2.5."""
     red, blue = {"bt709": (0.2126, 0.0722), "bt601": (0.299, 0.114)}.values()
 
     def matrix(kr: float, kb: float) -> np.ndarray:

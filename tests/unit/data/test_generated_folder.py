@@ -57,15 +57,15 @@ def test_videos_decode_to_the_rendered_frames(folder: Path) -> None:
             stream = container.streams.video[0]
             assert stream.codec_context.name == "h264" and stream.average_rate == scene.fps
             decoded = list(container.decode(stream))
-        pictures = np.stack([frame.to_ndarray(format="rgb24") for frame in decoded])
+        images = np.stack([frame.to_ndarray(format="rgb24") for frame in decoded])
         # PyAV gives the angle of the display matrix counter-clockwise: −90 is a clockwise quarter turn.
         assert {frame.rotation for frame in decoded} == {-90 if scene.rotated else 0}
         if scene.rotated:
-            pictures = np.rot90(pictures, -1, axes=(1, 2))
+            images = np.rot90(images, -1, axes=(1, 2))
             num_rotated += 1
         expected = render(scene)
-        assert pictures.shape == expected.shape == (6, scene.height, scene.width, 3)
-        assert np.abs(pictures.astype(int) - expected).mean() < 8  # 4:2:0 chroma of saturated colors
+        assert images.shape == expected.shape == (6, scene.height, scene.width, 3)
+        assert np.abs(images.astype(int) - expected).mean() < 8  # 4:2:0 chroma of saturated colors
         sizes.add((scene.height, scene.width))
         rates.add(scene.fps)
     assert num_rotated > 0 and len(rates) >= 4

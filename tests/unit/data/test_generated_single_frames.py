@@ -15,16 +15,16 @@ Labeled = tuple[torch.Tensor, torch.Tensor]
 
 
 def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labeled]:
-    pictures: dict[int, list[np.ndarray]] = {frame: [] for frame in frames}
+    images: dict[int, list[np.ndarray]] = {frame: [] for frame in frames}
     for index in range(num_videos):
         scene = sample_scene(generated, subset, index)
         for frame in frames:
             small = cv2.resize(render_frame(scene, frame), (SIDE, SIDE), interpolation=cv2.INTER_AREA)
-            pictures[frame].append(small)
+            images[frame].append(small)
     labels = torch.tensor([label_index(generated, index) for index in range(num_videos)])
     return {
         frame: (torch.from_numpy(np.stack(many)).permute(0, 3, 1, 2).float() / 127.5 - 1, labels)
-        for frame, many in pictures.items()
+        for frame, many in images.items()
     }
 
 
@@ -35,12 +35,12 @@ def _train(num_classes: int, samples: list[Labeled], num_epochs: int) -> torch.n
         convolution = torch.nn.Conv2d(before, after, 3, stride=2, padding=1, bias=False)
         layers += [convolution, torch.nn.BatchNorm2d(after), torch.nn.ReLU()]
     network = torch.nn.Sequential(*layers, torch.nn.Flatten(), torch.nn.Linear(64 * (SIDE // 8) ** 2, num_classes))
-    pictures, labels = (torch.cat(parts) for parts in zip(*samples, strict=True))
+    images, labels = (torch.cat(parts) for parts in zip(*samples, strict=True))
     optimizer = torch.optim.Adam(network.parameters(), 1e-3)
     for _ in range(num_epochs):
         for chosen in torch.randperm(len(labels)).split(64):
             optimizer.zero_grad()
-            torch.nn.functional.cross_entropy(network(pictures[chosen]), labels[chosen]).backward()
+            torch.nn.functional.cross_entropy(network(images[chosen]), labels[chosen]).backward()
             optimizer.step()
     return network.eval()
 

@@ -79,7 +79,7 @@ def test_training_clips_pass_through_processes_with_their_augmentation(packed: P
             assert (found[name] - expected[name]).abs().max().item() * 127.5 <= 3.0
 
 
-def test_a_frame_that_clips_of_a_video_share_is_sent_once(packed: PackedSet) -> None:
+def test_a_frame_shared_by_clips_is_sent_once(packed: PackedSet) -> None:
     index = readers(packed)[0].index
     protocol, sampling = (
         EvalConfig(num_clips=3, num_crops=3),
@@ -101,7 +101,7 @@ def test_damaged_frames_are_named(packed: PackedSet) -> None:
         to_model_input(batch, torch.device("cpu"))
     encoded = EncodedClips(1, 1, (8, 8))
     with pytest.raises(UserError, match=r"000\.h5: v1"):
-        encoded.add([0], [[memoryview(b"no picture")]], [REQUESTS["smaller"]], (36, 64), "000.h5: v1")
+        encoded.add([0], [[memoryview(b"not a JPEG")]], [REQUESTS["smaller"]], (36, 64), "000.h5: v1")
 
 
 def test_nothing_runs_on_the_gpu_when_it_decodes(packed: PackedSet, monkeypatch: pytest.MonkeyPatch) -> None:

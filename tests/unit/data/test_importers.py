@@ -71,7 +71,7 @@ def test_official_hmdb51_splits(media: Path) -> None:
     ("name", "files", "num_groups"),
     [("hmdb51", {"splits": "annotations/hmdb51"}, 2291), ("jhmdb", {"boxes": "jhmdb/annotations/JHMDB-GT.pkl"}, 410)],
 )
-def test_clips_of_one_class_and_film_are_a_group_that_no_official_split_divides(
+def test_clips_of_one_class_and_movie_are_a_group_that_no_official_split_divides(
     name: str, files: dict[str, str], num_groups: int, media: Path
 ) -> None:
     annotations = {key: str(media / path) for key, path in files.items()}
@@ -258,10 +258,10 @@ def test_parts_of_a_file_are_videos_of_their_own(tmp_path: Path) -> None:
     ).videos
     assert len({video.subsets for video in halves if video.id.startswith("a/")}) == 1
     path.write_text("path,label,start,end\na.mp4,run,1:02:03.5,62:10\na.mp4,run,0:07,8\n")
-    films = read_listing(
+    movies = read_listing(
         DatasetConfig(format="table", annotations={"train": str(path)}, validation_fraction=0.0)
     ).videos
-    assert [(film.start, film.end) for film in films] == [(3723.5, 3730.0), (7.0, 8.0)]
+    assert [(movie.start, movie.end) for movie in movies] == [(3723.5, 3730.0), (7.0, 8.0)]
     for interval, told in (
         ("zero,3", "start is 'zero'"),
         ("1:75,99", "start.*'1:75'"),

@@ -1,4 +1,4 @@
-"""Clips around keyframes with their boxes: for a training, and of whole frames to be judged."""
+"""Clips around keyframes with their boxes: for a training, and of whole frames to be evaluated."""
 
 from typing import Any
 
@@ -25,7 +25,7 @@ SAMPLING = SamplingConfig(num_frames=4, crop=32, short_side=(36, 44), pad_mode="
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
-    return make_packed_boxes(tmp_path_factory.mktemp("films"))
+    return make_packed_boxes(tmp_path_factory.mktemp("boxes"))
 
 
 @pytest.fixture(scope="module")
@@ -53,12 +53,12 @@ def test_a_sample_is_a_keyframe_whose_boxes_follow_crop_and_flip(index: ClipInde
     clips = TrainingKeyframes(ClipReader(index, ("rgb",)), SAMPLING, 0, True, global_batch_size=8)
     batch = clips.__getitems__(range(8))
     assert batch["rgb"].shape == (8, 4, 32, 32, 3) and 0 < int(batch["flip"].sum()) < 8
-    pictures = torch.where(batch["flip"].view(-1, 1, 1, 1, 1), batch["rgb"].flip(3), batch["rgb"]).numpy()
+    images = torch.where(batch["flip"].view(-1, 1, 1, 1, 1), batch["rgb"].flip(3), batch["rgb"]).numpy()
     for clip in range(8):
         own = (batch["boxes"][:, 0] == clip).numpy()
-        check_boxes(index, pictures[clip, 2], batch["boxes"].numpy()[own], batch["targets"].numpy()[own])
+        check_boxes(index, images[clip, 2], batch["boxes"].numpy()[own], batch["targets"].numpy()[own])
     assert batch["targets"].sum(dim=1).unique().tolist() == [0.0, 1.0]
-    # One epoch has each keyframe with a box once: the second to the fourth of each film.
+    # One epoch has each keyframe with a box once: the second to the fourth of each video.
     assert sorted(clips.keyframe(sample) % 5 for sample in range(24)) == sorted([1, 2, 3] * 8)
 
 
@@ -108,7 +108,7 @@ def test_proposals_and_moved_boxes_are_learned(packed: PackedSet) -> None:
         clips(proposals="found", min_score=0.99)
 
 
-def test_whole_frames_are_judged_at_all_keyframes_but_the_excluded_ones(index: ClipIndex) -> None:
+def test_whole_frames_are_evaluated_at_all_keyframes_but_the_excluded_ones(index: ClipIndex) -> None:
     protocol = EvalConfig(num_clips="all_frames")
     clips = KeyframeClips(index, protocol, SAMPLING, ("rgb",), clips_per_pass=2)
     assert [request.sample % 5 for request in clips.of(0)] == [1, 2, 3]

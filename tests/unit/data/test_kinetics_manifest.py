@@ -152,7 +152,7 @@ def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path)
     }
 
 
-def test_a_list_without_any_video_is_no_small_share(sample: Path, tmp_path: Path) -> None:
+def test_a_list_without_any_video_is_no_small_fraction(sample: Path, tmp_path: Path) -> None:
     only_train = [str(sample / "videos" / "train")]
     with pytest.raises(UserError, match="`validation`"):
         build_manifest(_specification(sample, videos=only_train), tmp_path / "m", 2)
@@ -160,15 +160,15 @@ def test_a_list_without_any_video_is_no_small_share(sample: Path, tmp_path: Path
     assert build_manifest(meant, tmp_path / "m", 2)["status"]["accepted"] > 0
 
 
-def test_files_named_by_their_source_are_cut_clips_or_whole_films(media: Path, tmp_path: Path) -> None:
+def test_files_named_by_their_source_are_cut_clips_or_whole_videos(media: Path, tmp_path: Path) -> None:
     clip = media / "kinetics_sample" / "videos" / "val" / "air drumming" / "-AirDrum_02_000030_000040.mp4"
     videos = tmp_path / "videos"
     videos.mkdir()
     shutil.copy(clip, videos / "-CutAlready.mp4")
     # 1.2 s, thirty times.
     source = ["-stream_loop", "29", "-i", str(clip), "-c", "copy"]
-    subprocess.run([ffmpeg_executable(), "-v", "error", *source, str(videos / "WholeFilm_1.mp4")], check=True)
-    rows = [("-CutAlready", 30), ("-CutAlready", 60), ("WholeFilm_1", 3), ("WholeFilm_1", 20), ("WholeFilm_1", 90)]
+    subprocess.run([ffmpeg_executable(), "-v", "error", *source, str(videos / "WholeVideo1.mp4")], check=True)
+    rows = [("-CutAlready", 30), ("-CutAlready", 60), ("WholeVideo1", 3), ("WholeFilm_1", 20), ("WholeFilm_1", 90)]
     listed = [f"air drumming,{source},{start},{start + 10},train" for source, start in rows]
     (tmp_path / "list.csv").write_text("\n".join(["label,youtube_id,time_start,time_end,split", *listed]))
     lists = {"train": str(tmp_path / "list.csv"), "validation": str(tmp_path / "list.csv")}
@@ -176,12 +176,12 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_films(media: Path, t
     build_manifest(specification, tmp_path / "manifest", 1)
     found = {row["id"]: row for row in pq.read_table(tmp_path / "manifest" / "manifest.parquet").to_pylist()}
     assert found["-CutAlready_000060_000070"]["reason"].startswith("duplicate video: ")
-    assert found["WholeFilm_1_000090_000100"]["reason"].startswith("too short: ")
+    assert found["WholeVideo1_000090_000100"]["reason"].startswith("too short: ")
     shard = json.loads((tmp_path / "manifest" / "shards" / "000.json").read_text())
     assert [(video["id"], video.get("start"), video.get("end")) for video in shard["videos"]] == [
         ("-CutAlready_000030_000040", None, None),
-        ("WholeFilm_1_000003_000013", 3.0, 13.0),
-        ("WholeFilm_1_000020_000030", 20.0, 30.0),
+        ("WholeVideo1_000003_000013", 3.0, 13.0),
+        ("WholeVideo1_000020_000030", 20.0, 30.0),
     ]
 
 

@@ -41,11 +41,11 @@ def test_of_a_long_video_the_middle_is_stored(tmp_path: Path, probe: str) -> Non
     assert middle["run/short"] == whole["run/short"]
 
 
-def test_a_film_that_was_cut_before_is_as_long_as_its_file() -> None:
-    film = ListedVideo("a", ("run",), ("train",), ("a",), 902.0, 1798.0, trim=True)
+def test_a_video_that_was_cut_before_is_as_long_as_its_file() -> None:
+    video = ListedVideo("a", ("run",), ("train",), ("a",), 902.0, 1798.0, trim=True)
     columns = {"path": ["a.mp4"], "status": ["accepted"]}
     for seconds, expected in ((896.0, 896.0), (5400.0, 896.0)):
-        assert _mean_seconds([film], columns, {"a.mp4": Probe(seconds=seconds)}) == expected
+        assert _mean_seconds([video], columns, {"a.mp4": Probe(seconds=seconds)}) == expected
 
 
 def test_it_is_refused_where_it_cannot_hold() -> None:

@@ -121,8 +121,8 @@ def _ava(tmp_path: Path, rows: str) -> DatasetConfig:
         'item {\n  name: "sit"\n  id: 11\n}\n'
     )
     (tmp_path / "train.csv").write_text(rows)
-    (tmp_path / "validation.csv").write_text("-film000002,0950,0.1,0.1,0.2,0.2,11,3\n")
-    (tmp_path / "excluded.csv").write_text("-film000001,0903\n")
+    (tmp_path / "validation.csv").write_text("-clip000002,0950,0.1,0.1,0.2,0.2,11,3\n")
+    (tmp_path / "excluded.csv").write_text("-clip000001,0903\n")
     files = {
         "train": "train.csv",
         "validation": "validation.csv",
@@ -137,58 +137,58 @@ def _ava(tmp_path: Path, rows: str) -> DatasetConfig:
 def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
     dataset = _ava(
         tmp_path,
-        "-film000001,0902,0.077,0.151,0.283,0.811,12,0\n"
-        "-film000001,902,0.077,0.151,0.283,0.811,11,0\n"
-        "-film000001,0903,0.077,0.151,0.283,0.811,12,0\n"
-        "-film000001,0904.5,0.1,0.2,0.3,0.4,80,1\n"
-        "-film000001,0905\n",
+        "-clip000001,0902,0.077,0.151,0.283,0.811,12,0\n"
+        "-clip000001,902,0.077,0.151,0.283,0.811,11,0\n"
+        "-clip000001,0903,0.077,0.151,0.283,0.811,12,0\n"
+        "-clip000001,0904.5,0.1,0.2,0.3,0.4,80,1\n"
+        "-clip000001,0905\n",
     )
     listing = read_listing(dataset)
     assert listing.boxes == [
-        Box("-film000001", 902.0, 0.077, 0.151, 0.283, 0.811, "stand", 0),
-        Box("-film000001", 902.0, 0.077, 0.151, 0.283, 0.811, "sit", 0),
-        Box("-film000001", 904.5, 0.1, 0.2, 0.3, 0.4, "action 80", 1),
-        Box("-film000002", 950.0, 0.1, 0.1, 0.2, 0.2, "sit", 3),
+        Box("-clip000001", 902.0, 0.077, 0.151, 0.283, 0.811, "stand", 0),
+        Box("-clip000001", 902.0, 0.077, 0.151, 0.283, 0.811, "sit", 0),
+        Box("-clip000001", 904.5, 0.1, 0.2, 0.3, 0.4, "action 80", 1),
+        Box("-clip000002", 950.0, 0.1, 0.1, 0.2, 0.2, "sit", 3),
     ]
     assert listing.classes == ["action 80", "sit", "stand"]
     trusted = dataset.model_copy(update={"probe": "none", "videos": [], "num_shards": 1})
     summary = build_manifest(ManifestSpec(name="ava", dataset=trusted), tmp_path / "m", 1)
-    # 897 seconds a film; of the first one 902 is labeled, 903 excluded, 905 empty, and 904.5 comes on top.
+    # 897 seconds a movie; of the first one 902 is labeled, 903 excluded, 905 empty, and 904.5 comes on top.
     assert summary["keyframes"] == {"labeled": 3, "empty": 1, "excluded": 1, "unnamed": 894 + 896, "past_end": 0}
     keyframes = pq.read_table(tmp_path / "m/keyframes.parquet").to_pylist()
     assert [tuple(row.values()) for row in keyframes[:5]] == [
-        ("-film000001", 902.0, "labeled", 2.0),
-        ("-film000001", 903.0, "excluded", 3.0),
-        ("-film000001", 904.0, "unnamed", 4.0),
-        ("-film000001", 904.5, "labeled", 4.5),
-        ("-film000001", 905.0, "empty", 5.0),
+        ("-clip000001", 902.0, "labeled", 2.0),
+        ("-clip000001", 903.0, "excluded", 3.0),
+        ("-clip000001", 904.0, "unnamed", 4.0),
+        ("-clip000001", 904.5, "labeled", 4.5),
+        ("-clip000001", 905.0, "empty", 5.0),
     ]
     videos = json.loads((tmp_path / "m/shards/000.json").read_text())["videos"]
     assert {v["seconds"] for v in videos} == {901.0}
-    film = EncodedVideo([b""] * 27030, 1, 1, 30.0)
-    assert odd_length(videos[0], film, 30.0) == "" and odd_length(videos[0], film, None) == ""
-    assert odd_length(videos[0], film, 25.0) == "27030 frames, 22525 are expected"
+    movie = EncodedVideo([b""] * 27030, 1, 1, 30.0)
+    assert odd_length(videos[0], movie, 30.0) == "" and odd_length(videos[0], movie, None) == ""
+    assert odd_length(videos[0], movie, 25.0) == "27030 frames, 22525 are expected"
     assert [(v["path"], v["start"], v["end"]) for v in videos] == [
-        ("-film000001.mp4", 900.0, 1801.0),
-        ("-film000002.mp4", 900.0, 1801.0),
+        ("-clip000001.mp4", 900.0, 1801.0),
+        ("-clip000002.mp4", 900.0, 1801.0),
     ]
     assert pq.read_table(tmp_path / "m/boxes.parquet").to_pylist()[1] == listing.boxes[0]._asdict()
-    # A box that moves is other data, though the films are the same.
-    (tmp_path / "validation.csv").write_text("-film000002,0950,0.1,0.1,0.2,0.3,11,3\n")
+    # A box that moves is other data, though the movies are the same.
+    (tmp_path / "validation.csv").write_text("-clip000002,0950,0.1,0.1,0.2,0.3,11,3\n")
     moved = build_manifest(ManifestSpec(name="ava", dataset=trusted), tmp_path / "m", 1)
     assert moved["digest"] != summary["digest"]
     with pytest.raises(UserError, match=r"train\.csv:1: .*box"):
-        read_listing(_ava(tmp_path, "-film000001,0902,0.5,0.1,0.3,0.8,12,0\n"))
+        read_listing(_ava(tmp_path, "-clip000001,0902,0.5,0.1,0.3,0.8,12,0\n"))
     with pytest.raises(UserError, match=r"train\.csv:1: 4 columns"):
-        read_listing(_ava(tmp_path, "-film000001,0902,0.5,0.1\n"))
+        read_listing(_ava(tmp_path, "-clip000001,0902,0.5,0.1\n"))
 
 
 @pytest.mark.parametrize("probe", ["decode", "headers"])
-def test_a_film_that_is_cut_already_is_not_cut_again(tmp_path: Path, probe: str) -> None:
+def test_a_movie_that_is_cut_already_is_not_cut_again(tmp_path: Path, probe: str) -> None:
     """Of a copy that holds the annotated minutes alone, the part from 900 s on would be its last second."""
-    film = ["-f", "lavfi", "-i", "testsrc=s=48x32:r=1:d=901", "-c:v", "mpeg4", str(tmp_path / "-film000001.mkv")]
-    subprocess.run([ffmpeg_executable(), "-v", "error", *film], check=True)
-    dataset = _ava(tmp_path, "-film000001,0902,0.1,0.1,0.2,0.2,12,0\n")
+    movie = ["-f", "lavfi", "-i", "testsrc=s=48x32:r=1:d=901", "-c:v", "mpeg4", str(tmp_path / "-clip000001.mkv")]
+    subprocess.run([ffmpeg_executable(), "-v", "error", *movie], check=True)
+    dataset = _ava(tmp_path, "-clip000001,0902,0.1,0.1,0.2,0.2,12,0\n")
     dataset = dataset.model_copy(update={"probe": probe, "num_shards": 1, "max_reject_fraction": 1.0})
     build_manifest(ManifestSpec(name="ava", dataset=dataset), tmp_path / "m", 1)
     (video,) = read_shard_list(tmp_path / "m/shards/000.json")

@@ -38,10 +38,10 @@ def _clip(path: Path, *filters: str, seconds: float = 1.0, codec: str = "libx264
 
 
 def _cut_without_decoding(path: Path) -> None:
-    """A film whose sound begins at 3 s of another one, and its picture at the next key frame, that of 5 s."""
-    film = _clip(path.parents[1] / "whole.mkv", "-f", "lavfi", "-i", "sine=duration=12", "-g", "125", seconds=12.0)
+    """A movie whose sound begins at 3 s of another one, and its image at the next key frame, that of 5 s."""
+    movie = _clip(path.parents[1] / "whole.mkv", "-f", "lavfi", "-i", "sine=duration=12", "-g", "125", seconds=12.0)
     path.parent.mkdir(parents=True, exist_ok=True)
-    cut = [ffmpeg_executable(), "-nostdin", "-v", "error", "-i", str(film), "-ss", "3", "-t", "8", "-c", "copy"]
+    cut = [ffmpeg_executable(), "-nostdin", "-v", "error", "-i", str(movie), "-ss", "3", "-t", "8", "-c", "copy"]
     subprocess.run([*cut, str(path)], check=True)
 
 
@@ -125,7 +125,7 @@ def test_odd_names_links_and_pipes_cost_a_row_at_most(tmp_path: Path) -> None:
     assert [video.num_frames for video in shard.videos] == [25] * len(listing) and not shard.rejected
 
 
-def test_a_film_that_was_cut_without_decoding_is_no_still_picture(tmp_path: Path) -> None:
+def test_a_movie_that_was_cut_without_decoding_is_no_still_image(tmp_path: Path) -> None:
     _cut_without_decoding(tmp_path / "videos/run/cut.mp4")
     assert _build(_dataset(tmp_path / "videos"), tmp_path / "manifest")["run/cut"]["num_frames"] == 152
     frames = FramesSpec(
@@ -140,8 +140,8 @@ def test_a_film_that_was_cut_without_decoding_is_no_still_picture(tmp_path: Path
     assert len(set(map(bytes, shard.read(0, 0, 50)))) >= 47
 
 
-def test_boxes_are_placed_by_the_clock_of_the_film(tmp_path: Path) -> None:
-    """Times count from the sound, which begins two seconds before the picture here."""
+def test_boxes_are_placed_by_the_clock_of_the_movie(tmp_path: Path) -> None:
+    """Times count from the sound, which begins two seconds before the image here."""
     _cut_without_decoding(tmp_path / "videos/cut.mp4")
     (tmp_path / "boxes.csv").write_text("path,time,x1,y1,x2,y2,label\ncut.mp4,3.0,0.1,0.1,0.9,0.9,run\n")
     lists = {"train": str(tmp_path / "boxes.csv")}
@@ -263,7 +263,7 @@ def test_damage_of_every_kind_gives_one_digest_wherever_the_files_lie(tmp_path: 
     one = tmp_path / "one/run"
     good = _clip(one / "good.mp4").read_bytes()
     table = good.index(b"stsz")
-    # The table of sizes claims 2^31 samples; its length, the box's and the picture's are cut, flipped and zeroed.
+    # The table of sizes claims 2^31 samples; its length, the box's and the image's are cut, flipped and zeroed.
     claims = bytearray(good)
     claims[table + 12 : table + 16] = (2**31).to_bytes(4, "big")
     (one / "claims.mp4").write_bytes(claims)

@@ -203,7 +203,7 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
         assert f"few: {line}" in said and line in table.splitlines()
 
 
-def test_a_film_whose_parts_are_on_both_lists_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in "abc":
         _clip(tmp_path / f"videos/{name}.mp4", seconds=4)
     rows = ["path,label,start,end,subset", "a.mp4,x,0,2,train", "a.mp4,x,2,4,validation", "b.mp4,x,0,2,train"]

@@ -282,15 +282,15 @@ def test_other_bytes_than_the_manifest_found_are_rejected(tmp_path: Path) -> Non
     assert shard.rejected["swapped"].startswith("changed: ")
 
 
-def test_a_film_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None:
-    film = tmp_path / "film.mp4"
-    _ffmpeg(*_source(seconds=3), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(film))
+def test_a_movie_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None:
+    movie = tmp_path / "movie.mp4"
+    _ffmpeg(*_source(seconds=3), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(movie))
     (tmp_path / "list.csv").write_text("path,label,start,end\nfilm.mp4,a,0,1\nfilm.mp4,b,1.5,2.5\n")
     lists, folders = {"train": str(tmp_path / "list.csv")}, [str(tmp_path)]
     dataset = DatasetConfig(format="table", annotations=lists, videos=folders, num_shards=1, validation_fraction=0.0)
     build_manifest(ManifestSpec(name="d", dataset=dataset), tmp_path / "manifest", 1)
     for video in read_shard_list(tmp_path / "manifest/shards/000.json"):
-        assert video["digest"] == file_digest(film) and video["sampled_digest"].startswith("sampled-")
+        assert video["digest"] == file_digest(movie) and video["sampled_digest"].startswith("sampled-")
         # The digest of the whole file is not looked at.
         assert len(extract_video(video | {"digest": "0"}, _specification()).frames) == 30
         with pytest.raises(DecodingError, match="changed: "):
@@ -372,11 +372,11 @@ def test_a_pipe_and_a_file_without_rights(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("container", ["mkv", "mp4"])
-@pytest.mark.parametrize("order", [("small", "film"), ("film", "small")])
-def test_of_two_pictures_the_one_that_players_take(tmp_path: Path, container: str, order: tuple[str, str]) -> None:
-    """The default stream, then the larger one; a stream of one frame is no film, whatever its flags."""
+@pytest.mark.parametrize("order", [("small", "movie"), ("movie", "small")])
+def test_of_two_images_the_one_that_players_take(tmp_path: Path, container: str, order: tuple[str, str]) -> None:
+    """The default stream, then the larger one; a stream of one frame is no movie, whatever its flags."""
     _ffmpeg(*_source(seconds=1, size="48x32"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(tmp_path / "small.mp4"))
-    _ffmpeg(*_source(seconds=1, size="96x64"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(tmp_path / "film.mp4"))
+    _ffmpeg(*_source(seconds=1, size="96x64"), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(tmp_path / "movie.mp4"))
     _ffmpeg(*_source(seconds=1, size="640x480"), "-frames:v", "1", "-c:v", "libx264", str(tmp_path / "cover.mp4"))
     inputs = [word for name in order for word in ("-i", str(tmp_path / f"{name}.mp4"))]
     path = tmp_path / f"both.{container}"
@@ -396,11 +396,11 @@ def test_of_two_pictures_the_one_that_players_take(tmp_path: Path, container: st
     _ffmpeg(*inputs, *maps, *one, str(path))
     assert size(path) == (30, 32, 48)
     if container == "mp4":
-        _ffmpeg("-i", str(tmp_path / "cover.mp4"), "-i", str(tmp_path / "film.mp4"), *maps, *both, str(path))
+        _ffmpeg("-i", str(tmp_path / "cover.mp4"), "-i", str(tmp_path / "movie.mp4"), *maps, *both, str(path))
         assert size(path) == (30, 64, 96)
 
 
-def test_colors_do_not_depend_on_which_picture_is_the_film(tmp_path: Path) -> None:
+def test_colors_do_not_depend_on_which_image_is_the_movie(tmp_path: Path) -> None:
     path = tmp_path / "two.mkv"
     red = ["-f", "lavfi", "-i", "color=red:size=32x32:rate=25:duration=0.4"]
     blue = ["-f", "lavfi", "-i", "color=blue:size=64x64:rate=25:duration=0.4"]
@@ -430,8 +430,8 @@ def _fault_of(video: Video, folder: Path) -> str:
         return ""
     height, width = video.size
     for number, jpeg in enumerate(encoded.frames):
-        picture = simplejpeg.decode_jpeg(jpeg).astype(int)
-        middle = picture[height // 2 - 3 : height // 2 + 3, width // 2 - 3 : width // 2 + 3].mean()
+        image = simplejpeg.decode_jpeg(jpeg).astype(int)
+        middle = image[height // 2 - 3 : height // 2 + 3, width // 2 - 3 : width // 2 + 3].mean()
         if abs(middle - level(video.first + number)) > max(3.4, (video.tolerance or 0) / 4):
             return f"frame {number} has the gray {middle:.1f}, not {level(video.first + number)}"
         if video.tolerance is None:
@@ -439,14 +439,14 @@ def _fault_of(video: Video, folder: Path) -> str:
         # The middles of the quarters' outer halves, away from every edge.
         rows, columns = (height // 8, height - 1 - height // 8), (width // 8, width - 1 - width // 8)
         for corner, (y, x) in enumerate((y, x) for y in rows for x in columns):
-            off = np.abs(picture[y, x] - video.expected_color(corner)).max()
+            off = np.abs(image[y, x] - video.expected_color(corner)).max()
             if off > video.tolerance:
-                return f"frame {number}, corner {corner}: {picture[y, x]}, not {video.expected_color(corner)}"
+                return f"frame {number}, corner {corner}: {image[y, x]}, not {video.expected_color(corner)}"
     return ""
 
 
 def test_every_kind_of_video_gives_its_frames_size_rate_and_colors(tmp_path: Path) -> None:
-    """The right values are those of the film that was encoded, in closed form, and not another reader's."""
+    """The right values are those of the movie that was encoded, in closed form, and not another reader's."""
     videos = corpus()
     assert len(videos) >= 150 and len({video.name for video in videos}) == len(videos)
     folders = [tmp_path / str(number) for number in range(len(videos))]

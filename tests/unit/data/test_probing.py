@@ -50,7 +50,7 @@ def test_whole_files_and_files_cut_short(tmp_path: Path, ending: str) -> None:
 
 
 @pytest.mark.parametrize("ending", ["mp4", "mkv", "flv"])
-def test_a_film_of_a_variable_rate_is_as_long_as_its_clock_says(tmp_path: Path, ending: str) -> None:
+def test_a_video_of_a_variable_rate_is_as_long_as_its_clock_says(tmp_path: Path, ending: str) -> None:
     # 25 frames in the first second, and then one a second.
     rare = ["-vf", "select='lt(t,1)+not(mod(n,25))'", "-fps_mode", "vfr", "-c:v", "libx264"]
     probe = probe_file(_make(tmp_path / f"a.{ending}", *rare, seconds=12), decode=True)
@@ -112,8 +112,8 @@ def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> N
     assert multiprocessing.active_children() == []
 
 
-def test_a_film_may_take_longer_than_it_lasts() -> None:
-    assert list(probe_each(["long film"], 1, True, 4.0, hostile_probe)) == [("long film", Probe(num_frames=9))]
+def test_a_video_may_take_longer_than_it_lasts() -> None:
+    assert list(probe_each(["long clip"], 1, True, 4.0, hostile_probe)) == [("long clip", Probe(num_frames=9))]
 
 
 @pytest.mark.parametrize("what", ["stall", "pause"])

@@ -25,7 +25,7 @@ REASONS = {
     "absent": "missing: no file called absent.mp4",
     "empty": "empty: the file has 0 bytes",
     "page": "not a video: the file is an HTML",
-    "picture": "not a video: ",
+    "image": "not a video: ",
     "sound": "no video stream: the file holds audio",
     "zeros": "undecodable: ",
     "cut": "truncated: ",
@@ -60,7 +60,7 @@ def _make_files(folder: Path, media: Path) -> None:
     }
     for name, source in copies.items():
         shutil.copyfile(sample / f"{source}.mp4", folder / f"{name}.mp4")
-    # An intact index in front of a picture track that is all zeros.
+    # An intact index in front of an image track that is all zeros.
     good = folder / "good.mp4"
     _ffmpeg("-i", str(good), "-an", "-c", "copy", "-movflags", "+faststart", str(folder / "zeros.mp4"))
     content = bytearray((folder / "zeros.mp4").read_bytes())
@@ -68,8 +68,8 @@ def _make_files(folder: Path, media: Path) -> None:
     content[begin:] = bytes(len(content) - begin)
     (folder / "zeros.mp4").write_bytes(content)
     _ffmpeg("-i", str(good), "-vf", "scale=40:20", "-an", str(folder / "small.mp4"))
-    _ffmpeg("-i", str(good), "-frames:v", "1", "-f", "image2", "-c:v", "mjpeg", str(folder / "picture.mp4"))
-    # A film of half a second and a few hundred kilobytes that takes a decoder minutes.
+    _ffmpeg("-i", str(good), "-frames:v", "1", "-f", "image2", "-c:v", "mjpeg", str(folder / "image.mp4"))
+    # A video of half a second and a few hundred kilobytes that takes a decoder minutes.
     seed = folder / "seed.mp4"
     _ffmpeg("-f", "lavfi", "-i", "color=black:size=4096x4096:rate=50000", "-frames:v", "2", "-c:v", "mpeg4", str(seed))
     _ffmpeg("-stream_loop", "10000", "-i", str(seed), "-c", "copy", str(folder / "endless.mp4"))

@@ -161,7 +161,7 @@ def test_only_the_rectangle_differs_from_what_is_drawn_without_it(index):
         assert (one.vertical, one.horizontal, one.flip) == (uniform[2], uniform[3], uniform[4] < 0.5)
 
 
-def test_rgb_and_flow_of_a_clip_share_the_rectangle(index):
+def test_rgb_and_flow_of_a_clip_have_the_same_crop(index):
     reader = ClipReader(index, ("rgb", "flow"))
     clips = TrainingClips(reader, sampling(area=AREA, aspect=ASPECT), 0, horizontal_flip=False)
     batch = clips.__getitems__(list(range(12)))

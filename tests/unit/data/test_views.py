@@ -241,7 +241,7 @@ def test_smaller_shares_lie_within_larger_ones_and_no_class_is_empty(
             assert len(chosen & set(members)) == max(1, round(share * len(members)))
 
 
-def test_a_share_of_the_videos_reaches_the_index(packed, index):
+def test_a_fraction_of_the_videos_reaches_the_index(packed, index):
     place = (packed.layout, packed.name, "short36", None, packed.num_shards, 1, "train", False)
     half = build_index(*place, share=0.5)
     assert len(half) == 8 and set(half.ids) < set(index.ids)

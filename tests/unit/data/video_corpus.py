@@ -1,6 +1,6 @@
 """Some two hundred small videos of every kind, each with what is right of it in closed form.
 
-Every video shows the same film: four flat quarters and a square in the middle whose gray says the number of the frame.
+Every video shows the same video: four flat quarters and a square in the middle whose gray says the number of the frame.
 So the number of frames, their order, size, orientation and colors are known without any reader.
 """
 
@@ -30,8 +30,8 @@ def level(frame: int) -> int:
     return 40 + 7 * frame
 
 
-def film(height: int = HEIGHT, width: int = WIDTH, num_frames: int = NUM_FRAMES) -> npt.NDArray[np.uint8]:
-    """The film: uint8 (T, H, W, 3) RGB."""
+def source_frames(height: int = HEIGHT, width: int = WIDTH, num_frames: int = NUM_FRAMES) -> npt.NDArray[np.uint8]:
+    """The video: uint8 (T, H, W, 3) RGB."""
     frames = np.empty((num_frames, height, width, 3), np.uint8)
     frames[:, : height // 2, : width // 2] = QUARTERS[0]
     frames[:, : height // 2, width // 2 :] = QUARTERS[1]
@@ -55,8 +55,8 @@ class Video:
         rate: frames per second; None if the container states none or a nominal one.
         tolerance: levels by which a color may differ. None: the colors are not looked at.
         first: the number of the first frame that is shown.
-        inputs: ffmpeg's further inputs and, in front, options of the film's own input.
-        before: options of the film's input.
+        inputs: ffmpeg's further inputs and, in front, options of the video's own input.
+        before: options of the video's input.
         again: commands that make the final file from the one before, as options with ``{}`` for the file before.
         cut: the share of the bytes that is left; None leaves all.
         reason: what the manifest's reason begins with, of a video that it must reject; empty takes any.
@@ -85,14 +85,14 @@ class Video:
             path.write_bytes(self.content)
             return path
         turned = self.turns % 2 == 1
-        # The film is stored as it is; a flag turns it. So its size is the displayed one turned back.
+        # The video is stored as it is; a flag turns it. So its size is the displayed one turned back.
         height, width = self.size[::-1] if turned else self.size
         # Several files are made in one folder at the same time.
         steps = [path if not self.again else folder / f"0-{self.name}"]
         source = ("-f", "rawvideo", "-pix_fmt", "rgb24", "-video_size", f"{width}x{height}", "-framerate", str(RATE))
         command = [ffmpeg_executable(), *_READ, *self.before, *source, "-i", "pipe:0", *self.inputs, *self.output]
         count = NUM_FRAMES if self.num_frames is None else max(NUM_FRAMES, self.num_frames)
-        _run([*command, f"file:{steps[0]}"], film(height, width, count).tobytes())
+        _run([*command, f"file:{steps[0]}"], source_frames(height, width, count).tobytes())
         for number, options in enumerate(self.again, 1):
             steps.append(path if number == len(self.again) else folder / f"{number}-{self.name}")
             words = [word.replace("{}", f"file:{steps[-2]}") for word in options]
@@ -106,7 +106,7 @@ class Video:
 
     def expected_color(self, corner: int) -> tuple[int, int, int]:
         """RGB of the quarter that a viewer sees at a corner (0 … 3, from left to right and down)."""
-        # Corners around the picture, clockwise from the upper left.
+        # Corners around the image, clockwise from the upper left.
         around = (0, 1, 3, 2)
         return QUARTERS[around[(around.index(corner) - self.turns) % 4]]
 
@@ -183,16 +183,16 @@ def _codecs() -> Iterator[Video]:
         "zlib.avi": ("-c:v", "zlib"),
         "zmbv.avi": ("-c:v", "zmbv"),
         "yuv.y4m": ("-c:v", "rawvideo", "-pix_fmt", "yuv444p"),
-        "picture.apng": ("-c:v", "apng", "-plays", "1"),
+        "image.apng": ("-c:v", "apng", "-plays", "1"),
         "x264rgb.mkv": ("-c:v", "libx264rgb", "-qp", "0"),
     }
     for name, words in exact.items():
         yield Video(f"codec-{name}", words, tolerance=8, rate=RATE)
     yield Video("codec-pal.dv", PAL, size=(576, 720), rate=25, tolerance=14)
-    yield Video("codec-picture.gif", ("-c:v", "gif"), tolerance=30, rate=None)
+    yield Video("codec-image.gif", ("-c:v", "gif"), tolerance=30, rate=None)
 
 
-def _pictures() -> Iterator[Video]:
+def _frame_layouts() -> Iterator[Video]:
     """Pixel formats, color matrices and ranges, depths, sizes, rotation."""
     for pixels in (
         *("yuv420p", "yuv422p", "yuv444p", "yuv411p", "yuv440p", "yuv410p", "yuva420p", "yuva422p", "yuva444p"),
@@ -247,7 +247,7 @@ def _pictures() -> Iterator[Video]:
 
 
 def _clocks() -> Iterator[Video]:
-    """Rates, groups of pictures, edit lists, starts other than 0, and headers that are written before the film ends."""
+    """Rates, GOPs, edit lists, starts other than 0, and headers that are written before the video ends."""
     for rate in ("1", "5", "12", "23.976", "25", "29.97", "30", "50", "60", "120"):
         number = {"23.976": "24000/1001", "29.97": "30000/1001"}.get(rate, rate)
         yield Video(f"rate-{rate}.mp4", H264, before=("-r", number), rate=float(rate))
@@ -283,7 +283,7 @@ def _clocks() -> Iterator[Video]:
     for name, options in groups.items():
         yield Video(f"group-{name}.mp4", (*H264, *options))
         yield Video(f"group-{name}.ts", (*H264, *options), rate=None)
-    # Cut at a picture that is not a key picture: the packets before it stay in the file, and an edit list hides them.
+    # Cut at a non-key frame: the packets before it stay in the file, and an edit list hides them.
     later = (("-ss", "0.25", "-i", "{}", "-c", "copy"),)
     yield Video("edit-list.mp4", (*H264, "-g", "12"), 18, first=6, again=later)
     yield Video("edit-list.mov", (*H264, "-g", "12"), 18, first=6, again=later)
@@ -318,7 +318,7 @@ def _streams() -> Iterator[Video]:
     yield Video("cover.mp4", (*covered, "-frames:v:1", "1", "-disposition:v:1", "attached_pic"), inputs=cover)
     yield Video("cover-first.mkv", (*covered, "-map", "0:v", "-disposition:v:1", "attached_pic")[:-4], inputs=cover)
     small = ("-f", "lavfi", "-i", "color=white:size=32x24:rate=24:duration=1")
-    yield Video("two-films.mkv", ("-map", "1:v", "-map", "0:v", *H264, "-disposition:v", "0"), inputs=small)
+    yield Video("two-videos.mkv", ("-map", "1:v", "-map", "0:v", *H264, "-disposition:v", "0"), inputs=small)
     for count in (1, 2, 3, 30):
         for ending in ("mp4", "mkv", "avi", "webm"):
             codec = ("-c:v", "libvpx", "-b:v", "2M") if ending == "webm" else H264
@@ -399,4 +399,4 @@ def _damaged() -> Iterator[Video]:
 
 def corpus() -> list[Video]:
     """All videos."""
-    return [*_codecs(), *_pictures(), *_clocks(), *_streams(), *_damaged()]
+    return [*_codecs(), *_frame_layouts(), *_clocks(), *_streams(), *_damaged()]

@@ -220,8 +220,8 @@ def test_the_recipe_s_resize_rate_and_end_reach_the_network(tree: Layout) -> Non
     specification = specification.model_copy(update={"recipe": recipe})
     network = make_run(tree, specification)
     output = tree.evaluation("baseline", "1", "0", "p")
-    judged = EvaluationSpec(training=specification, protocol_name="p", protocol=EvalConfig(num_clips=1))
-    runner.evaluate(judged, tree.root, output, 1)
+    evaluated = EvaluationSpec(training=specification, protocol_name="p", protocol=EvalConfig(num_clips=1))
+    runner.evaluate(evaluated, tree.root, output, 1)
     scores = whole(ScoreFile(output / "scores.h5"))
     for row, id in enumerate(VALIDATION):
         frames = stored_frames(tree, id)

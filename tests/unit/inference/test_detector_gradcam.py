@@ -1,4 +1,4 @@
-"""Where a detector looks: proposals in its evaluation, and the boxes of ``predict --boxes`` in a film and a table."""
+"""Where a detector looks: proposals in its evaluation, and the boxes of ``predict --boxes`` in a video and a table."""
 
 import csv
 from collections.abc import Callable, Sequence
@@ -30,12 +30,12 @@ SIDE, LEFT = 16, {"red": 4, "blue": 40}
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
-    packed = make_packed_boxes(tmp_path_factory.mktemp("films"), num_train=6, num_validation=4)
+    packed = make_packed_boxes(tmp_path_factory.mktemp("boxes"), num_train=6, num_validation=4)
     assert train(tiny_detector(packed, recipe=RECIPE), packed.root, packed.layout.experiment("tiny", "1", "0"), 0) == 0
     return packed
 
 
-def judged_in(packed: PackedSet, shift: float) -> tuple[float, float]:
+def evaluate_in(packed: PackedSet, shift: float) -> tuple[float, float]:
     """Frame-mAP, and the recall of the boxes, where the annotated boxes have moved."""
     name, layout = f"moved{int(100 * shift)}", packed.layout
     settings = JitteredBoxes(source="jittered", shift=shift)
@@ -76,7 +76,7 @@ def test_a_single_moment_is_shown_for_a_second_before_and_after(frames_with_boxe
     assert frames_with_boxes([somebody_at(50)]) == list(range(25, 76))
 
 
-def test_of_a_data_sets_list_only_the_films_own_boxes_count(tmp_path: Path) -> None:
+def test_of_a_data_sets_list_only_the_videos_own_boxes_count(tmp_path: Path) -> None:
     table = tmp_path / "boxes.csv"
     rows = [f"{day}.mp4,1.0,0.{number},0.1,0.9,0.9,run" for number, day in enumerate(("monday", "tuesday"), 1)]
     table.write_text("\n".join(["path,time,x1,y1,x2,y2,label", *rows]) + "\n")
@@ -88,33 +88,33 @@ def test_of_a_data_sets_list_only_the_films_own_boxes_count(tmp_path: Path) -> N
 
 def test_a_box_thinner_than_a_pixel_is_drawn() -> None:
     corners = np.array([[0.5, 0.5, 0.5005, 0.8], [1.0, 0.2, 1.0, 0.5]])
-    judged = detection.Detections(0, corners, np.ones(2), np.ones((2, 1)))
-    assert detection.draw_boxes(np.zeros((36, 64, 3), np.uint8), judged, ["run"], 1).any()
+    detections = detection.Detections(0, corners, np.ones(2), np.ones((2, 1)))
+    assert detection.draw_boxes(np.zeros((36, 64, 3), np.uint8), detections, ["run"], 1).any()
 
 
 @pytest.mark.slow
 def test_worse_boxes_find_less(packed: PackedSet) -> None:
-    (best, every), (worse, some), (worst, few) = (judged_in(packed, shift) for shift in (0.0, 0.3, 0.49))
+    (best, every), (worse, some), (worst, few) = (evaluate_in(packed, shift) for shift in (0.0, 0.3, 0.49))
     assert best > 0.8 and every == 1.0
     assert best > worse > worst and every > some > few > 0
 
 
 @pytest.fixture
-def film(tmp_path: Path) -> Path:
+def video(tmp_path: Path) -> Path:
     """A red and a blue square, and a list of their boxes at two frames."""
     frames = np.full((12, 36, 64, 3), 30, np.uint8)
     for name, left in LEFT.items():
         frames[:, 10 : 10 + SIDE, left : left + SIDE] = COLORS[name]
-    write_video(frames, 25.0, tmp_path / "film.mkv")
+    write_video(frames, 25.0, tmp_path / "video.mkv")
     lines = ["frame,x1,y1,x2,y2"]
     for frame in (3, 8):
         lines += [f"{frame},{x / 64},{10 / 36},{(x + SIDE) / 64},{(10 + SIDE) / 36}" for x in LEFT.values()]
     (tmp_path / "boxes.csv").write_text("\n".join(lines) + "\n")
-    return tmp_path / "film.mkv"
+    return tmp_path / "video.mkv"
 
 
-def predict(packed: PackedSet, film: Path, *more: str) -> int:
-    words = ["predict", str(film), "--experiment", "tiny", "--root", str(packed.root)]
+def predict(packed: PackedSet, video: Path, *more: str) -> int:
+    words = ["predict", str(video), "--experiment", "tiny", "--root", str(packed.root)]
     return main([*words, "--device", "cpu", "--threads", "1", *more])
 
 
@@ -126,56 +126,56 @@ def predict_with_format(packed: PackedSet, video: Path, frame_format: dict[str, 
 
 
 @pytest.mark.slow
-def test_each_box_gets_its_own_action_in_film_and_table(packed: PackedSet, film: Path, tmp_path: Path) -> None:
+def test_each_box_gets_its_own_action_in_video_and_table(packed: PackedSet, video: Path, tmp_path: Path) -> None:
     out = tmp_path / "shown.mp4"
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1") == 0
+    assert predict(packed, video, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1") == 0
     with out.with_suffix(".csv").open(newline="") as file:
         rows = list(csv.DictReader(file))
     found = {(row["second"], round(64 * float(row["x1"]))): row["class"] for row in rows}
     assert found == {(second, left): name for second in ("0.120", "0.320") for name, left in LEFT.items()}
     with av.open(str(out)) as container:
-        pictures = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
-    assert len(pictures) == 12 and pictures[0].shape == (480, 852, 3)
+        images = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
+    assert len(images) == 12 and images[0].shape == (480, 852, 3)
     # The blue square is where it was, and its frame has another color.
     scale = 480 / 36
-    middle = pictures[5][round(18 * scale), round(48 * scale)].astype(int)
-    edge = pictures[5][round(18 * scale), round(40 * scale) + 1].astype(int)
+    middle = images[5][round(18 * scale), round(48 * scale)].astype(int)
+    edge = images[5][round(18 * scale), round(40 * scale) + 1].astype(int)
     assert np.abs(middle - COLORS["blue"]).max() < 30 < np.abs(edge - COLORS["blue"]).max()
 
 
 @pytest.mark.slow
-def test_frames_of_a_list_are_the_films_whatever_rate_the_training_stored(
-    packed: PackedSet, film: Path, tmp_path: Path
+def test_frames_of_a_list_are_the_videos_whatever_rate_the_training_stored(
+    packed: PackedSet, video: Path, tmp_path: Path
 ) -> None:
     out = tmp_path / "shown.mp4"
     boxes = ("--boxes", str(tmp_path / "boxes.csv"), "--out", str(out), "--top", "1")
-    assert predict_with_format(packed, film, {"fps": 50.0}, *boxes) == 0
+    assert predict_with_format(packed, video, {"fps": 50.0}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         assert {row["second"] for row in csv.DictReader(file)} == {"0.120", "0.320"}
 
 
 @pytest.mark.slow
-def test_what_cannot_be_drawn_is_said(packed: PackedSet, film: Path, tmp_path: Path, capsys) -> None:
+def test_what_cannot_be_drawn_is_said(packed: PackedSet, video: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.csv").write_text("frame,x1,y1,x2,y2\n")
-    assert predict(packed, film, "--boxes", str(tmp_path / "empty.csv")) == 2
+    assert predict(packed, video, "--boxes", str(tmp_path / "empty.csv")) == 2
     assert "no boxes to classify" in capsys.readouterr().err
     (tmp_path / "pixels.csv").write_text("frame,x1,y1,x2,y2\n0,4,10,20,26\n")
-    assert predict(packed, film, "--boxes", str(tmp_path / "pixels.csv")) == 2
+    assert predict(packed, video, "--boxes", str(tmp_path / "pixels.csv")) == 2
     assert "pixels.csv:2: " in capsys.readouterr().err
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", "film.avi") == 2
+    assert predict(packed, video, "--boxes", str(tmp_path / "boxes.csv"), "--out", "video.avi") == 2
     assert ".mp4" in capsys.readouterr().err
-    # The table beside the film would take the place of the list.
+    # The table beside the video would take the place of the list.
     given = (tmp_path / "boxes.csv").read_text()
-    assert predict(packed, film, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(tmp_path / "boxes.mp4")) == 2
+    assert predict(packed, video, "--boxes", str(tmp_path / "boxes.csv"), "--out", str(tmp_path / "boxes.mp4")) == 2
     assert "boxes.csv" in capsys.readouterr().err and (tmp_path / "boxes.csv").read_text() == given
 
 
 @pytest.mark.slow
 @pytest.mark.media
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
-    film, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
+    video, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
     boxes = ("--boxes", "facebook/detr-resnet-50", "--out", str(out), "--top", "1")
-    assert predict_with_format(packed, film, {"short_side": 240}, *boxes) == 0
+    assert predict_with_format(packed, video, {"short_side": 240}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
         (found,) = csv.DictReader(file)
     annotated = np.array([[134 / 320, 94 / 240, 200 / 320, 239 / 240]])

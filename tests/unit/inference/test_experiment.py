@@ -116,7 +116,7 @@ def test_a_flow_network_gets_its_flow(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("modality", ["rgb", "flow"])
-def test_a_stream_is_judged_window_by_window_as_its_frames_are(tmp_path: Path, modality: str) -> None:
+def test_a_stream_is_evaluated_window_by_window_as_its_frames_are(tmp_path: Path, modality: str) -> None:
     # Names under which random networks are not sure of one class.
     experiment, _ = trained(tmp_path / "output", {"rgb": "b", "flow": "t"}[modality], modality)
     found = list(experiment.stream(iter(FRAMES), every=6))
@@ -127,7 +127,7 @@ def test_a_stream_is_judged_window_by_window_as_its_frames_are(tmp_path: Path, m
         alone = experiment.predict(FRAMES[one.last_frame - 7 : one.last_frame + 1], num_clips=1)
         np.testing.assert_array_equal(one.probabilities, alone.probabilities)
     assert np.ptp([one.probabilities for one in found], axis=0).max() > 0.01
-    # Half a window lies between two predictions unless something else is said; a short stream is judged at its end.
+    # Half a window lies between two predictions unless something else is said; a short stream is evaluated at its end.
     assert [one.last_frame for one in experiment.stream(iter(FRAMES))] == [7, 11, 15, 19]
     (short,) = experiment.stream(iter(FRAMES[:3]))
     assert (short.last_frame, short.num_frames) == (2, 3)
@@ -159,7 +159,7 @@ def test_a_stream_is_taken_at_the_rate_of_the_trainings_frames(tmp_path: Path) -
     np.testing.assert_allclose(first.probabilities, expected.probabilities, atol=0.05)
 
 
-def test_a_stream_that_cannot_be_judged_is_refused(tmp_path: Path) -> None:
+def test_a_stream_that_cannot_be_evaluated_is_refused(tmp_path: Path) -> None:
     experiment, _ = trained(tmp_path / "output", "baseline")
     for words, message in (
         ({"every": 0}, "every"),

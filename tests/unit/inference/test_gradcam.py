@@ -157,7 +157,7 @@ def test_a_video_gets_its_maps_beside_the_frames_that_were_seen(root: Path, vide
 
 
 @pytest.mark.media
-def test_pictures_and_films_show_two_networks(
+def test_images_and_videos_show_two_networks(
     root: Path, video: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["gradcam", str(video), "--experiment", "student", "--against", "teacher", "--root", str(root)]
@@ -168,7 +168,7 @@ def test_pictures_and_films_show_two_networks(
     assert "student at Mixed_3c: air drumming (" in said and "teacher at Mixed_3c: air drumming (" in said
     networks = [load_model(name, root, device="cpu") for name in ("student", "teacher")]
     cams = [network.gradcam(video, "air drumming", "Mixed_3c") for network in networks]
-    # From Python the same picture, byte for byte.
+    # From Python the same image, byte for byte.
     for name in ("again.png", "cam.svg", "cam.mp4"):
         write_gradcam(tmp_path / name, cams, 3)
     assert (tmp_path / "cam.png").read_bytes() == (tmp_path / "again.png").read_bytes()
@@ -177,8 +177,8 @@ def test_pictures_and_films_show_two_networks(
         assert words in text
     # Three moments of the frames and of two networks.
     assert len(re.findall(r"<image", text)) == 9 + 1
-    with av.open(str(tmp_path / "cam.mp4")) as film:
-        frames = [frame.to_ndarray(format="rgb24") for frame in film.decode(video=0)]
+    with av.open(str(tmp_path / "cam.mp4")) as container:
+        frames = [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
     assert len(frames) == 8 and frames[0].shape[1] > 2 * frames[0].shape[0]
 
 

@@ -250,7 +250,7 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     name, share = alone.predict(names[0]).topk(1)[0]
     assert (lines[0]["class"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
     as_json = tmp_path / "predictions.json"
-    # A file behind two words is judged once.
+    # A file behind two words is evaluated once.
     words = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
     assert main(["predict", *words, *common(layout.root), "--out", str(as_json)]) == 1
     found = json.loads(as_json.read_text())
@@ -264,14 +264,14 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
 ) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
-    out, judged = tmp_path / "predictions.csv", Predictor.predict
+    out, original = tmp_path / "predictions.csv", Predictor.predict
     command = ["predict", f"{videos}/**/*.mkv", *common(layout.root), "--out", str(out), "--top", "1"]
 
     def interrupted_at(name: str) -> None:
         def predict(self: Predictor, video: str, *more: int) -> Prediction:
             if Path(video).name == name:
                 raise KeyboardInterrupt
-            return judged(self, video, *more)
+            return original(self, video, *more)
 
         monkeypatch.setattr(Predictor, "predict", predict)
 
@@ -279,7 +279,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
     assert main(command) == 130
     assert "interrupted" in capsys.readouterr().err
     assert [Path(row["video"]).name for row in csv.DictReader(io.StringIO(out.read_text()))] == ["a.mkv"]
-    # Before the first one is judged, an earlier list stays.
+    # Before the first one is evaluated, an earlier list stays.
     interrupted_at("a.mkv")
     before = out.read_text()
     with pytest.raises(KeyboardInterrupt):
@@ -288,7 +288,7 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
 
 
 @pytest.mark.slow
-def test_what_comes_through_a_pipe_is_judged_window_by_window(videos: Path, tmp_path: Path) -> None:
+def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     make_run(layout, training_specification("baseline"))
     write_video(frames_of(5, 20, HEIGHT, WIDTH), 25.0, tmp_path / "x.mkv")

@@ -92,7 +92,7 @@ def test_weights_without_a_classifier_of_videos_predict_nothing(tmp_path: Path) 
         load_model("torchvision/resnet18", root)
 
 
-def test_torchvisions_networks_are_judged_as_torchvision_says(repository: Path) -> None:
+def test_torchvisions_networks_are_evaluated_as_torchvision_says(repository: Path) -> None:
     plan = load_plan(repository)
     names = plan.configuration.targets["public_k400"].experiments
     assert {f"torchvision/{name.removeprefix('public_')}" for name in names} == {

@@ -1,4 +1,4 @@
-"""Parameters and multiply-adds against the papers' and torchvision's."""
+"""Parameters and MACs against the papers' and torchvision's."""
 
 import json
 
@@ -78,7 +78,7 @@ def test_every_network_of_the_papers_tables_stands_beside_its_figure() -> None:
 
 
 def test_gating_never_makes_a_network_cheaper() -> None:
-    """Table 2 has S3D-G above S3D in parameters and in multiply-adds."""
+    """Table 2 has S3D-G above S3D in parameters and in MACs."""
     plain, gated = count("s3d_paper", 64, 224), count("s3dg_paper", 64, 224)
     assert gated.parameters > plain.parameters and gated.gmacs > plain.gmacs
     # A gate of C channels has C² + C numbers.

@@ -1,4 +1,4 @@
-"""The export command: safetensors, the card, and ONNX that onnxruntime computes as torch does."""
+"""The export command: safetensors, the model card, and ONNX that onnxruntime computes as torch does."""
 
 import json
 import re
@@ -39,7 +39,7 @@ def trained(root: Path, **sampling: object) -> torch.nn.Module:
 
 
 @pytest.mark.slow
-def test_an_export_holds_the_network_its_card_and_checked_onnx(
+def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     network = trained(tmp_path)
@@ -49,9 +49,9 @@ def test_an_export_holds_the_network_its_card_and_checked_onnx(
     tensors, metadata = load_weights(out / "model.safetensors")
     assert metadata["config"]["classes"] == list(CLASSES)
     assert all(torch.equal(tensor, network.state_dict()[name]) for name, tensor in tensors.items())
-    card = (out / "README.md").read_text()
+    model_card = (out / "README.md").read_text()
     for words in ("s3dg_slim", "pixel / 127.5 − 1", "video_top1 0.75", '"lr": 0.1', *CLASSES):
-        assert words in card
+        assert words in model_card
     session = onnxruntime.InferenceSession(str(out / "model.onnx"), providers=["CPUExecutionProvider"])
     sampling = training_specification("d3d").recipe.sampling
     clip = np.random.default_rng(0).uniform(-1, 1, (3, 3, sampling.num_frames, sampling.crop, sampling.crop))
@@ -69,10 +69,10 @@ def test_an_export_holds_the_network_its_card_and_checked_onnx(
             expected = network(torch.from_numpy(clip)).numpy()
         found = session.run(["logits"], {"clip": clip})[0]
         np.testing.assert_allclose(found, expected, atol=1e-3 * np.abs(expected).max())
-    _run_the_cards_code(out)
+    _run_the_model_cards_code(out)
 
 
-def _run_the_cards_code(out: Path) -> None:
+def _run_the_model_cards_code(out: Path) -> None:
     blocks = re.findall(r"```python\n(.*?)```", (out / "README.md").read_text(), re.DOTALL)
     assert len(blocks) == 2
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, out / "video.mkv")
@@ -109,20 +109,23 @@ def test_an_axis_that_the_network_fixes_is_named_with_the_reason(
     assert "exactly 8 frames" in (out / "README.md").read_text()
 
 
-def test_the_card_names_data_and_teacher(tmp_path: Path) -> None:
+def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     teacher = training_specification("temporal", "flow")
     specification = training_specification("student", stage="distill", teacher=teacher)
     make_run(layout, specification)
     weights = layout.weights("student", "1", "0")
     assert main(["export", "student", "--root", str(tmp_path), "--no-onnx"]) == 0
-    card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
+    model_card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
     digest = read_metadata(weights)["provenance"]["beside"]["manifests/tiny/summary.json"]
-    assert f"- Data: `tiny`, 3 classes, manifest `{digest[:16]}`" in card
-    assert "- Teacher: `temporal` (`s3dg_slim`, sees flow of `tvl1`, trained on `tiny`), its loss weighted by" in card
+    assert f"- Data: `tiny`, 3 classes, manifest `{digest[:16]}`" in model_card
+    assert (
+        "- Teacher: `temporal` (`s3dg_slim`, sees flow of `tvl1`, trained on `tiny`), its loss weighted by"
+        in model_card
+    )
 
 
-def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
+def test_the_model_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: Path) -> None:
     layout = make_tree(tmp_path)
     plain = training_specification("pretrained")
     recipe = plain.recipe.model_copy(update={"sync_bn": True})
@@ -135,16 +138,16 @@ def test_the_card_of_a_network_without_a_classifier_shows_what_it_can(tmp_path: 
     save_weights(weights, network.state_dict(), read_metadata(weights))
     assert main(["export", "pretrained", "--root", str(tmp_path)]) == 0
     out = tmp_path / "exports" / "pretrained" / "1-0"
-    card = (out / "README.md").read_text()
-    assert "pooled features: the network has no classifier" in card
-    (call,) = re.findall(r"^print\((network\..*)\)$", card, re.MULTILINE)
+    model_card = (out / "README.md").read_text()
+    assert "pooled features: the network has no classifier" in model_card
+    (call,) = re.findall(r"^print\((network\..*)\)$", model_card, re.MULTILINE)
     found = load_model(out / "model.safetensors")
     write_video(frames_of(1, 12, HEIGHT, WIDTH), 25.0, tmp_path / "video.mkv")
     assert eval(call.replace("video.mp4", str(tmp_path / "video.mkv")), {"network": found})[0] == 1
 
 
 @pytest.mark.slow
-def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_card(tmp_path: Path) -> None:
+def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_model_card(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
@@ -152,8 +155,8 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     metadata["config"]["frame_format"] = frames.model_dump(mode="json")
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
-    card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
-    assert "The video at 8 frames a second." in card and 'load_model("model.safetensors")' in card
+    model_card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()
+    assert "The video at 8 frames a second." in model_card and 'load_model("model.safetensors")' in model_card
 
 
 def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -181,30 +184,30 @@ def test_an_export_leaves_the_readme_of_another_folder_alone(
 
 
 @pytest.mark.slow
-def test_the_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
+def test_the_model_card_says_how_resized_crops_were_taken(tmp_path: Path) -> None:
     trained(tmp_path)
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
     metadata["specification"]["recipe"]["sampling"] |= {"area": [0.3, 1.0], "aspect": [0.5, 2.0]}
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--out", str(tmp_path / "there"), "--no-onnx"]) == 0
-    card = (tmp_path / "there" / "README.md").read_text()
-    assert "30–100 % of a frame" in card and "px for training" not in card
+    model_card = (tmp_path / "there" / "README.md").read_text()
+    assert "30–100 % of a frame" in model_card and "px for training" not in model_card
 
 
 @pytest.mark.slow
-def test_the_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_path: Path) -> None:
-    def card(name: str, **sampling: object) -> str:
+def test_the_model_card_says_which_frames_were_taken_and_how_they_were_resized(tmp_path: Path) -> None:
+    def model_card(name: str, **sampling: object) -> str:
         trained(tmp_path / name, **sampling)
         assert main(["export", "d3d", "--root", str(tmp_path / name), "--no-onnx"]) == 0
         return (tmp_path / name / "exports" / "d3d" / "1-0" / "README.md").read_text()
 
-    plain = card("plain")
+    plain = model_card("plain")
     assert "8 frames, 1 apart; where the video has ended: the video again from its start; frames resized to a" in plain
-    resized = card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, pad_mode="clamp")
+    resized = model_card("r", short_side=None, resize=(36, 44), stride=8, fps=30.0, pad_mode="clamp")
     assert "8 frames, 8 apart in units of 1/30 second; where the video has ended: its last frame again" in resized
     assert "frames resized to 36 × 44 px (height × width, aspect not kept), then cropped." in resized
-    assert "the middle ones of as many equal segments of the whole video" in card("s", spacing="segments")
+    assert "the middle ones of as many equal segments of the whole video" in model_card("s", spacing="segments")
     described = read_metadata(Layout(tmp_path / "r").weights("d3d", "1", "0"))["config"]["sampling"]
     taken = {"stride": 8, "fps": 30.0, "pad_mode": "clamp", "spacing": "stride", "resize": [36, 44]}
     assert {key: described[key] for key in taken} == taken and described["short_side"] is None

@@ -262,14 +262,14 @@ def test_slims_inception_has_no_scale_and_starts_a_network_without(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_public_weights_see_in_a_still_film_what_timm_sees_in_its_picture(media: Path, tmp_path: Path) -> None:
-    """Real weights of ImageNet, fetched, inflated, and compared with timm's own network on a frame of a real film."""
+def test_public_weights_see_in_a_still_video_what_timm_sees_in_its_image(media: Path, tmp_path: Path) -> None:
+    """Real weights of ImageNet, fetched, inflated, and compared with timm's own network on a frame of a real video."""
     assert main(["weights", "import", "timm/resnet18", "--root", str(tmp_path)]) == 0
     ours, _ = started("modist_r18", Layout(tmp_path).imported("timm/resnet18"))
     theirs = timm.create_model("resnet18.a1_in1k", pretrained=True).eval()
-    with av.open(str(media / "jhmdb/videos/golf/Mike_Weir_golf_f_cm_np1_le_med_0.mp4")) as film:
-        picture = next(film.decode(video=0)).to_ndarray(format="rgb24")[8:232, 48:272]
-    pixels = torch.from_numpy(picture).permute(2, 0, 1)[None] / 255
+    with av.open(str(media / "jhmdb/videos/golf/Mike_Weir_golf_f_cm_np1_le_med_0.mp4")) as video:
+        image = next(video.decode(video=0)).to_ndarray(format="rgb24")[8:232, 48:272]
+    pixels = torch.from_numpy(image).permute(2, 0, 1)[None] / 255
     mean, std = (torch.tensor(values).view(3, 1, 1) for values in IMAGENET)
     with torch.no_grad():
         maps = theirs.forward_features((pixels - mean) / std)

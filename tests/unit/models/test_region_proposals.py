@@ -44,7 +44,7 @@ def test_features_pooled_at_every_time_step_have_the_mean_that_is_pooled_once() 
     )
     steps = [roi_align(frame, boxes, 7, 1 / 16, aligned=True).mean(dim=(2, 3)) for frame in features.unbind(dim=2)]
     pooled = torch.stack(steps).mean(dim=0)
-    logits, codes = own.judge(features, boxes)
+    logits, codes = own.predict_boxes(features, boxes)
     assert torch.allclose(logits, own.fc(pooled), atol=1e-5)
     assert torch.allclose(codes[:, 0], own.correction(pooled), atol=1e-5)
 

@@ -47,7 +47,7 @@ def test_stage_measures_known_motion(tmp_path: Path, method: str, frame_offset: 
     center = np.s_[:, :, 16:-16, 16:-16]
     np.testing.assert_allclose(np.median(right[center], axis=(0, 2, 3)), [2 * frame_offset, 0], atol=0.2)
     np.testing.assert_allclose(np.median(down[center], axis=(0, 2, 3)), [0, frame_offset], atol=0.2)
-    # OpenCV's Farneback moves some border pixels of a still picture.
+    # OpenCV's Farneback moves some border pixels of a still image.
     assert np.abs(still if method == "tvl1" else still[center]).max() == 0
     rows = [bytes(row) for row in shard.read(0, 0, 6)]
     parameters = shard.record["parameters"]
@@ -170,7 +170,7 @@ def test_batch_is_halved_when_memory_runs_out(capsys: pytest.CaptureFixture[str]
         (torch.AcceleratorError("CUDA error: out of memory\nmore"), "CUDA error: out of memory"),
     ],
 )
-def test_a_card_that_others_hold_rejects_no_video(
+def test_a_gpu_that_others_hold_rejects_no_video(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -239,7 +239,7 @@ def test_absent_gpu_is_a_warning_with_an_estimate(
 def test_what_the_cpu_computes_takes_no_gpu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, parameters: dict[str, str]
 ) -> None:
-    """Its job reserves none, so the cards of this machine are those of other jobs."""
+    """Its job reserves none, so the GPUs of this machine are those of other jobs."""
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     wanted = specification(device="auto", method=method, parameters=parameters)

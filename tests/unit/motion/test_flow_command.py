@@ -1,4 +1,4 @@
-"""The command line: films, numbers and comparisons of real videos, and its messages."""
+"""The command line: videos, numbers and comparisons of real videos, and its messages."""
 
 import subprocess
 from fractions import Fraction
@@ -25,7 +25,7 @@ SMALL = ["--short-side", "64", "--frames", "5"]
 
 @pytest.mark.media
 @pytest.mark.parametrize("method", ["tvl1", "farneback", "frame_difference"])
-def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
+def test_video_shows_frames_beside_colors(media: Path, tmp_path: Path, method: str) -> None:
     out = tmp_path / "flow.mp4"
     assert main(["flow", str(media / CLIP), "--method", method, "--out", str(out), *SMALL]) == 0
     with av.open(str(out)) as container:
@@ -38,10 +38,10 @@ def test_film_shows_frames_beside_colors(media: Path, tmp_path: Path, method: st
 
 
 @pytest.mark.parametrize("rate", ["25/2", "30000/1001", "1/2"])
-def test_a_film_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
-    pictures = np.zeros((6, 64, 64, 3), np.uint8)
-    write_video(tmp_path / "film.mp4", iter(pictures), float(Fraction(rate)))
-    with av.open(str(tmp_path / "film.mp4")) as container:
+def test_a_video_lasts_as_long_as_its_source(tmp_path: Path, rate: str) -> None:
+    images = np.zeros((6, 64, 64, 3), np.uint8)
+    write_video(tmp_path / "video.mp4", iter(images), float(Fraction(rate)))
+    with av.open(str(tmp_path / "video.mp4")) as container:
         assert container.streams.video[0].average_rate == Fraction(rate)
 
 
@@ -74,7 +74,7 @@ def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsy
     assert main([*words, "--parameters", '{"flow_edges": {"source": "farneback"}}']) == 0
     told = capsys.readouterr().out
     assert "frame_difference: mean" in told and "flow_edges: mean" in told and "against" not in told
-    # The frame and three pictures in a row; the difference is gray, flow has colors.
+    # The frame and three images in a row; the difference is gray, flow has colors.
     panels = np.split(cv2.imread(str(out)).astype(int), 4, axis=1)
     assert panels[0].shape[0] == 64
     colorful = [np.ptp(panel, axis=2).max() > 30 for panel in panels]
@@ -117,11 +117,11 @@ def test_a_video_whose_size_changes_has_that_of_its_first_frames(tmp_path: Path)
     assert len(frames) > 6 and frames.shape[1:] == (48, 64, 3)
 
 
-def test_no_motion_keeps_its_gray_in_a_film_of_differences() -> None:
+def test_no_motion_keeps_its_gray_in_a_video_of_differences() -> None:
     fields = np.zeros((3, 1, 16, 16), np.float32)
     fields[1, 0, 0, 0], fields[2, 0, 0, 0] = -9.0, 9.0
-    pictures = side_by_side(np.zeros((4, 16, 16, 3), np.uint8), fields, 1)
-    assert [int(image[-1, -1, 0]) for image in pictures] == [128, 128, 128]
+    images = side_by_side(np.zeros((4, 16, 16, 3), np.uint8), fields, 1)
+    assert [int(image[-1, -1, 0]) for image in images] == [128, 128, 128]
 
 
 def test_a_gpu_without_room_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -133,7 +133,7 @@ print(re.search(r"(\\d+) bytes spill stores", outcome.stderr)[1])
 @pytest.mark.parametrize("capability", [80, 90])
 @pytest.mark.parametrize("kernel", ["iterate_tiles", "prepare_warp"])
 def test_kernels_fit_the_registers_of_a_gpu(kernel: str, capability: int) -> None:
-    """Compiled to machine code for an A100 and an H100, for which no card is needed: the first tile spills nothing."""
+    """Compiled to machine code for an A100 and an H100, for which no GPU is needed: the first tile spills nothing."""
     tile = TILES[0]
     constants = {"COUNT": tile.iterations, "ROWS": tile.rows, "COLUMNS": tile.columns}
     if kernel == "prepare_warp":

@@ -123,8 +123,8 @@ def test_every_number_fits_what_was_measured(
     # Measured again, by reading the files whole with another function.
     for (path, _), frames, short in zip(places, found.num_frames, found.short_sides, strict=True):
         with av.open(str(path)) as container:
-            pictures = [(frame.height, frame.width) for frame in container.decode(video=0)]
-        assert (len(pictures), min(pictures[0])) == (frames, short)
+            images = [(frame.height, frame.width) for frame in container.decode(video=0)]
+        assert (len(images), min(images[0])) == (frames, short)
     seen = motion_quantile(places, 64, None, 2)
     proposal = propose(own, found, lambda side, rate: seen, "flow", "random", machine)
     assert proposal.crop <= proposal.short_side and proposal.crop <= np.quantile(found.short_sides, 0.1)
@@ -249,8 +249,8 @@ def test_a_file_is_written_once_and_only_replaced_when_that_is_said(
     assert load_plan(repository, [out]).datasets_behind("gestures") == ["gestures"]
 
 
-def test_of_parts_of_films_the_parts_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = tmp_path / "films"
+def test_of_parts_of_movies_the_parts_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    folder = tmp_path / "movies"
     folder.mkdir()
     source = ["-f", "lavfi", "-i", "testsrc=size=96x64:rate=25:duration=60", "-c:v", "mpeg4", "-g", "100"]
     for name in ("a", "b", "c"):
@@ -263,7 +263,7 @@ def test_of_parts_of_films_the_parts_are_measured(tmp_path: Path, monkeypatch: p
     assert sorted(found.seconds) == [2.0, *[4.0] * 6]
     assert {start for _, start in places} == {10.0, 30.0, 58.0}
     assert propose(own, found, lambda side, rate: 3.0, "flow", "random", LAPTOP).spacing == "segments"
-    # Of a whole film too only the header is read.
+    # Of a whole movie too only the header is read.
     monkeypatch.setattr(own_videos, "DECODED_SECONDS", 50.0)
     (folder / "list.csv").write_text("path,label\na.mp4,x\nb.mp4,x\nc.mp4,y\n")
     assert measure(look(folder), 1)[0].seconds.tolist() == [60.0] * 3
@@ -272,7 +272,7 @@ def test_of_parts_of_films_the_parts_are_measured(tmp_path: Path, monkeypatch: p
 def test_a_video_that_takes_long_to_decode_is_measured_by_its_header(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tmp_path / "films"
+    folder = tmp_path / "movies"
     for name, size, rate in (("x/a", "96x64", 25), ("y/b", "96x64", 25), ("y/large", "4096x4096", 5000)):
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         source = ["-f", "lavfi", "-i", f"color=black:size={size}:rate={rate}", "-frames:v", "2", "-c:v", "mpeg4"]

@@ -76,9 +76,9 @@ def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(
     assert full.training.identity != trial.training.identity
 
 
-def test_a_detector_is_not_judged_backwards(planned: Any) -> None:
+def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
     changes = {"protocols": {"backwards": {"num_clips": "all_frames", "reverse": True}}}
-    with pytest.raises(UserError, match="`backwards` sets `reverse`, and a detector is judged on whole frames"):
+    with pytest.raises(UserError, match="`backwards` sets `reverse`, and a detector is evaluated on whole frames"):
         planned(changes | {"experiments": {"d3d_demo_boxes": {"protocols": ["backwards"]}}})
 
 
@@ -238,7 +238,7 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
         plan.datasets_behind("rgb_flow_demo")
 
 
-def test_an_ensemble_combines_the_runs_that_its_members_share(planned: Any) -> None:
+def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> None:
     plan = planned({"experiments": {name: {"splits": [1, 2]} for name in ("d3d_ucf101", "d3d_k600_ucf101")}})
     assert [str(run) for run in plan.runs("d3d_d3d_ucf101")] == ["d3d_d3d_ucf101/1-0", "d3d_d3d_ucf101/2-0"]
     specification = plan.run("d3d_d3d_ucf101", 2, 0).ensemble("all_frames")
@@ -386,7 +386,7 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
             assert set(map(plan.layout.key, shards)) <= names, run
 
 
-def test_a_report_reads_the_pictures_of_the_run_that_has_them(planned: Any) -> None:
+def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> None:
     """That is the first seed as written, which need not be the lowest."""
     plan = planned({"experiments": {"baseline_demo": {"seeds": [42, 0, 1]}}})
     assert plan.reported("baseline_demo").seeds == [42, 0, 1]

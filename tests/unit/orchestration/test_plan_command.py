@@ -105,19 +105,19 @@ def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_pa
     assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
 
 
-def test_parts_of_films_last_as_long_as_their_table_says(repository: Path, tmp_path: Path) -> None:
-    rows = [f"{film}.mp4,{label},{start},{start + 4}" for film in "abc" for label, start in (("x", 10), ("y", 3596))]
+def test_parts_of_movies_last_as_long_as_their_table_says(repository: Path, tmp_path: Path) -> None:
+    rows = [f"{movie}.mp4,{label},{start},{start + 4}" for movie in "abc" for label, start in (("x", 10), ("y", 3596))]
     (tmp_path / "list.csv").write_text("\n".join(["path,label,start,end", *rows]) + "\n")
-    films = {"format": "table", "annotations": {"train": str(tmp_path / "list.csv")}, "videos": [str(tmp_path)]}
+    movies = {"format": "table", "annotations": {"train": str(tmp_path / "list.csv")}, "videos": [str(tmp_path)]}
     overlay = {
         "output": str(tmp_path / "output"),
-        "datasets": {"films": films},
-        "experiments": {"baseline_demo": {"dataset": "films"}},
+        "datasets": {"movies": movies},
+        "experiments": {"baseline_demo": {"dataset": "movies"}},
     }
     plan = load_plan(repository, [], overlay)
     manifest, frames, *_ = workload(plan, "baseline_demo", Speeds())
-    assert frames_per_video(plan, "films", frames.what.split("/")[1]) == 4 * 25
-    # Three films of an hour are decoded to find damage.
+    assert frames_per_video(plan, "movies", frames.what.split("/")[1]) == 4 * 25
+    # Three movies of an hour are decoded to find damage.
     assert manifest.cpu_hours == pytest.approx(3 * 3600 * 25 / 600 / 3600)
 
 
@@ -145,11 +145,11 @@ def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp
     plan = load_plan(repository, [], {"output": output, "datasets": {"mine": mine, "kinetics400": kinetics}})
     assert num_videos(plan, "mine") == (20, 16, "the lists")
     assert num_videos(plan, "kinetics400") == (10, 7, "the lists")
-    # The validation list alone, to judge networks of others.
+    # The validation list alone, to evaluate networks of others.
     alone = tmp_path / "validation.csv"
     alone.write_text("label,youtube_id,time_start,time_end,split\n" + "a,00000000000,0,10,validate\n" * 4)
-    judged = kinetics | {"annotations": {"validation": str(alone)}}
-    plan = load_plan(repository, [], {"output": output, "datasets": {"kinetics400": judged}})
+    evaluated = kinetics | {"annotations": {"validation": str(alone)}}
+    plan = load_plan(repository, [], {"output": output, "datasets": {"kinetics400": evaluated}})
     assert num_videos(plan, "kinetics400")[:2] == (4, 0)
 
 
@@ -164,24 +164,24 @@ def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path
     assert (one.jobs, three.jobs) == (1, 3) and three.cpu_hours == pytest.approx(3 * (one.cpu_hours or 0.0))
 
 
-def test_a_detector_is_judged_at_every_second_of_avas_films(repository: Path, tmp_path: Path) -> None:
+def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path, tmp_path: Path) -> None:
     actions = tmp_path / "actions.pbtxt"
     actions.write_text('label {\n  name: "sit"\n  label_id: 11\n  label_type: PERSON_MOVEMENT\n}\n')
     annotations = {"actions": str(actions)}
-    for subset, films in (("train", 235), ("validation", 64)):
-        rows = [f"{subset}{film},0902,0.1,0.1,0.5,0.9,11,0\n" for film in range(films)]
+    for subset, movies in (("train", 235), ("validation", 64)):
+        rows = [f"{subset}{movie},0902,0.1,0.1,0.5,0.9,11,0\n" for movie in range(movies)]
         annotations[subset] = str(tmp_path / f"{subset}.csv")
         Path(annotations[subset]).write_text("".join(rows))
     path = tmp_path / "ava.yaml"
     datasets = {"ava": {"annotations": annotations, "videos": [str(tmp_path)]}}
     path.write_text(yaml.safe_dump({"output": str(tmp_path / "output"), "datasets": datasets}))
     stages = workload(load_plan(repository, [path]), "scratch_ava", Speeds(gpu_teraflops=100.0))
-    (judged,) = (stage for stage in stages if stage.stage == "evaluation")
-    # 897 seconds of each film, whole frames of 256 × 341 pixels.
-    assert judged.basis.startswith("57,408 keyframes of 64 videos")
+    (evaluated,) = (stage for stage in stages if stage.stage == "evaluation")
+    # 897 seconds of each movie, whole frames of 256 × 341 pixels.
+    assert evaluated.basis.startswith("57,408 keyframes of 64 videos")
     gmacs = count("modist_r50", 8, 224, in_channels=3, options={"dilated_res5": True}).gmacs
     hours = 2e9 * gmacs * 57408 * (256 * 256 * 4 / 3 / 224**2) / 100e12 / 3600
-    assert judged.gpu_hours == pytest.approx(hours)
+    assert evaluated.gpu_hours == pytest.approx(hours)
     (looked,) = (stage for stage in stages if stage.stage == "proposals")
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
 
@@ -238,7 +238,7 @@ def test_the_gpus_of_this_machine_are_shared_out(tmp_path: Path, monkeypatch: py
         limits = Limits.of_machine(16, Hardware(gpus_per_training=num_gpus))
         assert limits.about == "one machine of 16 cores and 4 GPUs"
         assert limits.days(motion) == pytest.approx(2400 / 4 / 24)
-        # The runs of an experiment have cards of their own, and each as many as it is given.
+        # The runs of an experiment have GPUs of their own, and each as many as it is given.
         assert limits.days(training) == pytest.approx(1920 / num_gpus / 24)
         assert limits.days(replace(training, jobs=9)) == pytest.approx(1920 / 4 / 24)
 

@@ -70,7 +70,7 @@ def test_what_starts_from_a_network_that_started_from_imagenet_has_its_scale(pla
     assert plan.run("teacher_demo").first_weights == f"imported/{GOOGLENET}"
 
 
-def test_a_file_that_is_there_is_judged_by_its_header(planned: Any, tmp_path: Path) -> None:
+def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path: Path) -> None:
     plan = planned(starting("imported/mine", model=full()) | {"output": str(tmp_path / "output")})
     image = {"two_dimensional": True, "modality": "rgb"}
     for model, words in (

@@ -96,7 +96,7 @@ def table(records: Records, dataset: str) -> str:
 
 @pytest.mark.parametrize("dataset", [*TABLES, "egogestar_modist", "jhmdb_modist"])
 def test_no_run_of_the_target_is_left_out(dataset: str, repository: Path) -> None:
-    # A pre-training is judged only by what starts from it.
+    # A pre-training is evaluated only by what starts from it.
     planned = [one for one in load_plan(repository).report(f"claim_{dataset}").experiments if one.protocols]
     expected = [(one.name, split, seed) for one in planned for split in one.splits for seed in one.seeds]
     assert [(run["experiment"], run["split"], run["seed"]) for run in published(repository, dataset)] == expected

@@ -1,4 +1,4 @@
-"""Drawings from results whose pictures are known."""
+"""Plots of results with known values."""
 
 import dataclasses
 from itertools import pairwise
@@ -95,12 +95,12 @@ def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
 
 def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alone() -> None:
     one = network("r3d_18")
-    judged = report(
+    evaluated = report(
         *(result(one, name, share) for name, share in [("clips_10", 0.7), ("clips_1", 0.5), ("whole", 0.9)])
     )
-    lines = by_number(judged)
+    lines = by_number(evaluated)
     assert [(clips, own.mean("video_top1")) for clips, own in lines["r3d_18_8f"].items()] == [(1, 0.5), (10, 0.7)]
-    (drawn,) = num_clips(PlotInputs(judged, []))
+    (drawn,) = num_clips(PlotInputs(evaluated, []))
     videos, clips = (one.lines[0].get_xydata() for one in drawn.figure.axes[0].containers)
     np.testing.assert_allclose(videos, [[1, 50], [10, 70]])
     np.testing.assert_allclose(clips, [[1, 25], [10, 35]])
@@ -113,7 +113,7 @@ def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several(
     assert {name: list(own) for name, own in lines.items()} == {"r2d_18": [8, 16, 32]}
 
 
-def test_a_network_that_is_judged_in_two_ways_has_two_lines() -> None:
+def test_a_network_that_is_evaluated_in_two_ways_has_two_lines() -> None:
     results = [result(network("r2d_18", n), name, 0.5) for name in ("clips_1", "clips_5") for n in (8, 16)]
     assert list(by_length(report(*results))) == ["r2d_18, tiny, clips_1", "r2d_18, tiny, clips_5"]
 
@@ -199,7 +199,7 @@ def test_long_names_of_classes_leave_room_for_the_bars() -> None:
 
 @pytest.mark.parametrize("tables", [_class_tables, tables_of_actions], ids=["classification", "detection"])
 def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(tables: Any) -> None:
-    def judged(shares: list[int]) -> Result:
+    def evaluated(shares: list[int]) -> Result:
         boxes = {"num_videos": 100, "num_boxes": 100, "share": 0.1}
         per_class = [
             {"class": f"c{n:02d}", "num_correct": share, "average_precision": share / 100, **boxes}
@@ -207,12 +207,12 @@ def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_exp
         ]
         return Result(network("r3d_18"), "clips_1", [EvaluatedRun(1, 0, {"per_class": per_class}, Path())])
 
-    rising = judged(list(range(60)))
+    rising = evaluated(list(range(60)))
     (alone,) = tables([rising])
     assert [row["name"] for row in alone["rows"]] == [f"c{place:02d}" for place in range(40)]
-    (falling,) = tables([judged(list(range(60, 0, -1)))])
+    (falling,) = tables([evaluated(list(range(60, 0, -1)))])
     assert [row["name"] for row in falling["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
-    (both,) = tables([rising, judged([0] * 60)])
+    (both,) = tables([rising, evaluated([0] * 60)])
     assert [row["name"] for row in both["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
 
 

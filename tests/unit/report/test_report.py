@@ -272,7 +272,7 @@ def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout,
     shutil.copytree(tree.root, layout.root)
     path = layout.manifest(SPECIFICATION.experiments[0].dataset)
     table = read_table(path)
-    groups = {id: f"film{place // 2}" for place, id in enumerate(table["id"].to_pylist())}
+    groups = {id: f"video{place // 2}" for place, id in enumerate(table["id"].to_pylist())}
     write_table(path, table.set_column(table.column_names.index("group"), "group", [list(groups.values())]))
     report = collect(SPECIFICATION, layout.root)
     for record in run_records(report):
@@ -296,7 +296,7 @@ def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     assert "d3d [s1]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
 
 
-def test_what_is_judged_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
+def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, layout, folder)
@@ -308,7 +308,7 @@ def test_what_is_judged_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_p
     assert pair_labels(comparisons)[:2] == ["d3d − baseline, two_clips", "d3d − baseline, reversed"]
     assert pair_labels(comparisons[::2]) == ["d3d − baseline", "rgb_flow − baseline"]
     content = page(report)
-    tiles = re.findall(r'<div class="card">.*?</div>', content, re.DOTALL)
+    tiles = re.findall(r'<div class="tile">.*?</div>', content, re.DOTALL)
     assert "two_clips" in tiles[0] and "reversed" in tiles[1]
     matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("<h2")[0], re.DOTALL)
     assert len(matrices) == len(set(matrices)) == 8
@@ -316,16 +316,16 @@ def test_what_is_judged_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_p
     assert "d3d teacher two_clips" in text and "d3d teacher reversed" in text
 
 
-def test_cards_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
+def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     names = [result.name for result in report.results]
-    assert not any(" on " in card["label"] for card in _tiles(report, []))
+    assert not any(" on " in tile["label"] for tile in _tiles(report, []))
     for result in report.results[1:]:
         result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
         result.runs[0].metrics["metrics"]["video_top1"] = 1.0
         result.runs = result.runs[:1] * 2
     report.results[0].runs = report.results[0].runs[:1]
-    labels = [card["label"] for card in _tiles(report, [])]
+    labels = [tile["label"] for tile in _tiles(report, [])]
     assert labels[0] == f"{names[0]}, Video@1 on {report.results[0].experiment.dataset} (one run)"
     assert all(label.endswith(" on easier (mean of 2 runs)") for label in labels[1:])
 
@@ -405,7 +405,7 @@ def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> N
         metrics = {name: value for name, value in run.metrics["metrics"].items() if name != "clip_top1"}
         result.runs[place] = dataclasses.replace(run, metrics={**run.metrics, "metrics": metrics})
     assert re.search(r"^baseline .* –( |$)", results_text(report), re.MULTILINE)
-    # Nothing to judge by at all, as where nobody is annotated.
+    # No ground truth at all, as where nobody is annotated.
     result.runs = [dataclasses.replace(run, metrics={**run.metrics, "metrics": {}}) for run in result.runs]
     assert any(row.best for row in result_tables(report)[0].rows)
     assert not re.search(r"\bnan\b", text_of(page(report)))

@@ -31,7 +31,7 @@ from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot
 
 
-def test_flow_pictures_show_the_stored_flow(tree: Layout) -> None:
+def test_flow_images_show_the_stored_flow(tree: Layout) -> None:
     (gallery,) = galleries(collect(SPECIFICATION, tree.root))
     assert len(gallery.strips) == 4
     assert len({strip.labels for strip in gallery.strips}) == 3
@@ -43,7 +43,7 @@ def test_flow_pictures_show_the_stored_flow(tree: Layout) -> None:
     assert color_wheel_image().uri.startswith("data:image/png;base64,")
 
 
-def test_without_shards_there_are_no_pictures_but_a_page(tree: Layout, tmp_path: Path) -> None:
+def test_without_shards_there_are_no_images_but_a_page(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, layout, folder)
@@ -68,7 +68,7 @@ def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
     return sorted(found)
 
 
-def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_path: Path) -> None:
+def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_path: Path) -> None:
     report = collect(SPECIFICATION, tree.root)
     comparisons = compare(report)
     (gallery,) = mistake_galleries(report, comparisons)
@@ -86,7 +86,7 @@ def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_p
     assert confident_mistakes(ScoreFile(scores), 1).most_confident == [gallery.shown[0].mistake]
     assert recognized(ScoreFile(scores), ["unknown", wrong[0][1]]) == set()
 
-    # The middle picture is the video's middle frame.
+    # The middle image is the video's middle frame.
     one = gallery.shown[0]
     number, middle = one.moments[1]
     assert one.shard is not None
@@ -110,7 +110,7 @@ def test_the_most_confident_mistakes_are_shown_with_pictures(tree: Layout, tmp_p
         copy_folder(tree, copy, folder)
     without = collect(SPECIFICATION, copy.root)
     bare = text_of(page(without, mistakes=mistake_galleries(without, compare(without))))
-    assert "There are no pictures, because the frames of the videos are no longer on the disk." in bare
+    assert "There are no images, because the frames of the videos are no longer on the disk." in bare
     assert f"taken for {wrong[0][3]} {-100 * wrong[0][0]:.1f} % is {wrong[0][2]}" in bare
 
 
@@ -131,7 +131,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
         figures = {"device": "cpu", "processes": 2}
         weights = layout.weights("d3d", "1", "0")
         write_sealed_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": figures})
-        # A job that was killed had judged three quarters of the videos.
+        # A job that was killed had evaluated three quarters of the videos.
         figures = {"videos": 8, "resumed_videos": 6}
         write_sealed_json(sidecar_path(layout.scores("d3d", "1", "0", "two_clips")), {"seconds": 5, "figures": figures})
 
@@ -161,9 +161,9 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
     assert "2:30 h 2 × NVIDIA H100 10 GPU h" in text_of(beside.read_text("utf-8"))
 
 
-def written(pictures: Sequence[RenderedPlot]) -> set[str]:
-    """The texts in some pictures."""
-    return {text.get_text() for drawn in pictures for text in drawn.figure.findobj(Text)}
+def written(plots: Sequence[RenderedPlot]) -> set[str]:
+    """The texts in some plots."""
+    return {text.get_text() for drawn in plots for text in drawn.figure.findobj(Text)}
 
 
 def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
@@ -174,8 +174,8 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
         return found
 
     steps = [{"step": n, "rate": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
-    judged = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (4, 8)]
-    full, short = curve(*steps, *judged), curve({"step": 1, "total": 2.0, "rate": 0.1, "top1": 0.5})
+    evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (4, 8)]
+    full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "rate": 0.1, "top1": 0.5})
     assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole", "validation", "loss"}
     assert not {"one_line"} & written(losses({"whole": [full], "one_line": [short]}))
     # A part that is the whole loss would lie over its line.

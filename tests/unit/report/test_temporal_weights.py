@@ -1,4 +1,4 @@
-"""Weights by their offset in time: the closed forms of fresh networks, known quantiles, and the picture."""
+"""Weights by their offset in time: the closed forms of fresh networks, known quantiles, and the image."""
 
 from collections.abc import Mapping
 from pathlib import Path

@@ -16,7 +16,7 @@ from scipy import special
 from pipeline_lib.tasks.detection.average_precision import (
     MatchedDetections,
     false_positives_on_empty,
-    judge,
+    match_detections,
     mean_average_precision,
 )
 from pipeline_lib.tasks.detection.boxes import Boxes
@@ -92,7 +92,9 @@ CASES = {
 
 
 def mean(truth: Boxes, detections: Boxes, status: tuple[str, ...], variant: str) -> float:
-    return mean_average_precision(judge(truth, detections, 3, np.array(status), variant).average_precisions())
+    return mean_average_precision(
+        match_detections(truth, detections, 3, np.array(status), variant).average_precisions()
+    )
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -133,7 +135,7 @@ def test_every_variant_equals_an_evaluator_that_goes_box_by_box(benchmark: Modul
     truth, detections = random_boxes(generator, 30, False), random_boxes(generator, 300, True)
     status = generator.choice([LABELED, "empty", "unnamed", "excluded"], 5)
     status[truth.keyframe] = LABELED
-    found = judge(truth, detections, 3, status, variant).average_precisions()
+    found = match_detections(truth, detections, 3, status, variant).average_precisions()
     np.testing.assert_allclose(
         found, benchmark.plain_average_precisions(truth, detections, 3, status, variant), atol=1e-12
     )
@@ -156,10 +158,10 @@ def test_keyframes_beyond_sixteen_bits_are_told_apart() -> None:
 def test_the_interval_lies_around_the_mean_and_closes_where_all_videos_are_alike() -> None:
     truth = boxes(*((keyframe, B, 0, 1.0) for keyframe in range(20)))
     rows = [(keyframe, F if keyframe % 4 == 0 else B, 0, 0.5 + keyframe / 100) for keyframe in range(20)]
-    judged = judge(truth, boxes(*rows), 1, np.full(20, LABELED))
-    low, high = judged.interval(np.arange(20))
-    assert 0.3 < low < mean_average_precision(judged.average_precisions()) < high < 1.0
-    right = judge(truth, truth, 1, np.full(20, LABELED))
+    matches = match_detections(truth, boxes(*rows), 1, np.full(20, LABELED))
+    low, high = matches.interval(np.arange(20))
+    assert 0.3 < low < mean_average_precision(matches.average_precisions()) < high < 1.0
+    right = match_detections(truth, truth, 1, np.full(20, LABELED))
     assert right.interval(np.arange(20)) == (1.0, 1.0)
 
 
@@ -173,11 +175,11 @@ def test_what_is_found_where_nobody_is() -> None:
     assert false_positives_on_empty(boxes(*HERE), boxes(*rows), status) == (2, 2)
 
 
-def test_the_interval_holds_what_the_detector_reaches_on_very_many_films() -> None:
+def test_the_interval_holds_what_the_detector_reaches_on_very_many_videos() -> None:
     generator, num_classes = np.random.default_rng(0), 12
 
-    def films(count: int, keyframes: int) -> tuple[MatchedDetections, np.ndarray]:
-        """A person per keyframe who does one thing in a film; the scores have an offset of their own in each film."""
+    def videos(count: int, keyframes: int) -> tuple[MatchedDetections, np.ndarray]:
+        """A person per keyframe who does one thing in a video; the scores have an offset of their own in each video."""
         label = np.repeat(generator.integers(num_classes, size=count), keyframes).astype(np.int32)
         rows, own = len(label), generator.normal(size=(count, num_classes))
         score = np.repeat(own, keyframes, axis=0) + generator.normal(0, 0.5, size=(rows, num_classes))
@@ -187,8 +189,8 @@ def test_the_interval_holds_what_the_detector_reaches_on_very_many_films() -> No
         classes = np.tile(np.arange(num_classes, dtype=np.int32), rows)
         found = Boxes(np.repeat(keyframe, num_classes), corners, classes, special.expit(score).reshape(-1))
         status = np.full(rows, LABELED)
-        return judge(truth, found, num_classes, status), np.repeat(np.arange(count), keyframes)
+        return match_detections(truth, found, num_classes, status), np.repeat(np.arange(count), keyframes)
 
-    reached = mean_average_precision(films(15_000, 1)[0].average_precisions())
-    intervals = [judged.interval(video, draws=60) for judged, video in (films(60, 8) for _ in range(25))]
+    reached = mean_average_precision(videos(15_000, 1)[0].average_precisions())
+    intervals = [matches.interval(video, draws=60) for matches, video in (videos(60, 8) for _ in range(25))]
     assert np.mean([low <= reached <= high for low, high in intervals]) >= 0.8

@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.config.job_specs import EvaluationSpec, TrainingSpec
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.tasks.detection import objective as detection
-from pipeline_lib.tasks.detection.average_precision import judge, mean_average_precision
+from pipeline_lib.tasks.detection.average_precision import match_detections, mean_average_precision
 from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.combination import combine
 from pipeline_lib.tasks.detection.metrics import Evaluation
@@ -26,7 +26,7 @@ from pipeline_lib.utils.errors import UserError
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
-    return make_packed_boxes(tmp_path_factory.mktemp("films"), num_train=6, num_validation=3)
+    return make_packed_boxes(tmp_path_factory.mktemp("boxes"), num_train=6, num_validation=3)
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def specification(packed: PackedSet) -> TrainingSpec:
     return specification
 
 
-def judged(packed: PackedSet, specification: TrainingSpec, **protocol: Any) -> dict[str, Any]:
+def run_evaluation(packed: PackedSet, specification: TrainingSpec, **protocol: Any) -> dict[str, Any]:
     name = "_".join(protocol) or "all"
     given = {"num_clips": "all_frames", **protocol}
     values = {"task": "detection", "training": specification.model_dump(), "protocol_name": name, "protocol": given}
@@ -47,21 +47,21 @@ def judged(packed: PackedSet, specification: TrainingSpec, **protocol: Any) -> d
 
 @pytest.mark.slow
 def test_a_trained_detector_knows_what_is_in_its_boxes(packed, specification):
-    found = judged(packed, specification)
+    found = run_evaluation(packed, specification)
     # A guess reaches the share of the people who do it.
     assert found["metrics"]["frame_map"] > 0.9 > 2 * found["metrics"]["class_fraction"]
     assert found["metrics"]["proposal_recall"] == 1.0
     assert (found["num_videos"], found["num_clips"], found["num_boxes"]) == (3, 12, 27)
     assert found["empty_keyframes"]["keyframes"] == 3
-    some = judged(packed, specification, eval_classes=["red"], num_clips=1)
+    some = run_evaluation(packed, specification, eval_classes=["red"], num_clips=1)
     assert [row["class"] for row in some["per_class"]] == ["red"] and some["num_clips"] == 3
     with pytest.raises(UserError, match="purple"):
-        judged(packed, specification, eval_classes=["purple"])
+        run_evaluation(packed, specification, eval_classes=["purple"])
 
 
 @pytest.mark.slow
 def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed, specification):
-    judged(packed, specification)
+    run_evaluation(packed, specification)
     evaluation = Evaluation.of(packed.layout.scores("tiny", "1", "0", "all"))
     file, found = evaluation.file, evaluation.detections
     truth = Boxes.concatenate(
@@ -74,7 +74,7 @@ def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed,
 
     def figure(labels: np.ndarray, scores: np.ndarray) -> float:
         people = dataclasses.replace(truth, label=labels).take(labels >= 0)
-        result = judge(people, dataclasses.replace(found, score=scores), 3, evaluation.statuses, "pascal")
+        result = match_detections(people, dataclasses.replace(found, score=scores), 3, evaluation.statuses, "pascal")
         return mean_average_precision(result.average_precisions())
 
     assert figure(truth.label, found.score) > 0.9
@@ -106,7 +106,7 @@ def test_the_loss_of_a_step_is_the_mean_over_its_boxes_however_it_is_divided(pac
 
 @pytest.mark.slow
 def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, specification, tmp_path):
-    judged(packed, specification)
+    run_evaluation(packed, specification)
     path = packed.layout.scores("tiny", "1", "0", "all")
     file = DetectionFile(path)
     combine({"a": path, "b": path}, tmp_path / "scores.h5", dict(file.record))

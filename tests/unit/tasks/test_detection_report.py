@@ -26,12 +26,12 @@ CLASSES, FRAMES = ("run", "sit"), 16
 LEFT, RIGHT = (0.0, 0.1, 0.4, 0.9), (0.5, 0.1, 0.9, 0.9)
 
 
-def write_films(path: Path, scores: list[np.ndarray], num_clips: str | int = "all_frames", **rules: Any) -> Path:
-    """Films of 16 frames in which somebody runs on the left and somebody sits on the right.
+def write_videos(path: Path, scores: list[np.ndarray], num_clips: str | int = "all_frames", **rules: Any) -> Path:
+    """Videos of 16 frames in which somebody runs on the left and somebody sits on the right.
 
     Args:
         path: the new file.
-        scores: of each film, (2 · FRAMES, 2): who is on the left and who on the right, frame by frame, runs and sits.
+        scores: of each video, (2 · FRAMES, 2): who is on the left and who on the right, frame by frame, runs and sits.
         num_clips: of the protocol.
         rules: its other keys.
     """
@@ -43,7 +43,7 @@ def write_films(path: Path, scores: list[np.ndarray], num_clips: str | int = "al
         truth = Boxes(keyframe, corners, label, np.ones(2 * FRAMES))
         times = np.arange(FRAMES, dtype=np.float64)
         statuses = np.zeros(FRAMES, np.int8)
-        videos.append(EvalVideo(f"film{number}", "validation", times, times.astype(int), statuses, truth, label))
+        videos.append(EvalVideo(f"video{number}", "validation", times, times.astype(int), statuses, truth, label))
         boxes.append(Scored(keyframe, corners, np.ones(2 * FRAMES), found.astype(np.float32)))
     protocol = EvalConfig(num_clips=num_clips, **rules).model_dump(mode="json")
     record = make_record("evaluate", [], {"task": "detection", "protocol": protocol}, {}, {})
@@ -53,12 +53,12 @@ def write_films(path: Path, scores: list[np.ndarray], num_clips: str | int = "al
 
 @pytest.fixture
 def written(tmp_path: Path) -> Path:
-    """Two films; the detector knows both people in the first and takes them for each other in the second."""
+    """Two videos; the detector knows both people in the first and takes them for each other in the second."""
     right = np.array([[0.9, 0.2], [0.1, 0.8]])
-    return write_films(tmp_path / "scores.h5", [np.tile(right, (FRAMES, 1)), np.tile(right[:, ::-1], (FRAMES, 1))])
+    return write_videos(tmp_path / "scores.h5", [np.tile(right, (FRAMES, 1)), np.tile(right[:, ::-1], (FRAMES, 1))])
 
 
-def test_tubes_and_boxes_are_judged_alike_where_people_keep_their_places(written: Path) -> None:
+def test_tubes_and_boxes_are_evaluated_alike_where_people_keep_their_places(written: Path) -> None:
     found = figures(written)
     # "run": 16 right boxes, 16 wrong ones, 16 right ones. "sit": 16 wrong, 16 right, 16 wrong, 16 right.
     assert found["metrics"]["frame_map"] == pytest.approx((0.5 + 1 / 3 + 0.5) / 2, abs=1e-6)
@@ -67,13 +67,13 @@ def test_tubes_and_boxes_are_judged_alike_where_people_keep_their_places(written
     assert found["metrics"]["class_fraction"] == 0.5 and found["metrics"]["proposal_recall"] == 1.0
 
 
-def test_without_whole_films_there_are_no_tubes(written: Path) -> None:
+def test_without_whole_videos_there_are_no_tubes(written: Path) -> None:
     evaluation = Evaluation.of(written)
     object.__setattr__(evaluation.file.videos[0], "frames", np.arange(0, 2 * FRAMES, 2))
     assert evaluation.tubes() == {}
 
 
-def test_a_single_keyframe_of_each_film_makes_no_tubes(written: Path) -> None:
+def test_a_single_keyframe_of_each_video_makes_no_tubes(written: Path) -> None:
     evaluation = Evaluation.of(written)
     for video in evaluation.file.videos:
         object.__setattr__(video, "frames", np.zeros(1, np.int64))
@@ -81,7 +81,7 @@ def test_a_single_keyframe_of_each_film_makes_no_tubes(written: Path) -> None:
 
 
 def test_somebody_whose_action_does_not_count_is_still_somebody(tmp_path: Path) -> None:
-    path = write_films(tmp_path / "scores.h5", [np.tile(np.eye(2), (FRAMES, 1))], eval_classes=["run"])
+    path = write_videos(tmp_path / "scores.h5", [np.tile(np.eye(2), (FRAMES, 1))], eval_classes=["run"])
     found = figures(path)
     assert found["empty_keyframes"] == {"keyframes": 0, "detections": 0}
     assert found["num_classes"] == 1 and found["metrics"]["frame_map"] == 1.0
@@ -99,24 +99,24 @@ def test_a_box_may_cover_two_people_who_stand_close_together(written: Path) -> N
     assert evaluation.recall == 1.0
 
 
-def test_the_best_and_the_worst_keyframes_are_of_different_films(written: Path) -> None:
+def test_the_best_and_the_worst_keyframes_are_of_different_videos(written: Path) -> None:
     best, worst = chosen_keyframes(Evaluation.of(written).file)
     assert [one.row for one in best] == [0, 1] and [one.row for one in worst] == [1, 0]
     assert best[0].score == pytest.approx(0.85) and worst[0].score == pytest.approx(0.15)
 
 
-def test_a_single_film_has_no_interval(written: Path, tmp_path: Path) -> None:
-    alone = figures(write_films(tmp_path / "alone.h5", [np.tile([[0.9, 0.2], [0.1, 0.8]], (FRAMES, 1))]))["metrics"]
+def test_a_single_video_has_no_interval(written: Path, tmp_path: Path) -> None:
+    alone = figures(write_videos(tmp_path / "alone.h5", [np.tile([[0.9, 0.2], [0.1, 0.8]], (FRAMES, 1))]))["metrics"]
     assert set(figures(written)["metrics"]) - set(alone) == {"frame_map_interval_low", "frame_map_interval_high"}
 
 
-def test_films_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp_path: Path) -> None:
+def test_videos_are_shown_in_the_order_of_their_own_best_and_worst_keyframes(tmp_path: Path) -> None:
     def known(*levels: float) -> np.ndarray:
         """Scores of which the true ones are at the first level in the first frame, then at the second one."""
         return np.concatenate([np.eye(2) * levels[min(frame, 1)] for frame in range(FRAMES)])
 
-    films = [known(0.9, 0.1), known(0.5, 0.4), known(0.8, 0.7)]
-    best, worst = chosen_keyframes(Evaluation.of(write_films(tmp_path / "scores.h5", films)).file, 2)
+    videos = [known(0.9, 0.1), known(0.5, 0.4), known(0.8, 0.7)]
+    best, worst = chosen_keyframes(Evaluation.of(write_videos(tmp_path / "scores.h5", videos)).file, 2)
     assert [(one.row, round(one.score, 3)) for one in best] == [(0, 0.9), (2, 0.8)]
     assert [(one.row, round(one.score, 3)) for one in worst] == [(0, 0.1), (1, 0.4)]
 
@@ -128,7 +128,7 @@ def test_avas_script_gets_every_class_of_every_box_unless_fewer_are_asked_for(tm
     )
     times, corners = np.zeros(1), np.array([LEFT])
     truth = Boxes(np.zeros(1, np.int32), corners, np.zeros(1, np.int32), np.ones(1))
-    video = EvalVideo("film", "validation", times, times.astype(int), np.zeros(1, np.int8), truth, np.zeros(1, int))
+    video = EvalVideo("video", "validation", times, times.astype(int), np.zeros(1, np.int8), truth, np.zeros(1, int))
     found = Scored(np.zeros(1, np.int32), corners, np.ones(1), np.linspace(0.1, 0.8, 8, dtype=np.float32)[None])
     protocol = EvalConfig(num_clips="all_frames").model_dump(mode="json")
     record = make_record("evaluate", [], {"task": "detection", "protocol": protocol}, {}, {})
@@ -150,7 +150,7 @@ def test_a_box_that_another_one_stands_for_makes_no_keyframe_the_worst(tmp_path:
     """A network that finds its own boxes has 0 where another box of the class was better."""
     times, near = np.zeros(1), (0.0, 0.1, 0.4, 0.85)
     truth = Boxes(np.zeros(1, np.int32), np.array([LEFT]), np.zeros(1, np.int32), np.ones(1))
-    video = EvalVideo("film", "validation", times, times.astype(int), np.zeros(1, np.int8), truth, np.zeros(1, int))
+    video = EvalVideo("video", "validation", times, times.astype(int), np.zeros(1, np.int8), truth, np.zeros(1, int))
     scores = np.array([[0.0, 0.4], [0.9, 0.0]], np.float32)
     found = Scored(np.zeros(2, np.int32), np.array([LEFT, near]), np.ones(2), scores)
     record = make_record(
@@ -167,13 +167,13 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
     def result(name: str, *scores: np.ndarray) -> Result:
         runs = []
         for split, own in enumerate(scores, 1):
-            path = write_films(tmp_path / f"{name}-{split}.h5", [own])
+            path = write_videos(tmp_path / f"{name}-{split}.h5", [own])
             runs.append(EvaluatedRun(split, 0, figures(path) | {"task": "detection"}, path))
         experiment = ReportedExperiment(
             name=name,
             description="",
             stage="finetune",
-            dataset="films",
+            dataset="scenes",
             modality="rgb",
             splits=[1, 2],
             seeds=[0],
@@ -192,19 +192,19 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
     def actions(**protocol: str) -> str:
         metrics = first.runs[0].metrics | {"empty_keyframes": {"keyframes": 7, "detections": 0}}
         metrics["provenance"] = {"parameters": {"protocol": {"proposals": None, **protocol}}}
-        judged = Result(first.experiment, "p", [EvaluatedRun(1, 0, metrics, first.runs[0].predictions)])
-        return str(DetectionPresentation().sections([judged])[0].html)
+        evaluated = Result(first.experiment, "p", [EvaluatedRun(1, 0, metrics, first.runs[0].predictions)])
+        return str(DetectionPresentation().sections([evaluated])[0].html)
 
     # Annotated boxes are where somebody is, so that the other keyframes were not looked at.
     assert "Where nobody is" in actions(proposals="persons") and "Where nobody is" not in actions()
 
 
-def test_detectors_are_compared_on_the_films_that_both_could_use(tmp_path: Path) -> None:
+def test_detectors_are_compared_on_the_videos_that_both_could_use(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
     paths = {name: tmp_path / f"{name}.h5" for name in ("rgb", "part", "flow")}
-    write_films(paths["rgb"], [right, right, wrong])
-    write_films(paths["part"], [right, right])
-    write_films(paths["flow"], [right, wrong])
+    write_videos(paths["rgb"], [right, right, wrong])
+    write_videos(paths["part"], [right, right])
+    write_videos(paths["flow"], [right, wrong])
     found, expected = (
         comparison.difference([paths[one]], [paths["flow"]], ("a", "b"), True) for one in ("rgb", "part")
     )
@@ -214,11 +214,11 @@ def test_detectors_are_compared_on_the_films_that_both_could_use(tmp_path: Path)
     assert [row.num_boxes for row in classes] == [2 * FRAMES] * 2
 
 
-def test_films_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_path: Path) -> None:
+def test_videos_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_path: Path) -> None:
     right, wrong = np.tile(np.eye(2), (FRAMES, 1)), np.tile(np.eye(2)[::-1], (FRAMES, 1))
-    ours = write_films(tmp_path / "ours.h5", [right] * 12)
-    theirs = write_films(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
-    groups = {f"film{number}": f"camera{number // 4}" for number in range(12)}
+    ours = write_videos(tmp_path / "ours.h5", [right] * 12)
+    theirs = write_videos(tmp_path / "theirs.h5", [right] * 8 + [wrong] * 4)
+    groups = {f"video{number}": f"camera{number // 4}" for number in range(12)}
     alone, grouped = (
         DetectionPresentation().difference([ours], [theirs], ("a", "b"), True, one) for one in ({}, groups)
     )
@@ -226,38 +226,40 @@ def test_films_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_pa
     assert alone.mean == grouped.mean and alone.low > 0 > grouped.low
 
 
-def test_detectors_that_are_judged_by_different_rules_are_not_compared(
+def test_detectors_that_are_evaluated_by_different_rules_are_not_compared(
     written: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    other = write_films(tmp_path / "other.h5", [np.tile(np.eye(2), (FRAMES, 1))] * 2, evaluator="pyslowfast")
+    other = write_videos(tmp_path / "other.h5", [np.tile(np.eye(2), (FRAMES, 1))] * 2, evaluator="pyslowfast")
     assert main(["compare", str(written), str(other)]) == 2
     assert "`pascal` and `pyslowfast`" in capsys.readouterr().err
 
 
-def test_scores_that_are_no_numbers_are_refused_and_not_judged_as_nothing(tmp_path: Path) -> None:
-    path = write_films(tmp_path / "scores.h5", [np.full((2 * FRAMES, 2), np.nan)])
-    with pytest.raises(UserError, match=r"film0.*finite"):
+def test_scores_that_are_no_numbers_are_refused_and_not_evaluated_as_nothing(tmp_path: Path) -> None:
+    path = write_videos(tmp_path / "scores.h5", [np.full((2 * FRAMES, 2), np.nan)])
+    with pytest.raises(UserError, match=r"video0.*finite"):
         figures(path)
 
 
-def test_figures_of_films_without_labels_are_json(tmp_path: Path) -> None:
+def test_figures_of_videos_without_labels_are_json(tmp_path: Path) -> None:
     nobody = Boxes(*(np.zeros(shape, kind) for shape, kind in ((0, "i4"), ((0, 4), "f8"), (0, "i4"), (0, "f8"))))
     times, status = np.zeros(1), np.zeros(1, np.int8)
-    film = EvalVideo("film", "validation", times, times.astype(int), status, nobody, np.zeros(0, np.int32))
+    video = EvalVideo("video", "validation", times, times.astype(int), status, nobody, np.zeros(0, np.int32))
     found = Scored(np.zeros(1, np.int32), np.array([[0.1, 0.1, 0.5, 0.5]]), np.ones(1), np.array([[0.5, 0.1]], "f4"))
     record = make_record(
         "evaluate", [], {"task": "detection", "protocol": EvalConfig().model_dump(mode="json")}, {}, {}
     )
-    write_detections(tmp_path / "scores.h5", [film], CLASSES, [1], [found], record)
+    write_detections(tmp_path / "scores.h5", [video], CLASSES, [1], [found], record)
     json.dumps(figures(tmp_path / "scores.h5"), allow_nan=False)
 
 
-def test_an_ensemble_has_the_films_that_all_its_members_have(tmp_path: Path) -> None:
+def test_an_ensemble_has_the_videos_that_all_its_members_have(tmp_path: Path) -> None:
     right = np.tile(np.eye(2), (FRAMES, 1))
-    members = {name: write_films(tmp_path / f"{name}.h5", [right] * count) for name, count in (("rgb", 3), ("flow", 2))}
+    members = {
+        name: write_videos(tmp_path / f"{name}.h5", [right] * count) for name, count in (("rgb", 3), ("flow", 2))
+    }
     combine(members, tmp_path / "scores.h5", dict(Evaluation.of(members["rgb"]).file.record))
     found = Evaluation.of(tmp_path / "scores.h5").file
-    assert [video.id for video in found.videos] == ["film0", "film1"] and len(found.read(1).scores) == 2 * FRAMES
+    assert [video.id for video in found.videos] == ["video0", "video1"] and len(found.read(1).scores) == 2 * FRAMES
 
 
 def test_the_rows_of_avas_script_name_actions_by_their_numbers(written: Path, tmp_path: Path) -> None:
@@ -266,7 +268,7 @@ def test_the_rows_of_avas_script_name_actions_by_their_numbers(written: Path, tm
     assert main(["predictions", str(written), *out, "--actions", str(tmp_path / "actions.pbtxt")]) == 0
     rows = (tmp_path / "ava.csv").read_text().splitlines()
     assert len(rows) == 4 * FRAMES
-    assert rows[0] == "film0,0000,0.000000,0.100000,0.400000,0.900000,11,0.20000000"
+    assert rows[0] == "video0,0000,0.000000,0.100000,0.400000,0.900000,11,0.20000000"
     assert main(["predictions", str(written), "--out", str(tmp_path / "all.csv"), "--top", "1"]) == 0
     assert (tmp_path / "all.csv").read_text().splitlines()[1].endswith(",run,0.900000")
 

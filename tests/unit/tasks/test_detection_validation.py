@@ -18,7 +18,7 @@ from pipeline_lib.training.inputs import open_val_index
 from pipeline_lib.training.validation import Validation
 
 
-def test_films_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path: Path) -> None:
+def test_videos_whose_middle_keyframe_is_empty_do_not_count_as_mistakes(tmp_path: Path) -> None:
     packed = make_packed_boxes(tmp_path, num_train=2, num_validation=4)
     layout = packed.layout
     keyframes, boxes = (

@@ -51,7 +51,7 @@ def test_equal_methods_are_seldom_told_apart_by_some_lucky_groups(num_groups: in
     assert np.mean([is_clear() for _ in range(150)]) <= 0.1
 
 
-def test_splits_that_judge_the_same_videos_are_no_surer_than_one() -> None:
+def test_splits_that_evaluate_the_same_videos_are_no_surer_than_one() -> None:
     gains = np.random.default_rng(0).normal(size=200)
     one = gained(gains, 3)
     widths = {
@@ -73,10 +73,10 @@ def test_a_split_of_few_groups_keeps_its_doubt_beside_one_of_many_videos() -> No
 
 def test_videos_without_a_group_and_those_of_too_few_groups_are_drawn_alone() -> None:
     ids = ["a", "b", "c", "d"]
-    some = ResampledGroups.of(ids, {"a": "film", "c": "film", "unjudged": "other"})
-    assert (some.names, some.of_videos.tolist()) == (("film", "b", "d"), [0, 1, 0, 2])
+    some = ResampledGroups.of(ids, {"a": "video", "c": "video", "unevaluated": "other"})
+    assert (some.names, some.of_videos.tolist()) == (("video", "b", "d"), [0, 1, 0, 2])
     values = np.array([[1.0, 0.0, 1.0, 0.0]])
     alone = difference_of_videos(values, 0 * values)
-    for groups in (None, dict.fromkeys(ids, "film"), {"a": "film", "b": "film", "c": "other", "d": "other"}):
+    for groups in (None, dict.fromkeys(ids, "video"), {"a": "video", "b": "video", "c": "other", "d": "other"}):
         found = difference_of_videos(values, 0 * values, resampled=ResampledGroups.of(ids, groups))
         assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos; one training run each")

@@ -21,7 +21,7 @@ from pipeline_lib.data.synthetic.videos import sample_scene, true_flow
 from pipeline_lib.tasks.flow_probe.decoders import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import error_difference, figures
 from pipeline_lib.tasks.flow_probe.plots import draw, layer_curves
-from pipeline_lib.tasks.flow_probe.sample import Picture
+from pipeline_lib.tasks.flow_probe.sample import FlowSample
 from pipeline_lib.tasks.flow_probe.scores import FlowScores, PartialFlowScores, Sums, check
 from pipeline_lib.tasks.flow_probe.sums import MOVING, error_sums
 from pipeline_lib.tasks.flow_probe.truth import stored_flow
@@ -92,22 +92,22 @@ def write(path: Path, errors: dict[str, float], manifest: str = "m") -> Path:
     return path
 
 
-def test_pictures_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) -> None:
+def test_samples_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) -> None:
     random = np.random.default_rng(0)
     fields = (random.random((3, 2, 4, 5)).astype(np.float32) for _ in range(2))
-    picture = Picture(random.integers(0, 255, (3, 8, 10, 3)).astype(np.uint8), np.array([2.0, 6.0, 10.0]), *fields)
+    sample = FlowSample(random.integers(0, 255, (3, 8, 10, 3)).astype(np.uint8), np.array([2.0, 6.0, 10.0]), *fields)
     path = tmp_path / "scores.h5"
     with PartialFlowScores(path, "origin") as part:
         part.add("b", 1, sums_of(10, raw=1.0))
-        part.add("a", 1, sums_of(10, raw=2.0), picture)
+        part.add("a", 1, sums_of(10, raw=2.0), sample)
         part.write(["a", "b"], {}, {"a": 4.0})
-    (found,) = FlowScores(path).pictures().items()
+    (found,) = FlowScores(path).samples().items()
     assert found[0] == "a" and found[1].seconds.tolist() == [0.5, 1.5, 2.5]
-    assert all(np.array_equal(one, other) for one, other in zip(found[1][2:], picture[2:], strict=True))
+    assert all(np.array_equal(one, other) for one, other in zip(found[1][2:], sample[2:], strict=True))
     with h5py.File(path, "r+") as file:
-        file["pictures/000/frames"][0, 0, 0, 0] ^= 1
+        file["samples/000/frames"][0, 0, 0, 0] ^= 1
     FlowScores(path)
-    with pytest.raises(CorruptFileError, match="pictures"):
+    with pytest.raises(CorruptFileError, match="samples"):
         check(path)
 
 
@@ -143,7 +143,7 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
-    assert error_difference([four], [four], paired=True, groups={"a": "film", "b": "film"}).group_dof == 2
+    assert error_difference([four], [four], paired=True, groups={"a": "video", "b": "video"}).group_dof == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
         error_difference([first], [other], paired=True)
@@ -181,7 +181,7 @@ def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, fl
     return Result(experiment, "p", runs)
 
 
-def test_the_drawing_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -> None:
+def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -> None:
     errors = {
         ("baseline", "MaxPool_3a_3x3"): [{"a": 1.5, "b": 1.7}, {"a": 1.3, "b": 1.5}],
         ("baseline", "Mixed_4f"): [{"a": 1.0, "b": 1.2}],
@@ -224,7 +224,7 @@ def test_probes_of_different_flow_do_not_replace_each_other(tmp_path: Path) -> N
 
 def test_the_error_of_several_splits_is_the_mean_of_theirs(tmp_path: Path) -> None:
     first = probe(tmp_path, "student", "Mixed_4f", [{"a": 1.0, "b": 1.2}, {"c": 2.0, "d": 2.2}])
-    # Splits judge different videos.
+    # Splits evaluate different videos.
     first.runs = [replace(run, split=split) for split, run in enumerate(first.runs, start=1)]
     other = probe(tmp_path, "student", "Mixed_3b", [{"a": 1.0, "b": 1.2}])
     _, (line,) = layer_curves([first, other])

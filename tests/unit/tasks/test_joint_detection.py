@@ -65,14 +65,14 @@ class Alone:
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
-    return make_packed_boxes(tmp_path_factory.mktemp("films"), num_train=2, num_validation=1, num_frames=6)
+    return make_packed_boxes(tmp_path_factory.mktemp("boxes"), num_train=2, num_validation=1, num_frames=6)
 
 
 def specified(packed: PackedSet, **recipe: Any) -> TrainingSpec:
     return tiny_detector(packed, objective=OBJECTIVE, recipe={"global_batch_size": 2, "sampling": SAMPLING, **recipe})
 
 
-def test_two_networks_that_see_rgb_and_flow_share_a_detector(packed: PackedSet) -> None:
+def test_two_networks_that_see_rgb_and_flow_use_one_detector(packed: PackedSet) -> None:
     starts = {}
     for experiment, seen in (("rgb_boxes", "rgb"), ("flow_boxes", "flow")):
         objective = {"name": "detection", "endpoint": "res3"}
@@ -177,7 +177,7 @@ def test_a_resumed_training_ends_with_the_same_bytes_and_its_file_has_boxes_of_i
     # Of its two keyframes one is empty, and it looks there too.
     assert figures["num_clips"] == 2 and set(own.keyframe.tolist()) == {0, 1}
     assert figures["num_boxes"] == len(own.corners) > 2
-    # In a film it shows those of which it is sure.
+    # In a video it shows those of which it is sure.
     index = build_index(packed.layout, packed.name, specification.frame_format, None, 2, 1, "validation")
     experiment = load_model(packed.layout.weights("tiny", "1", "0"))
     monkeypatch.setattr(detection, "MIN_ACTION_SCORE", float(np.median(own.proposal)))

@@ -217,7 +217,7 @@ def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
 def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int) -> None:
     random = np.random.default_rng(runs)
 
-    def judged(easiness: np.ndarray) -> np.ndarray:
+    def evaluated(easiness: np.ndarray) -> np.ndarray:
         # How good a network becomes is chance, too: some 5 points from run to run.
         shares = special.expit(easiness + random.normal(0, 0.5, size=(runs, 1)))
         return (random.random((runs, videos)) < shares).astype(float)
@@ -226,7 +226,7 @@ def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int
         found = []
         for _ in range(splits):
             easiness = random.normal(1.5, 1.5, size=videos)
-            found.append(difference_of_videos(judged(easiness), judged(easiness)))
+            found.append(difference_of_videos(evaluated(easiness), evaluated(easiness)))
         together = Difference.of_splits(found)
         return together.low > 0 or together.high < 0
 

@@ -1,4 +1,4 @@
-"""The stage ``propose``, on generated films that went through the stages before it."""
+"""The stage ``propose``, on generated videos that went through the stages before it."""
 
 import json
 import pickle
@@ -33,15 +33,15 @@ from pipeline_lib.tasks.detection.proposals_config import (
 )
 from pipeline_lib.utils.errors import UserError
 
-FILMS = Generated(num_objects=3, num_frames=8, num_train=6, num_validation=1, seed=5)
+SCENES = Generated(num_objects=3, num_frames=8, num_train=6, num_validation=1, seed=5)
 CORNERS = ["x1", "y1", "x2", "y2"]
 
 
 @pytest.fixture(scope="module")
 def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
     layout = Layout(tmp_path_factory.mktemp("proposals"))
-    folder = layout.media_folder("films")
-    generate("films", FILMS, folder)
+    folder = layout.media_folder("scenes")
+    generate("scenes", SCENES, folder)
     dataset = DatasetConfig(
         format="boxes",
         annotations={subset: str(folder / f"{subset}.csv") for subset in ("train", "validation")},
@@ -49,25 +49,25 @@ def layout(tmp_path_factory: pytest.TempPathFactory) -> Layout:
         num_shards=1,
         probe="headers",
     )
-    build_manifest(ManifestSpec(name="films", dataset=dataset), layout.manifest_folder("films"), 1)
+    build_manifest(ManifestSpec(name="scenes", dataset=dataset), layout.manifest_folder("scenes"), 1)
     frames = FramesSpec(
-        dataset="films", frame_format="small", frames=FrameFormat(short_side=64), on_decode_error="reject"
+        dataset="scenes", frame_format="small", frames=FrameFormat(short_side=64), on_decode_error="reject"
     )
-    extract_frames(frames, layout.shard_list("films", "000"), layout.frames("films", "small", "000"), 1, 0.0)
+    extract_frames(frames, layout.shard_list("scenes", "000"), layout.frames("scenes", "small", "000"), 1, 0.0)
     return layout
 
 
 def proposed(layout: Layout, settings: Proposals, name: str) -> tuple[pd.DataFrame, float]:
     """The table of a source, and the recall that its sidecar tells."""
-    specification = ProposalsSpec(dataset="films", frame_format="small", name=name, proposals=settings, device="cpu")
-    output = layout.proposals("films", "small", name, "000")
-    propose(specification, layout.frames("films", "small", "000"), layout.manifest_folder("films"), output)
+    specification = ProposalsSpec(dataset="scenes", frame_format="small", name=name, proposals=settings, device="cpu")
+    output = layout.proposals("scenes", "small", name, "000")
+    propose(specification, layout.frames("scenes", "small", "000"), layout.manifest_folder("scenes"), output)
     return read_table(output).to_pandas(), read_sidecar(output)["figures"]["recall"]
 
 
 def annotated(layout: Layout) -> pd.DataFrame:
     """Everybody once."""
-    table = read_table(layout.boxes("films")).to_pandas()
+    table = read_table(layout.boxes("scenes")).to_pandas()
     return table[["id", "time", *CORNERS]].drop_duplicates()
 
 
@@ -76,12 +76,12 @@ def test_annotated_boxes_are_proposals_that_miss_nobody(layout: Layout) -> None:
     assert recall == 1.0 and (table["score"] == 1.0).all()
     expected = annotated(layout).sort_values(["id", "time", *CORNERS], ignore_index=True)
     pd.testing.assert_frame_equal(table[["id", "time", *CORNERS]], expected)
-    record = read_record(layout.proposals("films", "small", "truth", "000"))
-    assert record is not None and "frames/films/small/000.h5" in record["inputs"]
+    record = read_record(layout.proposals("scenes", "small", "truth", "000"))
+    assert record is not None and "frames/scenes/small/000.h5" in record["inputs"]
     assert str(layout.root) not in json.dumps(record)
 
 
-def test_a_proposal_may_cover_two_people_as_a_judged_box_does() -> None:
+def test_a_proposal_may_cover_two_people_as_an_evaluated_box_does() -> None:
     keyframes = pd.DataFrame({"id": ["a"], "time": [1.0], "status": ["labeled"]})
     people = pd.DataFrame([["a", 1.0, 0.1, 0.1, 0.5, 0.5], ["a", 1.0, 0.12, 0.1, 0.52, 0.5]])
     people.columns = pd.Index(["id", "time", *CORNERS])
@@ -144,8 +144,8 @@ def test_a_list_in_pixels_is_refused_and_a_spreadsheets_marks_lose_no_box(tmp_pa
 
 
 def test_keyframes_whose_place_nobody_knows_are_named(layout: Layout) -> None:
-    shard = Shard(layout.frames("films", "small", "000"))
-    keyframes, _ = read_annotated(layout.manifest_folder("films"), [video.id for video in shard.videos])
+    shard = Shard(layout.frames("scenes", "small", "000"))
+    keyframes, _ = read_annotated(layout.manifest_folder("scenes"), [video.id for video in shard.videos])
     with pytest.raises(UserError, match="`probe`"):
         _detected(Mock(), shard, keyframes.assign(seconds=np.nan))
 
@@ -165,20 +165,22 @@ def test_a_detector_of_torchvisions_proposes_what_it_sees(layout: Layout, tmp_pa
         min_score=0.0,
     )
     table, _ = proposed(layout, settings, "seen")
-    keyframes = read_table(layout.keyframes("films")).to_pandas()
-    judged = keyframes[keyframes["status"] != "excluded"]
+    keyframes = read_table(layout.keyframes("scenes")).to_pandas()
+    evaluated = keyframes[keyframes["status"] != "excluded"]
     # Random weights see something everywhere, and all of it lies in the frame.
-    assert set(zip(table["id"], table["time"], strict=True)) <= set(zip(judged["id"], judged["time"], strict=True))
+    assert set(zip(table["id"], table["time"], strict=True)) <= set(
+        zip(evaluated["id"], evaluated["time"], strict=True)
+    )
     assert len(table) > 0 and table[CORNERS].to_numpy().min() >= 0 and table[CORNERS].to_numpy().max() <= 1
     assert (table["score"].groupby([table["id"], table["time"]]).diff().dropna() <= 0).all()
     wrong = settings.model_copy(update={"model": "fasterrcnn_resnet50_fpn"})
     with pytest.raises(UserError, match=r"random\.pth.*fasterrcnn_resnet50_fpn"):
-        proposed(layout, wrong, "misfit")
+        proposed(layout, wrong, "incompatible")
 
 
 @pytest.mark.slow
 @pytest.mark.media
-def test_a_detector_of_the_hub_finds_the_people_of_real_films(media: Path, tmp_path: Path) -> None:
+def test_a_detector_of_the_hub_finds_the_people_of_real_videos(media: Path, tmp_path: Path) -> None:
     """DETR at the first frame of twelve clips of JHMDB, whose people are annotated by hand."""
     people = pd.read_csv(media / "jhmdb/annotations/boxes.csv.gz")
     people = people[people["frame"] == 1].drop_duplicates("label")[:12]
@@ -192,11 +194,11 @@ def test_a_detector_of_the_hub_finds_the_people_of_real_films(media: Path, tmp_p
         probe="headers",
     )
     layout = Layout(tmp_path / "output")
-    build_manifest(ManifestSpec(name="films", dataset=dataset), layout.manifest_folder("films"), 1)
+    build_manifest(ManifestSpec(name="scenes", dataset=dataset), layout.manifest_folder("scenes"), 1)
     frames = FramesSpec(
-        dataset="films", frame_format="small", frames=FrameFormat(short_side=240), on_decode_error="reject"
+        dataset="scenes", frame_format="small", frames=FrameFormat(short_side=240), on_decode_error="reject"
     )
-    extract_frames(frames, layout.shard_list("films", "000"), layout.frames("films", "small", "000"), 1, 0.0)
+    extract_frames(frames, layout.shard_list("scenes", "000"), layout.frames("scenes", "small", "000"), 1, 0.0)
     settings = HubDetector(source="hub", model="facebook/detr-resnet-50", short_side=320, min_score=0.7)
     table, recall = proposed(layout, settings, "people")
     assert recall >= 0.75 and len(table) < 2 * len(people)

@@ -1,4 +1,4 @@
-"""No process holds the logits of a dataset: written, read, judged and combined, they pass through."""
+"""No process holds the logits of a dataset: written, read, evaluated and combined, they pass through."""
 
 import tracemalloc
 from collections.abc import Callable

@@ -25,7 +25,7 @@ FAMILIES = ["s3dg_slim", "r2plus1d_18", "slow_r50", "torchvision/mvit_v2_s", "to
 
 
 @contextmanager
-def card(room: float = math.inf) -> Iterator[Callable[[], int]]:
+def fake_gpu(room: float = math.inf) -> Iterator[Callable[[], int]]:
     """A GPU's memory for what is kept for the backward pass, in bytes; the count of those that are."""
     kept: dict[int, int] = {}
 
@@ -43,7 +43,7 @@ def card(room: float = math.inf) -> Iterator[Callable[[], int]]:
 def kept_bytes(network: nn.Module, clip: torch.Tensor) -> tuple[int, dict[str, torch.Tensor]]:
     """Bytes that a step keeps for its backward pass; its gradients, and the statistics after it."""
     torch.manual_seed(3)
-    with card() as kept:
+    with fake_gpu() as kept:
         loss = network(clip).square().sum()
         at_most = kept()
     loss.backward()
@@ -116,7 +116,7 @@ def test_a_small_gpu_computes_them_again_and_gives_the_same_weights(
     capsys.readouterr()
 
     def tried(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
-        with card(room):
+        with fake_gpu(room):
             fits_in_memory = fits(module, total_loss, 0, device)
         # Another process may try a single clip, which has no deviation to divide by.
         assert not any(norm.training for norm in batch_norms(module))

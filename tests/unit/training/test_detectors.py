@@ -20,7 +20,7 @@ from pipeline_lib.training.trainer import Trainer
 
 @pytest.fixture(scope="module")
 def packed(tmp_path_factory: pytest.TempPathFactory) -> PackedSet:
-    return make_packed_boxes(tmp_path_factory.mktemp("films"), num_train=4, num_validation=1)
+    return make_packed_boxes(tmp_path_factory.mktemp("boxes"), num_train=4, num_validation=1)
 
 
 def losses(folder: Path) -> list[float]:

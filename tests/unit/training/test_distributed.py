@@ -109,7 +109,7 @@ def test_any_number_of_processes_gives_the_losses_of_one(packed, alone, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", ["classification", "modist"])
-def test_three_processes_share_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
+def test_three_processes_split_eight_clips_of_a_batch_normalization(packed, tmp_path, objective):
     recipe = {"global_batch_size": 8, "steps": 5}
     specification = tiny_modist(packed, recipe=recipe) if objective == "modist" else synchronized(packed, **recipe)
     if objective == "modist":

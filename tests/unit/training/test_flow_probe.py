@@ -87,11 +87,11 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     network, _ = load_network(packed.layout.weights("probe", "1", "0"))
     assert network.ending.endpoint == "MaxPool_3a_3x3"
     scores = FlowScores(packed.layout.scores("probe", "1", "0", "p"))
-    pictures = scores.pictures()
-    assert list(pictures) == list(scores.ids[:3])
-    for id, picture in pictures.items():
-        assert picture.frames.shape == (len(picture.seconds), 32, 32, 3) and picture.frames.std() > 10
-        error = np.linalg.norm(picture.predicted - picture.reference, axis=1).mean()
+    samples = scores.samples()
+    assert list(samples) == list(scores.ids[:3])
+    for id, sample in samples.items():
+        assert sample.frames.shape == (len(sample.seconds), 32, 32, 3) and sample.frames.std() > 10
+        error = np.linalg.norm(sample.predicted - sample.reference, axis=1).mean()
         assert error == pytest.approx(scores.of_videos("raw", [id])[0], rel=1e-4)
     # The report shows the figures in their unit.
     reported = ReportedExperiment(
@@ -113,7 +113,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
         page,
     )
     text = page.read_text(encoding="utf-8")
-    assert all(f"Predicted flow of {id}" in text for id in pictures)
+    assert all(f"Predicted flow of {id}" in text for id in samples)
     assert "<th>EPE, px</th>" in text and f"<b>{metrics['end_point_error']:.3f}</b>" in text
     row = next(line.split() for line in results_text(report).splitlines() if line.startswith("probe "))
     assert f"{metrics['end_point_error']:.3f}" in row
@@ -126,21 +126,21 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
     trained: tuple[PackedSet, TrainingSpec], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     packed, _ = trained
-    video, picture, film = tmp_path / "video.mkv", tmp_path / "flow.png", tmp_path / "flow.mp4"
+    video, png, mp4 = tmp_path / "video.mkv", tmp_path / "flow.png", tmp_path / "flow.mp4"
     random = np.random.default_rng(0)
     background = random.integers(0, 255, (36, 80, 3)).astype(np.uint8)
     frames = np.stack([background[:, 2 * t : 2 * t + 48] for t in range(10)])
     write_video(frames, 25.0, video)
     arguments = ["predict-flow", str(video), "--experiment", "probe", "--root", str(packed.root)]
-    assert main([*arguments, "--out", str(picture), "--moments", "2"]) == 0
+    assert main([*arguments, "--out", str(png), "--moments", "2"]) == 0
     assert "probe at MaxPool_3a_3x3: end-point error" in capsys.readouterr().out
-    assert cv2.imread(str(picture)).std() > 10
-    assert main([*arguments, "--out", str(film), "--clips", "all_frames"]) == 0
-    with av.open(str(film)) as container:
+    assert cv2.imread(str(png)).std() > 10
+    assert main([*arguments, "--out", str(mp4), "--clips", "all_frames"]) == 0
+    with av.open(str(mp4)) as container:
         assert sum(1 for _ in container.decode(video=0)) == 5
     found = load_model("probe", packed.root).flow(frames)
     assert found.predicted.shape == found.reference.shape == (4, 2, 4, 4)
-    # The whole picture moves to the left by 2 pixels a frame.
+    # The whole frame moves to the left by 2 pixels a frame.
     assert np.median(found.reference[:, 0]) == pytest.approx(-2.0, abs=0.3)
     # Of a video that is shorter than the clip each step of the decoder stands beside its own frame.
     short = load_model("probe", packed.root).flow(frames[:3])
@@ -157,7 +157,7 @@ def test_the_flow_of_any_video_is_drawn_beside_its_reference(
 
 @pytest.mark.parametrize(("freeze", "trains"), [(True, 0), (False, 1)])
 def test_a_probe_pays_for_the_layers_up_to_its_own_alone(freeze: bool, trains: int) -> None:
-    """S3D-G up to 3A takes 33.9 of the network's 64 billion multiply-adds (64 frames of 224²)."""
+    """S3D-G up to 3A takes 33.9 of the network's 64 billion MACs (64 frames of 224²)."""
     with torch.device("meta"):
         network = build_network(ModelConfig(name="s3dg_slim"), 400, "rgb")
         clip, flow = torch.empty(1, 3, 64, 224, 224), torch.empty(1, 2, 64, 224, 224)

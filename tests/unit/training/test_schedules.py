@@ -90,7 +90,7 @@ def test_accumulation_gives_the_papers_batch_on_any_devices(world_size, synchron
     assert "336" in plan.arithmetic()
 
 
-def test_without_a_batch_norm_batch_a_device_takes_its_share():
+def test_without_a_batch_norm_batch_a_device_takes_its_part():
     assert plan_batches(recipe(micro_batch_size=None), 4).micro_batch == 84
     assert plan_batches(recipe(micro_batch_size=None), 4, synchronized=True).micro_batch == 84
 

@@ -19,7 +19,7 @@ from pipeline_lib.utils.errors import UserError
 
 @pytest.fixture
 def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A machine with three cards: what the driver's program prints there."""
+    """A machine with three GPUs: what the driver's program prints there."""
     pretend_gpus(tmp_path, monkeypatch, "0, GPU-a", "1, GPU-b", "2, GPU-c")
     return tmp_path
 
@@ -29,7 +29,7 @@ def start(count: int, command: str) -> subprocess.Popen[str]:
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
 
-def test_the_driver_or_the_user_says_which_cards_there_are(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_driver_or_the_user_says_which_gpus_there_are(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert gpu.visible_gpus() == {str(index): f"GPU-{name}-{os.getpid()}" for index, name in enumerate("abc")}
     for named, visible in (
         ("2,1", ["2", "1"]),
@@ -53,14 +53,14 @@ def test_the_driver_or_the_user_says_which_cards_there_are(machine: Path, monkey
         ("Failed to initialize NVML: Driver/library version mismatch", 18, 0),
     ],
 )
-def test_a_warning_of_the_driver_hides_no_card(machine: Path, last: str, status: int, count: int) -> None:
+def test_a_warning_of_the_driver_hides_no_gpu(machine: Path, last: str, status: int, count: int) -> None:
     program = machine / "bin" / "nvidia-smi"
     listed = program.read_text() if count else "#!/bin/sh\n"
     program.write_text(f"{listed}echo '{last}'\nexit {status}\n")
     assert len(gpu.visible_gpus()) == count
 
 
-def test_no_two_jobs_have_a_card_at_the_same_time(machine: Path) -> None:
+def test_no_two_jobs_have_a_gpu_at_the_same_time(machine: Path) -> None:
     stamp = 'printf "%s %s\\n" "$CUDA_VISIBLE_DEVICES" "$(date +%s%N)"'
     jobs = [start(count, f"{stamp}; sleep 0.3; {stamp}") for count in (1, 2, 1, 3, 1, 2, 1)]
     spans: dict[str, list[tuple[int, int]]] = {}
@@ -69,15 +69,15 @@ def test_no_two_jobs_have_a_card_at_the_same_time(machine: Path) -> None:
         assert job.returncode == 0, errors
         (names, begin), (_, end) = (line.split() for line in text.splitlines())
         assert len(names.split(",")) == count and f"GPU {names.replace(',', ', ')} of 0, 1, 2" in errors
-        for card in names.split(","):
-            spans.setdefault(card, []).append((int(begin), int(end)))
+        for name in names.split(","):
+            spans.setdefault(name, []).append((int(begin), int(end)))
     assert spans.keys() == {"0", "1", "2"} and sum(map(len, spans.values())) == 11
     for taken in spans.values():
         ordered = sorted(taken)
         assert all(first[1] <= second[0] for first, second in zip(ordered, ordered[1:], strict=False))
 
 
-def test_a_card_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: Path) -> None:
+def test_a_gpu_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: Path) -> None:
     job = start(3, "sleep 2 & echo begun; wait")
     assert job.stdout is not None and job.stdout.readline() == "begun\n"
     job.send_signal(signal.SIGKILL)
@@ -88,7 +88,7 @@ def test_a_card_is_held_until_the_last_child_of_a_killed_job_has_ended(machine: 
     assert waited.returncode == 7 and time.monotonic() - began > 1
 
 
-def test_two_jobs_of_a_cluster_have_different_cards_of_one_name(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_jobs_of_a_cluster_have_different_gpus_of_one_name(machine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     first = start(3, "echo begun; exec sleep 60")
     assert first.stdout is not None and first.stdout.readline() == "begun\n"
     pretend_gpus(machine, monkeypatch, "0, GPU-d")
@@ -101,7 +101,7 @@ def test_two_jobs_of_a_cluster_have_different_cards_of_one_name(machine: Path, m
     assert text == "0\n"
 
 
-def test_jobs_with_folders_for_temporary_files_of_their_own_share_the_cards(
+def test_jobs_with_folders_for_temporary_files_of_their_own_see_the_same_gpus(
     machine: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with start(3, "echo begun; exec sleep 60") as first:
@@ -115,7 +115,7 @@ def test_jobs_with_folders_for_temporary_files_of_their_own_share_the_cards(
                 first.kill()
 
 
-def test_more_cards_than_there_are_is_refused(machine: Path) -> None:
+def test_more_gpus_than_there_are_is_refused(machine: Path) -> None:
     with pytest.raises(UserError, match=r"4 GPUs.*0, 1, 2.*hardware\.gpus_per"):
         gpu.hold(4, gpu.visible_gpus())
 
@@ -148,11 +148,11 @@ def test_a_container_has_the_cores_whose_time_it_is_given(
     [
         ("The NVIDIA driver on your system is too old (found version 12040). Please …", None, "(found version 12040)"),
         ("Unexpected error from cudaGetDeviceCount(). … Error 803: system has …", None, "(Error 803: system has …)"),
-        # The machine's card is there all the same.
+        # The machine's GPU is there all the same.
         ("Torch not compiled with CUDA enabled", None, "not compiled with CUDA"),
         ("", (6, 1), "GeForce GTX 1080, compute capability 6.1"),
     ],
-    ids=["old driver", "driver updated", "built for the CPU", "old card"],
+    ids=["old driver", "driver updated", "built for the CPU", "old GPU"],
 )
 def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
     machine: Path,
@@ -162,7 +162,7 @@ def test_a_gpu_that_torch_cannot_use_is_none_and_the_user_hears_it(
     capability: tuple[int, int] | None,
     reason: str,
 ) -> None:
-    """With most faults torch sees no GPU. An old card it sees, and fails at the first kernel."""
+    """With most faults torch sees no GPU. An old GPU it sees, and fails at the first kernel."""
     monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError(told)))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: capability is not None)
     monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_120"])
