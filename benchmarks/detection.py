@@ -1,13 +1,13 @@
 """Detectors on JHMDB's first split: which start helps, what inexact boxes cost, and how fast detectors are.
 
 A network of a quarter of the width learns JHMDB's 21 actions from whole clips. Detectors then start from it and from
-random weights, with the same recipe, and are judged in the annotated boxes and in the same boxes with moved sides.
+random weights, with the same recipe, and are evaluated on the annotated boxes and on the same boxes with moved sides.
 ``--starts random labels distilled`` adds a network that flow has taught, which needs the flow of all clips;
-``--persons FILE`` judges them in the boxes that a person detector has found too. The
+``--persons FILE`` evaluates them on the boxes that a person detector has found too. The
 published rows start from Kinetics-400 with whole networks and find their boxes themselves, so they stand here for the
 distance, not for a comparison. Everything runs through the workflow, and what is finished is not done again.
 
-``--memory`` measures something else, and needs no data: what a detector holds while it judges a clip of 8 whole frames
+``--memory`` measures something else, and needs no data: a detector's inference memory for a clip of 8 whole frames
 of 256×455 pixels.
 """
 
@@ -42,7 +42,7 @@ NETWORKS = {
 
 
 def protocols(options: argparse.Namespace) -> dict[str, str]:
-    """Where the detectors are judged: name of the protocol → in words."""
+    """Map each evaluation protocol's name to its description."""
     return PROTOCOLS | (PERSONS if options.persons else {})
 
 
@@ -89,7 +89,7 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
     proposals: dict[str, Any] = {"moved": {"source": "jittered", "shift": 0.2}}
     if options.persons:
         proposals["persons"] = {"source": "file", "path": str(options.persons.absolute())}
-    judged = {"num_clips": options.keyframes or "all_frames", "evaluator": "act"}
+    protocol = {"num_clips": options.keyframes or "all_frames", "evaluator": "act"}
     return {
         "output": str(options.output.absolute()),
         "datasets": {
@@ -109,7 +109,7 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
         # A third of the default's work; frames are small.
         "motions": {"tvl1_short": {"method": "tvl1", "parameters": {"num_warps": 3, "iterations": 20}}},
         "proposals": proposals,
-        "protocols": {"annotated": judged} | {name: judged | {"proposals": name} for name in proposals},
+        "protocols": {"annotated": protocol} | {name: protocol | {"proposals": name} for name in proposals},
         "recipes": {
             "jhmdb_clips": recipe | schedule(options.clip_steps, 0.03) | {"sampling": sampling},
             "jhmdb_boxes": recipe | schedule(options.steps, 0.03) | {"sampling": sampling},
@@ -119,7 +119,7 @@ def overlay(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tuple[float, float]:
-    """Keyframes a second that one process judges, and the share of its time in which it decodes."""
+    """Return one process's evaluation speed in keyframes/s, and the fraction of its time spent decoding."""
     from pipeline_lib.data.loading.batches import to_model_input
     from pipeline_lib.evaluation.evaluate import load_evaluator
     from pipeline_lib.orchestration.plan import load_plan
@@ -148,7 +148,7 @@ def decoding(configuration: Path, experiment: str, num_videos: int = 12) -> tupl
 
 
 def memory() -> None:
-    """Print what networks hold while they judge 8 whole frames of 256×455 pixels, with 10 boxes."""
+    """Print each model's inference memory for 8 whole frames of 256×455 pixels, with 10 boxes."""
     import torch
 
     from pipeline_lib.config.objective_base import ModelConfig
@@ -185,7 +185,7 @@ def show(layout: Layout, options: argparse.Namespace) -> dict[str, Any]:
             record = read_metrics(layout.metrics(f"jhmdb_{start}_boxes", "1", "0", protocol))
             figures = found[start, protocol] = {name: 100 * value for name, value in record["metrics"].items()}
             ends = [figures.get(f"frame_map_interval_{end}") for end in ("low", "high")]
-            interval = "one film" if None in ends else f"{ends[0]:.1f} … {ends[1]:.1f}"
+            interval = "one video" if None in ends else f"{ends[0]:.1f} … {ends[1]:.1f}"
             tubes = f"{figures['video_map']:.1f}" if "video_map" in figures else "–"
             say(
                 f"  {start:<10} {words:<16} {figures['frame_map']:5.1f} ({interval})  {tubes:>5}  "
@@ -207,7 +207,9 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=400, help="of each detector")
     parser.add_argument("--clip-steps", type=int, default=600, help="of each network of whole clips")
     parser.add_argument("--persons", type=Path, help="boxes of a person detector: a file as docs/detection.md has it")
-    parser.add_argument("--keyframes", type=int, help="judge so many frames of a clip; all are needed for tubes")
+    parser.add_argument(
+        "--keyframes", type=int, help="number of keyframes to evaluate per clip; all are needed for tubes"
+    )
     parser.add_argument("--videos", type=int, help="use only so many clips of each list, to try this")
     parser.add_argument("--cores", type=int, default=2)
     options = parser.parse_args()
@@ -229,15 +231,15 @@ def main() -> None:
     trained = read_sidecar(layout.weights(names[0], "1", "0"))["figures"]
     clips = options.steps * BATCH / trained["training_seconds"]
     waited = trained["seconds"]["data"] / sum(trained["seconds"].values())
-    judged, decoded = decoding(configuration, names[0])
+    keyframes_per_second, decoded = decoding(configuration, names[0])
     say(f"Training: {clips:.1f} keyframes/s, {waited:.0%} of the time spent waiting for clips")
-    say(f"Evaluation: {judged:.1f} keyframes/s, {decoded:.0%} of the time spent decoding")
+    say(f"Evaluation: {keyframes_per_second:.1f} keyframes/s, {decoded:.0%} of the time spent decoding")
     conditions = {
         "starts": options.starts,
         "steps": options.steps,
         "clip_steps": options.clip_steps,
         "training_keyfps": round(clips, 1),
-        "evaluation_keyfps": round(judged, 1),
+        "evaluation_keyfps": round(keyframes_per_second, 1),
         "share_decoding": round(decoded, 3),
         "figures": {" ".join(place): figures for place, figures in found.items()},
     }

@@ -148,7 +148,7 @@ def main() -> None:
             encoded = read_encoded(shard, video.first_frame, video.num_frames, [request])
             decode_frames(encoded, [request], [clip], "clip")
 
-        judged = np.empty((NUM_CLIPS, *out.shape), dtype=np.uint8)
+        eval_clips = np.empty((NUM_CLIPS, *out.shape), dtype=np.uint8)
 
         def evaluated(number: int, _start: int, together: bool) -> None:
             video = table[videos[number].stem]
@@ -159,7 +159,7 @@ def main() -> None:
             for first in range(0, NUM_CLIPS, size):
                 asked = requests[first : first + size]
                 encoded = read_encoded(shard, video.first_frame, video.num_frames, asked)
-                decode_frames(encoded, asked, judged[first : first + size], "clip")
+                decode_frames(encoded, asked, eval_clips[first : first + size], "clip")
 
         readers: dict[str, Callable[[int, int], object]] = {
             "packed shard": packed,

@@ -1,6 +1,6 @@
 """Peak memory of work on scores, above that of the imports, at the size of Sports-1M's validation.
 
-Score files of two sizes are written, judged, combined and compared (as reports do), each in a process of its own.
+Score files of two sizes are written, evaluated, combined and compared (as reports do), each in a process of its own.
 Memory must not grow with the clips, only with the videos, so the peak at 226,000 videos follows from the difference
 between the two sizes.
 """
@@ -22,7 +22,7 @@ from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
 from pipeline_lib.tasks.results import load_presentation
 
 VIDEOS, CLASSES = 226_000, 487
-WORKS = ("write", "judge", "combine", "compare")
+WORKS = ("write", "evaluate", "combine", "compare")
 
 
 def write(path: Path, num_videos: int, num_clips: int) -> None:
@@ -46,7 +46,7 @@ def work(name: str, folder: Path, num_videos: int, num_clips: int) -> None:
     path = folder / f"{num_videos}.h5"
     if name == "write":
         write(path, num_videos, num_clips)
-    elif name == "judge":
+    elif name == "evaluate":
         figures(path)
     elif name == "combine":
         combine({"first": path, "second": path}, folder / f"both-{num_videos}.h5", {})

@@ -1,4 +1,4 @@
-"""What a packed shard costs beside a plain file of the same frames: bytes written, room on the disk, time."""
+"""What a packed shard costs beside a plain file of the same frames: bytes written, disk usage, time."""
 
 import argparse
 import os
@@ -23,7 +23,7 @@ def written_bytes() -> int:
     return int(next(line.split()[1] for line in lines if line.startswith("write_bytes")))
 
 
-def room(folder: Path) -> int:
+def disk_usage(folder: Path) -> int:
     """Bytes that the files in a folder take on the disk."""
     total = 0
     for path in folder.rglob("*"):
@@ -69,14 +69,14 @@ def main() -> None:
                 running = watcher.submit(write, Path(folder) / "a.h5", videos)
                 largest = 0
                 while not running.done():
-                    largest = max(largest, room(Path(folder)))
+                    largest = max(largest, disk_usage(Path(folder)))
                     time.sleep(0.05)
                 running.result()
                 figures = {
                     "seconds": time.perf_counter() - start,
                     "cpu_seconds": time.process_time() - cpu,
                     "written": (written_bytes() - before) / num_bytes,
-                    "room": largest / num_bytes,
+                    "disk_usage": largest / num_bytes,
                 }
             best = found.setdefault(name, figures)
             found[name] = {key: min(value, best[key]) for key, value in figures.items()}

@@ -191,7 +191,7 @@ def cases_of(
 
 
 def matrix_peak(device: torch.device, clock: Callable[[], float]) -> float:
-    """Multiply-adds per second of a large matrix product, float32 on the CPU and bfloat16 on a GPU."""
+    """Measure the MACs per second of a large matrix product, float32 on the CPU and bfloat16 on a GPU."""
     size = 8192 if device.type == "cuda" else 2048
     kind = torch.bfloat16 if device.type == "cuda" else torch.float32
     a, b = (torch.randn(size, size, device=device, dtype=kind) for _ in range(2))
@@ -250,7 +250,7 @@ def measure(frames: int, side: int, options: argparse.Namespace, device: torch.d
             with ByteCounter() as counter:
                 case.step()
             macs, moved = flops.get_total_flops() / 2, counter.total
-        # Compiled, the multiply-adds are the eager network's; its bytes bound the fused traffic from above.
+        # Compiled, the MACs are the eager network's; its bytes bound the fused traffic from above.
         entry["share_of_matrix_peak"] = round(macs / peak / step, 3)
         entry["share_of_copy_bandwidth"] = round(moved / bandwidth / step, 3)
         table[case.name] = entry

@@ -22,7 +22,7 @@ d3d_october2018:
   notes:
     - The numbers are those of D3D's Table 2, which are of these videos.
 public_k400:
-  description: Public networks on Kinetics-400's validation list
+  description: Pretrained models on Kinetics-400's validation subset
   experiments: [public_r3d_18, public_mc3_18, public_r2plus1d_18, public_s3d, public_mvit_v2_s, public_swin3d_t]
   notes:
     - Nothing is trained. The published numbers are of more of the videos than can be had today.
@@ -39,7 +39,7 @@ demo_modist:
   notes:
     - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 demo_detection:
-  description: Action detection on generated films
+  description: Action detection on synthetic videos
   experiments: [d3d_demo_boxes, baseline_demo_boxes, random_demo_boxes]
   compare: [[d3d_demo_boxes, baseline_demo_boxes], [baseline_demo_boxes, random_demo_boxes]]
   notes:

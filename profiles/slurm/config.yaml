@@ -21,7 +21,7 @@ default-resources:
   # slurm_account: my_group                   # `sacctmgr show associations user=$USER` lists them
   runtime: 60                                 # minutes
   mem_mb: 4000 * min(attempt, 3)              # the first retries get more
-  # Two minutes before the time limit each process gets SIGUSR1: a training saves and ends, and the retry continues there.
+  # Two minutes before the time limit each process gets SIGUSR1: the trainer saves a checkpoint and exits, and the retry resumes from it.
   slurm_extra: "'--signal=USR1@120'"
 
 set-threads:
@@ -55,7 +55,7 @@ set-resources:
   retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   explain: {runtime: 60, mem_mb: "32000 * min(attempt, 3)", gpu: 1}
-  # The memory of a training does not grow: most of its retries follow a time limit, and SLURM refuses more than a node has.
+  # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.
   train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}
   train_baseline: *training

@@ -20,7 +20,7 @@ default-resources:
   # slurm_account: my_group                   # `sacctmgr show associations user=$USER` lists them
   runtime: 30                                 # minutes
   mem_mb: 4000 * min(attempt, 3)              # the first retries get more
-  # Two minutes before the time limit each process gets SIGUSR1: a training saves and ends, and the retry continues there.
+  # Two minutes before the time limit each process gets SIGUSR1: the trainer saves a checkpoint and exits, and the retry resumes from it.
   slurm_extra: "'--signal=USR1@120'"
 
 set-threads:
@@ -53,7 +53,7 @@ set-resources:
   retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   explain: {runtime: 30, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  # The memory of a training does not grow: most of its retries follow a time limit, and SLURM refuses more than a node has.
+  # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   train_teacher: &training {runtime: 240, mem_mb: 32000, gpu: 1}
   train_baseline: *training

@@ -132,7 +132,7 @@ egogestar_mars:
   description: "MARS: distillation of the pooled features"
   objective: *mars
 
-# With the stem of the released code, which starts at random. Its recipe has larger pictures and three times the clips.
+# With the stem of the released code, which starts at random. Its recipe has larger frames and three times the clips.
 _egogestar_56: &egogestar_56
   <<: *egogestar
   frame_format: short64_8fps
@@ -159,7 +159,7 @@ egogestar_56_d3d_mixed4f:
   teacher: egogestar_56_teacher
   objective: *mixed4f
 
-# On actions in films and on YouTube. A narrow ResNet, because the narrow S3D-G hardly learns them in so few steps.
+# On actions in movies and on YouTube. A narrow ResNet, because the narrow S3D-G hardly learns them in so few steps.
 _jhmdb: &jhmdb
   <<: *common
   dataset: jhmdb
@@ -231,7 +231,7 @@ jhmdb_mars:
   description: "MARS: distillation of the pooled features"
   objective: {<<: *mars, endpoint: res5}
 
-# The same actions from ImageNet's weights, to which a single picture tells much.
+# The same actions from ImageNet's weights, for which a single frame is already informative.
 _jhmdb_imagenet: &jhmdb_imagenet
   <<: *jhmdb
   frame_format: short90_native

@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # Action detection: who does what, and where (docs/detection.md).
 
-# The demo: generated films with several objects, in the annotated boxes. Objects are as large as in the demo's other videos, so that its networks
+# The demo: synthetic videos with several objects, in the annotated boxes. Objects are as large as in the demo's other videos, so that its networks
 # recognize them.
 _demo: &demo
   stage: finetune

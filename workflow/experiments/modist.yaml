@@ -326,7 +326,7 @@ modist_ssv2_full:
 modist_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from modist_k400
-  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: modist_k400
   objective: {name: classification, frozen: true}
 
@@ -338,7 +338,7 @@ rgb_only_ssv2_full:
 rgb_only_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from rgb_only_k400
-  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: rgb_only_k400
   objective: {name: classification, frozen: true}
 
@@ -374,7 +374,7 @@ supervised_ssv2_full:
 supervised_ssv2_linear:
   <<: *ssv2
   description: Linear classifier on Something-Something V2, from supervised_k400
-  overrides: {precise_bn_batches: 0}   # a frozen trunk keeps its statistics
+  overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: supervised_k400
   objective: {name: classification, frozen: true}
 

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# torchvision's video networks as they are published, judged as its documents say. The numbers in the descriptions are
+# torchvision's video networks as they are published, evaluated as its documentation describes. The numbers in the descriptions are
 # theirs (`meta` of each weights' entry): who gets them has sound frames and lists. They may teach, too (docs/using.md).
 _public: &public
   stage: train_baseline

@@ -16,7 +16,7 @@ _flow: &flow
   modality: flow
   motion: tvl1
 
-# Table 1, the arrow of time: trained on clips that run forward, judged on both.
+# Table 1, the arrow of time: trained on clips that run forward, evaluated on both.
 i3d_rgb_k400:
   <<: *kinetics
   description: "I3D, spatial stream"

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# S3D-G (Xie et al. 2018), Figure 4: accuracy against multiply-adds of networks that are 3D in the layers K and above (top-heavy)
-# or K and below (bottom-heavy), with full or separable convolutions. `flowdistill models` counts their multiply-adds.
+# S3D-G (Xie et al. 2018), Figure 4: accuracy against MACs of networks that are 3D in the layers K and above (top-heavy)
+# or K and below (bottom-heavy), with full or separable convolutions. `flowdistill models` counts their MACs.
 # Top-heavy with K = 0 and bottom-heavy with K = 10 are the whole network in 3D, I3D or S3D.
 _mini: &mini
   stage: train_baseline

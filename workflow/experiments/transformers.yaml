@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # D3D's objective on other networks: torchvision's video transformers learn from S3D-G temporal streams. No paper prints these.
 # A teacher sees the student's frames, so there is one teacher for 16 frames of 64, and one for 32; their
-# clips keep the aspect, as those of the students' public weights do.
+# clips keep the aspect, as those of the students' pretrained weights do.
 _transformer: &transformer
   dataset: kinetics400
   frame_format: short256_25fps
@@ -17,7 +17,7 @@ _swin: &swin
   <<: *transformer
   model: {name: torchvision/swin3d_t}
   init_from: torchvision/swin3d_t
-  overrides: {sampling: {num_frames: 32, stride: 2}}   # as its public weights were trained
+  overrides: {sampling: {num_frames: 32, stride: 2}}   # as its pretrained weights were trained
 
 _teacher: &teacher
   <<: *transformer

@@ -6,7 +6,7 @@ optimizer: {name: sgd, momentum: 0.9, nesterov: true, weight_decay: 0.0}   # Nes
 schedule: {name: cosine, lr: 32.0}
 steps: 7450
 global_batch_size: 256
-micro_batch_size: 16     # decides only the memory, because the trunk's statistics are fixed
+micro_batch_size: 16     # decides only the memory, because the backbone's statistics are fixed
 sampling:
   num_frames: 32
   stride: 8

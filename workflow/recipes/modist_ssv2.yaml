@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/recipe.json
 # Something-Something V2, full. 168,913 / 16 = 10,557 steps an epoch. The recipe "mostly follows the official implementation" of
 # SlowFast (section 4.3): what the paper does not print is from facebookresearch/SlowFast, configs/SSv2/SLOWFAST_16x8_R50.yaml.
-# The linear protocol changes one key, because a frozen trunk keeps its statistics: precise_bn_batches: 0.
+# The linear protocol changes one key, because a frozen backbone keeps its statistics: precise_bn_batches: 0.
 source: "MoDist, section 4.3: 16×8, batch 16 over 8 GPUs, 22 epochs, 0.03, ÷ 10 at 14 and 18, warm-up 0.19 epochs from 1e-4; all else: SlowFast's SSv2 configuration"
 optimizer:
   name: sgd

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-# A public network as it is. Its experiment says how its publisher takes clips.
+# A pretrained model, unchanged. Its experiment sets the publisher's clip sampling.
 source: "Nothing is trained."
 optimizer: {name: sgd}
 schedule: {name: cosine, lr: 1.0}

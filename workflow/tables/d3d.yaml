@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/tables.json
 # D3D: Distilled 3D Networks for Video Action Recognition. Jonathan C. Stroud, David A. Ross, Chen Sun, Jia Deng, Rahul
 # Sukthankar. WACV 2020 (arXiv:1812.08249), and its supplement. Figures 1, 2 and 3 and the supplement's Figure 4 are
-# drawings of the method and of the decoders, without results.
+# diagrams of the method and of the decoders, without results.
 
 d3d_table1:
   paper: D3D
@@ -240,7 +240,7 @@ d3d_table4:
 d3d_table5:
   paper: D3D
   number: Table 5
-  description: "Action detection on AVA (v2.1, validation list) with different trunks"
+  description: "Action detection on AVA (v2.1, validation subset) with different backbones"
   columns:
     ava: {label: AVA, metric: frame_map}
   rows:

@@ -14,7 +14,7 @@ modist_figure2:
 modist_table2:
   paper: MoDist
   number: Table 2
-  description: "Pre-training without labels, judged on UCF101 and HMDB51 by a linear classifier and by full fine-tuning"
+  description: "Self-supervised pretraining, evaluated on UCF101 and HMDB51 by a linear classifier and by full fine-tuning"
   columns:
     ucf101: {label: UCF}
     hmdb51: {label: HMDB}
@@ -289,7 +289,7 @@ modist_table4:
 modist_table5:
   paper: MoDist
   number: Table 5
-  description: "Action detection on AVA (validation list, 60 classes)"
+  description: "Action detection on AVA (validation subset, 60 classes)"
   columns:
     ava: {label: mAP, metric: frame_map}
   rows:
@@ -304,7 +304,7 @@ modist_table5:
     - [modist_ava, supervised_ava]
   notes:
     - >-
-      The detector is SlowFast's Faster R-CNN with Table 1's visual pathway as its trunk, on 8×8 clips (section 4.4).
+      The detector is SlowFast's Faster R-CNN with Table 1's visual pathway as its backbone, on 8×8 clips (section 4.4).
       The paper does not name AVA's version. Person boxes of its authors' detector can be imported (docs/detection.md).
 
 modist_table6:

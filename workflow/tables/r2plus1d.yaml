@@ -100,7 +100,7 @@ r2plus1d_figure3:
 r2plus1d_figure4:
   paper: R(2+1)D
   number: Figure 4
-  description: "Accuracy against multiply-adds: twelve networks of 18 layers on Kinetics-400"
+  description: "Accuracy against MACs: twelve networks of 18 layers on Kinetics-400"
   columns:
     flops_8: {label: "FLOPs, 8 frames", metric: gmacs}
     video_8: {label: "Video@1, 8 frames"}
@@ -160,7 +160,7 @@ r2plus1d_figure4:
     - [r2plus1d_18_16f_k400, r3d_18_16f_k400]
   notes:
     - >-
-      The figure prints no numbers; the accuracies are those of Table 2. Of the multiply-adds the text says that R2D is
+      The figure prints no numbers; the accuracies are those of Table 2. On MACs, the text says that R2D is
       about 7 times faster than f-R2D, and that R(2+1)D costs roughly what R3D costs.
 
 r2plus1d_figure5a:
@@ -274,7 +274,7 @@ r2plus1d_table4:
     - [r2plus1d_34_32f_rgb_sports1m, r2plus1d_34_8f_rgb_sports1m]
     - [r2plus1d_34_32f_two_stream_sports1m, r2plus1d_34_32f_rgb_sports1m]
   notes:
-    - Videos are judged on 100 clips (section 4.4). The flow is Farneback's.
+    - Videos are evaluated on 100 clips (section 4.4). The flow is Farneback's.
 
 r2plus1d_table5:
   paper: R(2+1)D
@@ -303,7 +303,7 @@ r2plus1d_table5:
     - [r2plus1d_34_two_stream_sports1m_k400, r2plus1d_34_rgb_sports1m_k400]
   notes:
     - >-
-      The clips have 32 frames, as facebookresearch/VMZ says of these networks. The flow is Farneback's. A video is judged
+      The clips have 32 frames, as facebookresearch/VMZ says of these networks. The flow is Farneback's. A video is evaluated
       on ten clips, as section 4.4 has it for Kinetics; VMZ writes of dense prediction, which `hundred_clips` comes near.
 
 r2plus1d_table6:

@@ -1,12 +1,12 @@
 # yaml-language-server: $schema=../schemas/tables.json
 # S3D-G: Rethinking Spatiotemporal Feature Learning: Speed-Accuracy Trade-offs in Video Classification. Saining Xie,
-# Chen Sun, Jonathan Huang, Zhuowen Tu, Kevin Murphy. ECCV 2018 (arXiv:1712.04851). Figures 1, 2, 3 and 6 are drawings
+# Chen Sun, Jonathan Huang, Zhuowen Tu, Kevin Murphy. ECCV 2018 (arXiv:1712.04851). Figures 1, 2, 3 and 6 are diagrams
 # of data and networks, without results.
 
 s3dg_table1:
   paper: S3D-G
   number: Table 1
-  description: "The arrow of time, networks trained on forward clips and judged on forward and on reversed ones"
+  description: "The arrow of time, networks trained on forward clips and evaluated on forward and on reversed ones"
   columns:
     kinetics_forward: {label: "Kinetics-Full, normal"}
     kinetics_reversed: {label: "Kinetics-Full, reversed", protocol: all_frames_250_reversed}
@@ -48,7 +48,7 @@ s3dg_table2:
   notes:
     - >-
       S3D has temporal convolutions in all four branches of a block (footnote 5), and S3D-G a gate with a bias after
-      each of them (section 4.6). No reading of the text gives their printed parameters and multiply-adds exactly.
+      each of them (section 4.6). No reading of the text gives their printed parameters and MACs exactly.
 
 s3dg_table3:
   paper: S3D-G
@@ -117,7 +117,7 @@ s3dg_table4:
     - [i3d_two_stream_k400, i3d_rgb_k400]
   notes:
     - >-
-      I3D is the authors' own, on the validation list; Carreira and Zisserman report 74.2 for both streams on the test
+      I3D is the authors' own, on the validation subset; Carreira and Zisserman report 74.2 for both streams on the test
       list.
     - S3D-G's top-5 accuracy is printed lower with both streams (93.0) than with RGB alone (93.4).
 
@@ -175,7 +175,7 @@ s3dg_table6:
 s3dg_figure4:
   paper: S3D-G
   number: Figure 4
-  description: "Which layers need to be 3D: accuracy against multiply-adds"
+  description: "Which layers need to be 3D: accuracy against MACs"
   columns:
     gmacs: {label: FLOPS (G), metric: gmacs}
     mini: {label: Mini-Kinetics-200}
@@ -281,7 +281,7 @@ s3dg_figure7:
       Both heavy networks change between 2D and 3D at Max4b (section 4.5); the paper does not say on which side this layer
       itself is. Here it is 3D in both.
     - >-
-      The points are 2,200 videos of the validation list, in the ten groups of Goyal et al. 2017. The paper names the
+      The points are 2,200 videos of the validation subset, in the ten groups of Goyal et al. 2017. The paper names the
       groups, not their classes; ours are the classes whose names begin with the group's verb, and for motion to the left
       and to the right those with these words.
     - The network has no layer Max5c; its last one, Mixed_5c, is taken.
