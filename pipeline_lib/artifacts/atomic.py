@@ -1,4 +1,4 @@
-"""Files that appear under their final name only when they are complete."""
+"""Write files atomically, so that a file under its final name is always complete."""
 
 import errno
 import json
@@ -13,7 +13,7 @@ from pipeline_lib.utils.errors import error_number
 
 
 def fsync_path(path: Path) -> None:
-    """Flush a file or a folder to the disk, so that a rename after it survives a power cut."""
+    """Flush a file or folder to disk, so that a later rename survives a power failure."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -26,7 +26,7 @@ def fsync_path(path: Path) -> None:
 
 
 def publish(temporary: Path, final: Path) -> None:
-    """Give a complete file its final name in the same folder, so that file and name survive a power cut."""
+    """Rename a complete file within its folder, and flush both the file and the rename to disk."""
     fsync_path(temporary)
     temporary.replace(final)
     fsync_path(final.parent)
@@ -34,11 +34,7 @@ def publish(temporary: Path, final: Path) -> None:
 
 @contextmanager
 def named_faults(path: Path) -> Iterator[None]:
-    """Name the file in an error of the machine: a full disk, a limit, a lost right.
-
-    Raises:
-        OSError: with ``filename``, in place of one without it and of the errors of libraries that write by themselves.
-    """
+    """Re-raise I/O errors (disk full, quota, permissions) as an ``OSError`` whose ``filename`` is set."""
     try:
         yield
     except Exception as error:
@@ -50,16 +46,10 @@ def named_faults(path: Path) -> Iterator[None]:
 
 @contextmanager
 def atomic_path(final: Path) -> Iterator[Path]:
-    """Yield a temporary path beside ``final``; rename it to ``final`` when the block succeeds.
+    """Yield a temporary path next to ``final``, and rename it to ``final`` if the block succeeds.
 
-    The temporary name is unique to the process, so that two writers never share a file. When the block
-    raises, the temporary file is removed and an earlier ``final`` stays untouched.
-
-    Args:
-        final: the complete file's path. Its folder is created.
-
-    Raises:
-        OSError: the folder cannot be written, or the disk is full; it names the file.
+    The parent folder is created. The temporary name is unique to the process. If the block raises, the temporary file
+    is removed and an existing ``final`` is left untouched.
     """
     final = Path(final)
     final.parent.mkdir(parents=True, exist_ok=True)
@@ -83,6 +73,6 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 
 def write_json(path: Path, value: Any) -> None:
-    """Write ``value`` as indented JSON with sorted keys, atomically: equal values give equal bytes."""
+    """Write ``value`` atomically as indented JSON with sorted keys, so that equal values give equal bytes."""
     text = json.dumps(value, indent=2, sort_keys=True, ensure_ascii=False)
     write_bytes(path, (text + "\n").encode())

@@ -1,4 +1,4 @@
-"""Digests of values and files, by which artifacts know what they were made from."""
+"""SHA-256 digests of values and files, for provenance and cache keys."""
 
 import hashlib
 import json
@@ -7,16 +7,16 @@ from typing import Any
 
 
 def canonical_json(value: Any) -> str:
-    """JSON with sorted keys and no spaces: equal values give equal text."""
+    """Serialize to JSON with sorted keys and no spaces, so that equal values give equal text."""
     return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
 
 def digest(value: Any) -> str:
-    """SHA-256 (64 hexadecimal digits) of a value that JSON can express."""
+    """Return the hex SHA-256 of a JSON-serializable value."""
     return hashlib.sha256(canonical_json(value).encode()).hexdigest()
 
 
 def file_digest(path: Path) -> str:
-    """SHA-256 (64 hexadecimal digits) of a file's bytes."""
+    """Return the hex SHA-256 of a file."""
     with open(path, "rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,4 +1,4 @@
-"""New HDF5 files on a disk that may be full, and plain data in them."""
+"""Create HDF5 files safely on a disk that may be full, and store JSON in them."""
 
 import json
 import os
@@ -14,7 +14,7 @@ from pipeline_lib.utils.safe_load import parse_json
 SHAPES_NO_ARTIFACT = True
 
 FIRST_BLOCK_BYTES = 2048
-"""HDF5 begins a file with a block of this size for its own bookkeeping; the first dataset's values come next."""
+"""Size of the metadata block at the start of an HDF5 file. The first dataset's values follow it."""
 
 # Headers of groups and datasets, and what HDF5 allocates in advance.
 _OVERHEAD_BYTES = 1 << 18
@@ -22,18 +22,18 @@ _OVERHEAD_BYTES = 1 << 18
 
 @contextmanager
 def new_hdf5(path: Path, num_bytes: int, num_later: int = 0) -> Iterator[h5py.File]:
-    """Yield a new HDF5 file, after a look whether there is room for it.
+    """Check for free disk space, then yield a new HDF5 file.
 
-    HDF5 ends the process when a disk fills while it closes a file. HDF5's own locks are left out: a file under a
-    temporary name has one writer, and not every file system has locks.
+    HDF5 aborts the process if the disk fills up while it closes a file. Its file locking is disabled: a temporary file
+    has one writer, and not every file system supports locks.
 
     Args:
-        path: of the file.
-        num_bytes: a bound of what will be written, without the headers.
-        num_later: how many more bytes the file will have, which the caller writes and HDF5 does not.
+        path: File to create.
+        num_bytes: Upper bound on the data to be written, excluding headers.
+        num_later: Additional bytes that the caller will write without HDF5.
 
     Raises:
-        OSError: the disk is full, or the file may not become so large.
+        OSError: If the disk is full or the file would exceed a size limit.
     """
     with open(path, "wb") as file:
         # The length alone takes no room, and shows the limits of a file's size.
@@ -52,5 +52,5 @@ def write_json_sets(file: h5py.File, values: Mapping[str, Any]) -> None:
 
 
 def read_json_set(file: h5py.File, name: str) -> Any:
-    """A value that ``write_json_sets`` wrote."""
+    """Read a value written by ``write_json_sets``."""
     return parse_json(file[name].asstr()[()])

@@ -1,7 +1,7 @@
-"""Work in progress that survives a kill and a power cut: one line for each finished item, their bytes in one blob.
+"""Crash-safe partial results: an append-only log with one line per finished item, and a blob with their bytes.
 
-An HDF5 file that was open at a kill may be unreadable. An append-only file loses nothing that was flushed, and the
-digest in each line shows what a power cut has damaged.
+An HDF5 file that is open when its process is killed may be unreadable. An append-only file keeps everything that was
+flushed, and the digest in each line detects corruption from a power failure.
 """
 
 import hashlib
@@ -23,18 +23,18 @@ SHAPES_NO_ARTIFACT = True
 
 _READ_BYTES = 1 << 22
 SYNC_SECONDS = 10.0
-"""How often what is appended is written through to the disk: as much work may be lost in a power cut."""
+"""Interval between fsync calls, and so the most work that a power failure can lose."""
 
 
 class Entry(NamedTuple):
-    """A finished item, as plain data, with the number and the SHA-256 of its bytes in the blob."""
+    """A finished item as plain data, with the size and SHA-256 of its bytes in the blob."""
 
     item: dict[str, Any]
     num_bytes: int
     sha256: str
 
     def line(self, before: bytes) -> bytes:
-        """The entry as a line, which begins with a digest of its own text and of the line before it."""
+        """Serialize to a line that starts with a digest of its own text and of the previous line."""
         text = canonical_json(list(self)).encode()
         return _mark(before, text) + b" " + text + b"\n"
 
@@ -44,7 +44,7 @@ def _mark(before: bytes, text: bytes) -> bytes:
 
 
 def _parsed(line: bytes, before: bytes) -> Entry | None:
-    """The entry of a line; None if the line is incomplete, changed or not in its place."""
+    """Parse a line; return None if it is incomplete, corrupt or out of order."""
     mark, _, text = line.partition(b" ")
     if not text.endswith(b"\n") or _mark(before, text[:-1]) != mark:
         return None
@@ -52,7 +52,7 @@ def _parsed(line: bytes, before: bytes) -> Entry | None:
 
 
 def _holds(blob: IO[bytes], entry: Entry) -> bool:
-    """Whether the next bytes of the blob are those of an entry."""
+    """Return whether the next bytes of the blob match the entry."""
     hasher, left = hashlib.sha256(), entry.num_bytes
     while left:
         piece = blob.read(min(left, _READ_BYTES))
@@ -64,26 +64,25 @@ def _holds(blob: IO[bytes], entry: Entry) -> bool:
 
 
 def part_folder(final: Path) -> Path:
-    """Where the work in progress on an artifact lies."""
+    """Return the folder for an artifact's partial results."""
     return final.parent / f".{final.name}.part"
 
 
 class Journal:
-    """The items of an artifact in the making. Use under ``artifact_lock(final)``.
+    """The finished items of an incomplete artifact. Use it while holding ``artifact_lock(final)``.
 
-    The digest of the first line covers that of the work's origin (specification, code, inputs), and the digest of each
-    further line covers the line before it. A journal of another origin is kept in the store.
+    The lines form a hash chain that starts at ``origin``. A journal with another origin is moved to the store.
 
     Args:
-        final: the finished artifact; the journal lies beside it in ``.{name}.part``.
-        origin: digest of what the work is made from.
-        num_reserved: bytes at the start of the blob that the journal leaves to its owner.
+        final: Path of the finished artifact. The journal is stored next to it in ``.{name}.part``.
+        origin: Digest of the job's parameters, code and inputs.
+        num_reserved: Bytes left free for the caller at the start of the blob.
 
     Attributes:
-        blob: the file with the bytes of all items, one after the other, behind the reserved ones.
-        num_bytes: number of bytes of all items.
-        entries: all items so far, those of an interrupted run first.
-        num_resumed: how many an interrupted run had finished.
+        blob: File with the concatenated bytes of all items, after the reserved bytes.
+        num_bytes: Total size of the items.
+        entries: All items so far, starting with those of an interrupted run.
+        num_resumed: Number of items recovered from an interrupted run.
     """
 
     def __init__(self, final: Path, origin: str, num_reserved: int = 0) -> None:
@@ -103,7 +102,7 @@ class Journal:
         self._synced = time.monotonic()
 
     def _resume(self) -> None:
-        """Read the items up to the first damaged one; cut off the rest."""
+        """Read the items up to the first corrupt one and truncate the rest."""
         kept = 0
         with open(self._lines, "rb") as lines, open(self.blob, "rb") as blob:
             blob.seek(self.num_reserved)
@@ -119,11 +118,7 @@ class Journal:
         os.truncate(self.blob, self.num_reserved + self.num_bytes)
 
     def append(self, item: Mapping[str, Any], pieces: Iterable[bytes | memoryview] = ()) -> Entry:
-        """Store an item and its bytes; when this returns, a kill of the process does not lose them.
-
-        Raises:
-            OSError: the disk is full or refuses; it names the file. The items before stay.
-        """
+        """Store an item and its bytes. Once this returns, they survive a killed process."""
         hasher, size = hashlib.sha256(), 0
         with named_faults(self.blob):
             # Write after the items: an item whose pieces raised an error may have left bytes there.
@@ -147,7 +142,7 @@ class Journal:
         return entry
 
     def forget(self, unwanted: Callable[[Entry], bool]) -> None:
-        """Remove entries; entries with bytes stay."""
+        """Remove entries, except those that have bytes in the blob."""
         self.entries = [entry for entry in self.entries if entry.num_bytes or not unwanted(entry)]
         self._journal.close()
         lines = [self._origin]
@@ -158,12 +153,12 @@ class Journal:
         self._journal = open(self._lines, "ab")
 
     def remove(self) -> None:
-        """Remove the folder: the final artifact is written."""
+        """Delete the journal. Call this after the final artifact is written."""
         self.close()
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def close(self) -> None:
-        """Close the files; they stay for a later run."""
+        """Close the files and keep them, so that a later run can resume."""
         for file in (self._bytes, self._journal):
             # After a failed write the file tries once more. That error has been raised already.
             with suppress(OSError):
@@ -177,17 +172,13 @@ class Journal:
 
 
 class Part:
-    """An unfinished artifact with an item for each video, which continues after those of an interrupted run.
+    """A resumable, incomplete artifact with one item per video. Use it while holding ``artifact_lock(final)``.
 
-    Use under ``artifact_lock(final)``.
-
-    Args:
-        final: path of the finished artifact.
-        origin: digest of what it is made from; see ``Journal``.
+    ``final`` and ``origin`` are as in ``Journal``.
 
     Attributes:
-        journal: its items have the ``id`` of a video each.
-        resumed: how many videos an interrupted run had finished.
+        journal: The underlying journal. Each item has a video ``id``.
+        resumed: Number of videos recovered from an interrupted run.
     """
 
     num_reserved: ClassVar[int] = 0
@@ -199,11 +190,11 @@ class Part:
 
     @property
     def done(self) -> set[str]:
-        """Ids of the videos that it holds."""
+        """Ids of the finished videos."""
         return {entry.item["id"] for entry in self.journal.entries}
 
     def places(self) -> dict[str, tuple[int, Entry]]:
-        """Id → where the bytes of a video begin in the journal's blob, and its entry."""
+        """Map each video id to its offset in the blob and its journal entry."""
         lengths = (entry.num_bytes for entry in self.journal.entries)
         firsts = itertools.accumulate(lengths, initial=self.num_reserved)
         return {entry.item["id"]: (first, entry) for first, entry in zip(firsts, self.journal.entries, strict=False)}

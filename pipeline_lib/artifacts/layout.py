@@ -1,4 +1,4 @@
-"""Where every artifact lies under the output root: the only place that spells these paths."""
+"""Paths of all artifacts below the output root. No other module spells them out."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +16,7 @@ GENERATED = "generated.json"
 
 
 def shard_names(num_shards: int) -> list[str]:
-    """The names of a dataset's shards, ``000`` … , in order."""
+    """Return the names of a dataset's shards in order (``000``, ``001``, …)."""
     width = max(3, len(str(num_shards - 1)))
     return [f"{index:0{width}d}" for index in range(num_shards)]
 
@@ -51,17 +51,16 @@ _RECORDED = {RETRIEVAL, FEATURES, GRADCAM}
 
 @dataclass(frozen=True)
 class Layout:
-    """Paths of the artifacts below one output root (docs/architecture.md: what passes from stage to stage).
+    """Paths of the artifacts below one output root (see docs/architecture.md).
 
-    Snakemake calls the methods with wildcards in braces (``layout.frames("{dataset}", …)``); the library
-    calls them with names.
+    The methods also accept Snakemake wildcards, as in ``layout.frames("{dataset}", …)``.
     """
 
     root: Path
 
     @classmethod
     def above(cls, path: Path) -> "Layout | None":
-        """The layout whose output root an artifact lies below; None for a file that lies somewhere else."""
+        """Return the layout of the output root that contains ``path``, or None if there is none."""
         parts = path.absolute().parts
         fits = [
             position
@@ -76,16 +75,16 @@ class Layout:
 
     @staticmethod
     def rooms() -> tuple[str, ...]:
-        """The folders of an output root that hold artifacts."""
+        """Return the top-level folders of an output root that hold artifacts."""
         return tuple(_DEPTHS)
 
     @staticmethod
     def owns(key: str) -> bool:
-        """Whether a record's key is a path below the output root, and not the name of a file from outside."""
+        """Return whether a provenance key is a path below the output root rather than an external file."""
         return "/" in key and key.partition("/")[0] in _DEPTHS
 
     def carrier(self, path: Path) -> Path | None:
-        """The artifact that has the record of a file made with it; None if the file has one of its own, or none."""
+        """Return the artifact that stores the provenance of ``path``; None if it has its own, or none."""
         parts = Path(self.key(path) or "").parts
         depth, name = _CARRIERS.get(parts[0] if parts else "", (0, ""))
         if len(parts) <= depth or not depth:
@@ -94,22 +93,22 @@ class Layout:
         return carrier if path.absolute() != carrier.absolute() and parts[-1] not in _RECORDED else None
 
     def key(self, path: Path) -> str | None:
-        """How records name an artifact: its path below the root, the same on every machine; None if it lies outside."""
+        """Return the path relative to the root, as provenance stores it; None if it is outside the root."""
         try:
             return path.absolute().relative_to(self.root.absolute()).as_posix()
         except ValueError:
             return None
 
     def media_folder(self, dataset: str) -> Path:
-        """Folder with the videos of a generated dataset, ``train.csv`` and ``validation.csv``."""
+        """Return the folder of a synthetic dataset: videos, ``train.csv`` and ``validation.csv``."""
         return self.root / "media" / dataset
 
     def media_list(self, dataset: str, subset: str) -> Path:
-        """The list of a generated dataset's videos in one subset."""
+        """Return the CSV file that lists one subset of a synthetic dataset."""
         return self.media_folder(dataset) / f"{subset}.csv"
 
     def generated(self, dataset: str) -> Path:
-        """What a generated dataset's videos were made from, and which files they are."""
+        """Return the file with a synthetic dataset's provenance and file digests."""
         return self.media_folder(dataset) / GENERATED
 
     def token(self, artifact: str, name: str) -> Path:
@@ -117,129 +116,129 @@ class Layout:
         return self.root / ".jobs" / artifact / name
 
     def download_summary(self, download: str) -> Path:
-        """Counts and failures of an optional download."""
+        """Return the file with a download's counts and failures."""
         return self.root / "downloads" / download / SUMMARY
 
     def manifest_folder(self, dataset: str) -> Path:
-        """Folder with ``manifest.parquet``, ``summary.json`` and ``shards/``."""
+        """Return the folder with ``manifest.parquet``, ``summary.json`` and ``shards/``."""
         return self.root / "manifests" / dataset
 
     def manifest(self, dataset: str) -> Path:
-        """The dataset's table, one row per listed video."""
+        """Return the path of the manifest, a table with one row per listed video."""
         return self.manifest_folder(dataset) / MANIFEST
 
     def keyframes(self, dataset: str) -> Path:
-        """The frames of a dataset at which actions are annotated; only detection datasets have them."""
+        """Return the path of a detection dataset's keyframe table."""
         return self.manifest_folder(dataset) / KEYFRAMES
 
     def boxes(self, dataset: str) -> Path:
-        """The boxes at those frames."""
+        """Return the path of a detection dataset's ground-truth boxes."""
         return self.manifest_folder(dataset) / BOXES
 
     def summary(self, dataset: str) -> Path:
-        """Counts, classes and digest of the manifest."""
+        """Return the file with the manifest's counts, classes and digest."""
         return self.manifest_folder(dataset) / SUMMARY
 
     def shard_lists(self, dataset: str) -> Path:
-        """Folder of the shards' lists."""
+        """Return the folder of the shard lists."""
         return self.manifest_folder(dataset) / SHARD_LISTS
 
     def shard_list(self, dataset: str, shard: str) -> Path:
-        """The accepted videos of one shard, as JSON."""
+        """Return the JSON file that lists the accepted videos of one shard."""
         return self.shard_lists(dataset) / f"{shard}.json"
 
     def frames(self, dataset: str, frame_format: str, shard: str) -> Path:
-        """Packed shard of JPEG frames."""
+        """Return the path of a shard of JPEG frames."""
         return self.root / "frames" / dataset / frame_format / f"{shard}.h5"
 
     def motion(self, dataset: str, frame_format: str, motion: str, shard: str) -> Path:
-        """Packed shard of a motion kind (flow, flow edges, …)."""
+        """Return the path of a motion shard (flow, flow edges, …)."""
         return self.root / "motion" / dataset / frame_format / motion / f"{shard}.h5"
 
     def proposals(self, dataset: str, frame_format: str, proposals: str, shard: str) -> Path:
-        """Table with the boxes in which somebody may be, at the keyframes of a shard's videos."""
+        """Return the path of the person proposals for a shard's keyframes."""
         return self.root / "proposals" / dataset / frame_format / proposals / f"{shard}.parquet"
 
     def strength(self, dataset: str, frame_format: str, motion: str, shard: str) -> Path:
-        """Table with the strength of each frame's motion, beside its motion shard."""
+        """Return the path of the per-frame motion strength table of a motion shard."""
         return self.motion(dataset, frame_format, motion, shard).with_suffix(".strength.parquet")
 
     def imported(self, name: str) -> Path:
-        """Weights that were imported from a public checkpoint."""
+        """Return the path of weights imported from a pretrained checkpoint."""
         return self.root / "imported" / f"{name}.safetensors"
 
     def public_checkpoints(self) -> Path:
-        """Folder of downloaded checkpoints, as their publishers wrote them."""
+        """Return the folder of downloaded checkpoints in their original formats."""
         return self.root / "imported" / "downloads"
 
     def export(self, experiment: str, split: int | str, seed: int | str) -> Path:
-        """Folder of an exported network."""
+        """Return the folder of an exported model."""
         return self.root / "exports" / experiment / f"{split}-{seed}"
 
     def experiment(self, experiment: str, split: int | str, seed: int | str) -> Path:
-        """Folder of one training; ``weights.safetensors`` in it is the final artifact."""
+        """Return the folder of one training run."""
         return self.root / "experiments" / experiment / f"{split}-{seed}"
 
     def folder_of(self, experiment: str) -> Path:
-        """Folder of all trainings of an experiment."""
+        """Return the folder of all training runs of an experiment."""
         return self.root / "experiments" / experiment
 
     def evaluations_of(self, experiment: str) -> Path:
-        """Folder of all evaluations of an experiment."""
+        """Return the folder of all evaluations of an experiment."""
         return self.root / "evaluations" / experiment
 
     def trial(self, experiment: str, split: int | str, seed: int | str) -> Path:
-        """Folder of a training that somebody changed for once; no rule reads it."""
+        """Return the folder of a one-off run with command-line overrides. No rule reads it."""
         return self.root / "trials" / experiment / f"{split}-{seed}"
 
     def weights(self, experiment: str, split: int | str, seed: int | str) -> Path:
-        """The final weights of one training."""
+        """Return the path of a run's final weights."""
         return self.experiment(experiment, split, seed) / WEIGHTS
 
     def training_log(self, experiment: str, split: int | str, seed: int | str) -> Path:
-        """The losses of one training, a JSON object per line."""
+        """Return the path of a run's training log (JSON Lines)."""
         return self.experiment(experiment, split, seed) / TRAINING_LOG
 
     def start(self, source: str) -> Path:
-        """The weights that a start names: ``{experiment}/{split}-{seed}`` or ``imported/NAME``."""
+        """Return the weights for an ``init_from`` value: ``{experiment}/{split}-{seed}`` or ``imported/NAME``."""
         room, _, name = source.partition("/")
         return self.imported(name) if room == "imported" else self.root / "experiments" / source / WEIGHTS
 
     def trained(self) -> list[str]:
-        """The trainings whose weights are there, as ``{experiment}/{split}-{seed}``, sorted."""
+        """List the runs that have final weights, as sorted ``{experiment}/{split}-{seed}`` strings."""
         folder = self.root / "experiments"
         return sorted(path.parent.relative_to(folder).as_posix() for path in folder.glob(f"*/*/{WEIGHTS}"))
 
     def evaluated(self, experiment: str, split: int | str, seed: int | str) -> list[Path]:
-        """The metrics of one training that are there, under whichever protocol, sorted."""
+        """List a run's existing metrics files across all protocols, sorted."""
         return sorted(self.evaluation(experiment, split, seed, "x").parent.glob(f"*/{METRICS}"))
 
     def evaluation(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Folder of one evaluation: ``scores.h5`` and ``metrics.json``."""
+        """Return the folder with one evaluation's ``scores.h5`` and ``metrics.json``."""
         return self.root / "evaluations" / experiment / f"{split}-{seed}" / protocol
 
     def scores(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Predictions of one evaluation, clip by clip."""
+        """Return the path of an evaluation's per-clip predictions."""
         return self.evaluation(experiment, split, seed, protocol) / SCORES
 
     def metrics(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Figures computed from the scores."""
+        """Return the path of an evaluation's metrics."""
         return self.evaluation(experiment, split, seed, protocol) / METRICS
 
     def retrieval(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Nearest-neighbor figures of a run's features, from a protocol's clips."""
+        """Return the path of a run's nearest-neighbor retrieval metrics."""
         return self.evaluation(experiment, split, seed, protocol) / RETRIEVAL
 
     def features(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """A run's pooled features of every video, from a protocol's clips."""
+        """Return the path of a run's pooled per-video features."""
         return self.evaluation(experiment, split, seed, protocol) / FEATURES
 
     def gradcam(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Where a run's network looks in a few videos, for the report."""
+        """Return the path of a run's Grad-CAM maps for the report."""
         return self.evaluation(experiment, split, seed, protocol) / GRADCAM
 
     def report(self, name: str) -> Path:
-        """The self-contained HTML page of a target."""
+        """Return the path of a target's self-contained HTML report."""
         return self.root / "report" / f"{name}.html"
 
     def log(self, *parts: str) -> Path:

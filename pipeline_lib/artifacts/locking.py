@@ -1,4 +1,4 @@
-"""One writer per artifact, even if a killed run left a worker running."""
+"""Allow one writer per artifact, even if a killed run left a worker behind."""
 
 import errno
 import fcntl
@@ -37,11 +37,7 @@ def _holder(file: IO[str]) -> str:
 
 
 def _take(file: IO[str]) -> bool:
-    """Take the lock of a file; False if somebody else holds it.
-
-    Raises:
-        OSError: the file system has no locks.
-    """
+    """Try to lock a file; return False if it is held. Raise ``OSError`` if locks are unsupported."""
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
@@ -52,7 +48,7 @@ def _take(file: IO[str]) -> bool:
 
 
 def _has_locks(file: IO[str]) -> bool:
-    """Whether the file's file system has record locks."""
+    """Return whether the file system supports POSIX record locks."""
     try:
         # Only a look: whoever holds the lock is waited for later.
         if _take(file):
@@ -65,13 +61,13 @@ def _has_locks(file: IO[str]) -> bool:
 
 
 def _local_lock(path: Path) -> Path:
-    """Where the lock lies if its own file system has none: in this machine's folder for temporary files."""
+    """Return the fallback lock path in this machine's temporary folder."""
     name = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:32]
     return Path(tempfile.gettempdir()) / f"pipeline-{os.getuid()}-{name}.lock"
 
 
 def _opened(path: Path) -> tuple[IO[str], bool]:
-    """The lock's file, or the one that stands for it if its file system has no locks; and whether that one has."""
+    """Open the lock file or its local fallback; also return whether the file system supports locks."""
     file = open(path, "a+", encoding="utf-8")
     if _has_locks(file):
         return file, True
@@ -93,20 +89,15 @@ def _opened(path: Path) -> tuple[IO[str], bool]:
 
 @contextmanager
 def artifact_lock(artifact: Path, wait_seconds: float = 600.0) -> Iterator[None]:
-    """Hold the exclusive lock of an artifact while making it.
+    """Hold an artifact's exclusive lock, ``.{name}.lock`` in the same folder.
 
-    ``kill -9`` of Snakemake leaves its running job behind as an orphan, and the next run starts the same
-    job again: the second worker waits here until the first has finished or died. The lock is a POSIX record
-    lock (``fcntl.lockf``), which the kernel drops with its process and which NFS carries between hosts. Where the file
-    system has no such locks, a file in this machine's temporary folder is locked instead, and that is said.
-
-    Args:
-        artifact: the final path; the lock lies beside it as ``.{name}.lock``.
-        wait_seconds: how long to wait for another holder, seconds.
+    ``kill -9`` of Snakemake orphans its running job, and the next run starts that job again. The second worker waits
+    here until the first has exited. The lock is a POSIX record lock (``fcntl.lockf``), which is released with its
+    process and works across NFS hosts. On a file system without such locks, a file in the local temporary folder is
+    locked instead, with a warning.
 
     Raises:
-        UserError: another process still holds the lock after ``wait_seconds``; the message names it.
-        OSError: the folder cannot be written.
+        UserError: If another process still holds the lock after ``wait_seconds``.
     """
     path = artifact.parent / f".{artifact.name}.lock"
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,4 +1,4 @@
-"""Reads the summary of a manifest, ``summary.json``."""
+"""Read a manifest's ``summary.json``."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
@@ -11,43 +11,38 @@ from pipeline_lib.artifacts.tables import read_table
 
 @dataclass(frozen=True)
 class ManifestSummary:
-    """How many videos a manifest lists, and with which status and reason."""
+    """The video counts of a manifest, by status and rejection reason."""
 
     digest: str
-    """Digest of the manifest's content, 64 hexadecimal digits."""
+    """Hex SHA-256 of the manifest's content."""
     classes: list[str]
-    """Sorted."""
+    """Sorted class names."""
     dataset: str = ""
     format: str = ""
     """Format of the annotations."""
     status: Mapping[str, int] = field(default_factory=dict)
     """``accepted``, ``rejected`` or ``missing`` → number of videos."""
     reasons: Mapping[str, int] = field(default_factory=dict)
-    """Reason for which videos are not used → number of videos."""
+    """Rejection reason → number of videos."""
     subsets: Mapping[str, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
-    """``subset_1`` … → list → status → number of videos."""
+    """Split (``subset_1`` …) → subset → status → number of videos."""
     one_sided_classes: Mapping[str, Mapping[str, Mapping[str, str]]] = field(default_factory=dict)
-    """``subset_1`` … → the list without a usable clip of some classes → class → the list's nearest spelling."""
+    """Split → subset → class without a usable video in that subset → the subset's most similar class name."""
     leaking_groups: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """``subset_1`` … → the groups with usable videos on the training and on the validation list."""
+    """Split → groups with usable videos in both the training and the validation subset."""
     skipped_files: Mapping[str, int] = field(default_factory=dict)
-    """What is unusual about files that are listed as no video → number of files."""
+    """Reason a file was not listed as a video → number of files."""
     keyframes: Mapping[str, int] = field(default_factory=dict)
-    """Of a detection dataset: status → number of keyframes."""
+    """Status → number of keyframes, for detection datasets."""
     num_boxes: int = 0
     mean_seconds: float | None = None
-    """Duration of an average accepted video; None where no file was opened."""
+    """Mean duration of the accepted videos; None if no file was probed."""
     shard_owner: str | None = None
-    """The dataset below whose name the shards with these videos lie, if it is another one."""
+    """The parent dataset, if this one reuses its shards."""
 
 
 def read_summary(path: Path) -> ManifestSummary:
-    """Read ``manifests/{dataset}/summary.json``.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Read ``manifests/{dataset}/summary.json`` and verify its checksum."""
     maker = f"the manifest of {path.parent.name} has to be built first, `snakemake --cores all {path}` does"
     content = read_sealed_json(path, maker)
     with corruption_named(path, maker):
@@ -56,18 +51,13 @@ def read_summary(path: Path) -> ManifestSummary:
 
 
 def shard_owner(layout: Layout, dataset: str) -> str:
-    """The dataset below whose name the shards lie that hold the videos of ``dataset``: the same, or its whole."""
+    """Return the dataset whose shards hold the videos of ``dataset``: itself or its parent."""
     path = layout.summary(dataset)
     return (read_summary(path).shard_owner if path.is_file() else None) or dataset
 
 
 def frames_shards(layout: Layout, dataset: str, frame_format: str, ids: Iterable[str]) -> dict[str, Path]:
-    """Id → the frames shard that holds a video, of those videos whose shard is there.
-
-    Raises:
-        UserError: the manifest is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Map video ids to their frame shards, omitting videos whose shard does not exist."""
     wanted, below = set(ids), shard_owner(layout, dataset)
     table = read_table(layout.manifest(dataset), ["id", "shard"])
     rows = zip(table["id"].to_pylist(), table["shard"].to_pylist(), strict=True)

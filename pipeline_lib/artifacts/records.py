@@ -1,8 +1,8 @@
-"""The record in every artifact: what it was made from, and the digest of what it holds.
+"""Provenance: what each artifact was made from, and the digest of its content.
 
-A record names its inputs by their paths below the output root, so that a reader can follow the chain from a figure back
-to the annotations without knowing the stages. Each input is recorded with the digest of its *content*: if an input is
-made again with equal content, nothing that depends on it runs again.
+Inputs are named by their paths below the output root, so a metric can be traced back to the annotations without knowing
+the stages. Each input is recorded with its *content* digest: rebuilding an input with the same content reruns nothing
+downstream.
 """
 
 import hashlib
@@ -33,25 +33,21 @@ FORMAT_VERSION = 1
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 SEAL = "checksums"
-"""The entry of a ``.safetensors`` file's metadata with the SHA-256 of its header and of its data."""
+"""The ``.safetensors`` metadata key that holds the SHA-256 of the header and of the data."""
 
 WEIGHTS_MAKER = "the experiment that makes it has to be trained first"
-"""What a message says of a file of weights that is missing."""
+"""The hint in the error message about a missing weights file."""
 
 Record: TypeAlias = dict[str, Any]
 
 
 def distribution_versions(names: Iterable[str]) -> dict[str, str]:
-    """Installed versions of distributions, for the artifacts that depend on them."""
+    """Return the installed versions of Python distributions by name."""
     return {name: metadata.version(name) for name in names}
 
 
 def torch_versions(device: str) -> dict[str, str]:
-    """PyTorch's version with its build, and on a GPU those of CUDA and cuDNN, which shape the bytes there.
-
-    Args:
-        device: ``cpu`` or ``cuda``.
-    """
+    """Return the PyTorch version and, if ``device`` is ``cuda``, those of CUDA and cuDNN."""
     # The caller has imported torch; stages that do not compute need no torch.
     torch = sys.modules["torch"]
     versions = {"torch": str(torch.__version__), "device": device}
@@ -111,17 +107,12 @@ def code_label(record: Record) -> str:
 
 
 def read_metadata(path: Path) -> dict[str, Any]:
-    """Metadata (specification, provenance, classes …) of a ``.safetensors`` file as plain data, read without torch.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is damaged.
-    """
+    """Read the metadata (spec, provenance, classes, …) of a ``.safetensors`` file without importing torch."""
     return _header(path)[1]
 
 
 def _header(path: Path) -> tuple[bool, dict[str, Any]]:
-    """Whether this pipeline wrote a ``.safetensors`` file, and its metadata."""
+    """Return whether this package wrote a ``.safetensors`` file, and its metadata."""
     with corruption_named(path, "the target that makes it has not run"):
         with open(path, "rb") as file:
             length = int.from_bytes(file.read(8), "little")
@@ -132,11 +123,11 @@ def _header(path: Path) -> tuple[bool, dict[str, Any]]:
 
 
 def check_weights_file(path: Path) -> None:
-    """Check a ``.safetensors`` file of this pipeline, a piece at a time and without torch.
+    """Verify the checksums of a ``.safetensors`` file in chunks, without importing torch.
 
     Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written, or has no checksums.
+        UserError: If the file is missing.
+        CorruptFileError: If it is corrupt or has no checksums.
     """
     is_ours, _ = _header(path)
     with corruption_named(path, "the target that makes it has not run"), open(path, "rb") as file:
@@ -150,12 +141,7 @@ def check_weights_file(path: Path) -> None:
 
 
 def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
-    """The checked content of a ``.safetensors`` file and its metadata, read once and without torch.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Read and verify a ``.safetensors`` file without importing torch; return its bytes and metadata."""
     with corruption_named(path, WEIGHTS_MAKER):
         content = path.read_bytes()
         length = int.from_bytes(content[:8], "little")
@@ -169,11 +155,11 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
 
 
 def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
-    """Whether this pipeline wrote the header of a ``.safetensors`` file, and the metadata in it as plain data.
+    """Verify a ``.safetensors`` header; return whether this package wrote it, and its metadata.
 
     Raises:
-        CorruptFileError: it did, and the header is not as it was written.
-        UserError: the file has a newer format version.
+        CorruptFileError: If this package wrote the header and its checksum does not match.
+        UserError: If the file has a newer format version.
     """
     texts = dict(header.get("__metadata__", {}))
     # This comes first because a newer format may also compute its checksums differently.
@@ -194,7 +180,7 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
 
 
 def _plain(text: str) -> Any:
-    """A value of the metadata: JSON in this pipeline's files, any text in other files."""
+    """Parse a metadata value: JSON in our files, arbitrary text in others."""
     try:
         return parse_json(text)
     except ValueError:
@@ -247,12 +233,7 @@ _READERS = {
 
 
 def _record(path: Path) -> Record | None:
-    """The record of an artifact; None for a file without one.
-
-    Raises:
-        OSError: the file is missing.
-        CorruptFileError: the record is not as it was written.
-    """
+    """Read an artifact's provenance, or None if it has none. Raise if the file is missing or corrupt."""
     reader = _READERS.get(path.suffix)
     if reader is None:
         return None
@@ -263,13 +244,12 @@ def _record(path: Path) -> Record | None:
 
 
 def read_record(path: Path) -> Record | None:
-    """The record of an artifact, or None if it has none, is missing, or is damaged.
+    """Read an artifact's provenance; return None if it has none, is missing or is corrupt.
 
-    Args:
-        path: an artifact. The lists and the table of a manifest lie beside its ``summary.json``, which has the record.
+    A manifest's provenance is in its ``summary.json``.
 
     Raises:
-        UserError: the disk does not answer, or does not let it be read. That is no reason to make it again.
+        UserError: On an I/O or permission error, which is no reason to rebuild the artifact.
     """
     try:
         return _record(path)
@@ -280,46 +260,31 @@ def read_record(path: Path) -> Record | None:
 
 
 def require_record(path: Path) -> Record:
-    """The record of an artifact; empty if it has none.
-
-    Raises:
-        OSError: the file is missing.
-        CorruptFileError: the record is not as it was written.
-    """
+    """Read an artifact's provenance, empty if it has none. Raise if the file is missing or corrupt."""
     return _record(path) or {}
 
 
 def content_digest(path: Path) -> str:
-    """Digest of what an artifact holds: the one in its record, or else the digest of the file's bytes.
-
-    Raises:
-        OSError: the file is missing.
-        CorruptFileError: its record is not as it was written.
-    """
+    """Return the content digest from an artifact's provenance, or else the SHA-256 of the file."""
     record = _record(path)
     return str(record["content"]) if record and "content" in record else file_digest(path)
 
 
 def contents_digest(paths: Iterable[Path]) -> str:
-    """Digest of the contents of several artifacts, by their names."""
+    """Return one digest over the names and contents of several artifacts."""
     return digest({path.name: content_digest(path) for path in paths})
 
 
 def beside_digests(paths: Iterable[Path]) -> dict[str, dict[str, str]]:
-    """An entry of an artifact's record: name → SHA-256 of the files that were written with it."""
+    """Return the provenance entry with the SHA-256 of each companion file of an artifact."""
     return {"files": {path.name: file_digest(path) for path in paths}}
 
 
 def check_beside(artifact: Path, path: Path, content: bytes) -> None:
-    """Check a file that was written with an artifact, by the artifact's record.
-
-    Args:
-        artifact: has the record; if it is missing, nothing is known of the file.
-        path: of the file.
-        content: its bytes.
+    """Verify a companion file's ``content`` against the provenance of ``artifact``, if that exists.
 
     Raises:
-        CorruptFileError: the artifact's record is damaged, or the file is not the one that was written with it.
+        CorruptFileError: If the provenance is corrupt or the digest does not match.
     """
     record = _record(artifact) if artifact.is_file() else None
     if record is not None and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
@@ -327,18 +292,18 @@ def check_beside(artifact: Path, path: Path, content: bytes) -> None:
 
 
 class ContentDigest:
-    """SHA-256 over an artifact's parts as they are written: names and bytes, each with its length."""
+    """Incremental SHA-256 over the named, length-prefixed parts of an artifact."""
 
     def __init__(self) -> None:
         self._hasher = hashlib.sha256()
 
     def add(self, name: str, *pieces: bytes | memoryview) -> None:
-        """Count a part: its name, then its pieces as one."""
+        """Hash one part: its name, then its concatenated pieces."""
         size = sum(len(piece) for piece in pieces)
         self._hasher.update(f"{name}\0{size}\0".encode())
         for piece in pieces:
             self._hasher.update(piece)
 
     def hexdigest(self) -> str:
-        """64 hexadecimal digits."""
+        """Return the digest as 64 hex digits."""
         return self._hasher.hexdigest()

@@ -1,8 +1,7 @@
-"""Seals: checksums inside the small artifacts, so that one that has changed since it was written is never believed.
+"""Embed checksums in small artifacts, to detect bit rot, truncated copies and power failures.
 
-A disk may change bits without a word, a copy may be cut, a power cut may leave zeros. Each reader of an artifact checks
-the seal of what it reads; ``CorruptFileError`` names the file and the remedy. It says nothing about a
-video, so nobody counts it as a video that cannot be used.
+Every reader verifies the checksum of what it reads. A ``CorruptFileError`` names the file and the fix, and is never
+counted as a bad video.
 """
 
 import json
@@ -20,16 +19,11 @@ from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 SHAPES_NO_ARTIFACT = True
 
 CHECKSUM = "checksum"
-"""The key of a seal."""
+"""The key under which the checksum is stored."""
 
 
 class CorruptFileError(UserError):
-    """An artifact is not as it was written: bytes have changed or are missing.
-
-    Args:
-        path: of the artifact.
-        what: is wrong with it.
-    """
+    """An artifact is corrupt or truncated. ``what`` describes the problem."""
 
     def __init__(self, path: Path, what: str) -> None:
         super().__init__(path, what)
@@ -40,12 +34,9 @@ class CorruptFileError(UserError):
 
 
 def unreadable(path: Path, error: Exception, maker: str) -> UserError:
-    """The error for a file that a library could not read: it is missing, the machine does not give it, or is damaged.
+    """Convert a library's read error to one for a missing, unreadable or corrupt file.
 
-    Args:
-        path: of the file.
-        error: the library's.
-        maker: what makes the file, for one that is missing.
+    ``maker`` says how to create the file if it is missing.
     """
     number = error_number(error)
     # Libraries leave out the file.
@@ -60,11 +51,7 @@ def unreadable(path: Path, error: Exception, maker: str) -> UserError:
 
 @contextmanager
 def corruption_named(path: Path, maker: str) -> Iterator[None]:
-    """Turn whatever a library raises about a file's bytes into one message.
-
-    Raises:
-        UserError: the block raised anything but a ``UserError`` or a lack of memory.
-    """
+    """Convert any error from reading a file, except running out of memory, to a ``UserError``."""
     try:
         yield
     except (UserError, IndexError) as error:
@@ -78,14 +65,14 @@ def corruption_named(path: Path, maker: str) -> Iterator[None]:
 
 
 def sealed(value: Mapping[str, Any]) -> dict[str, Any]:
-    """A value that JSON can express, with the digest of all its other entries under ``checksum``."""
+    """Return a JSON-serializable mapping with the digest of its entries added under ``checksum``."""
     # As a reader will see it: tuples become lists, keys become text.
     plain: dict[str, Any] = json.loads(json.dumps({key: value[key] for key in value if key != CHECKSUM}))
     return plain | {CHECKSUM: digest(plain)}
 
 
 def is_sealed(value: Any) -> bool:
-    """Whether a value is as ``sealed`` gave it."""
+    """Return whether a value has a valid checksum."""
     if not isinstance(value, dict) or CHECKSUM not in value:
         return False
     try:
@@ -97,11 +84,7 @@ def is_sealed(value: Any) -> bool:
 
 
 def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any]:
-    """A sealed value without its seal.
-
-    Raises:
-        CorruptFileError: it is not as it was written.
-    """
+    """Verify and strip a value's checksum. Raise ``CorruptFileError`` on a mismatch."""
     if not is_sealed(value):
         older = isinstance(value, dict) and CHECKSUM not in value
         raise CorruptFileError(path, f"{what} " + ("has no checksum" if older else "does not agree with its checksum"))
@@ -109,28 +92,19 @@ def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any
 
 
 def write_sealed_json(path: Path, value: Mapping[str, Any]) -> None:
-    """Write a mapping as JSON with its seal, atomically; equal values give equal bytes."""
+    """Write a mapping atomically as JSON with a checksum. Equal values give equal bytes."""
     write_json(path, sealed(value))
 
 
 def read_sealed_json(path: Path, maker: str = "the command that makes it has not run") -> dict[str, Any]:
-    """Read what ``write_sealed_json`` wrote, without the seal.
-
-    Args:
-        path: of the file.
-        maker: what makes it, for the message if it is missing.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Read and verify a file from ``write_sealed_json``. ``maker`` says how to create it if it is missing."""
     with corruption_named(path, maker):
         value = json.loads(path.read_text(encoding="utf-8"))
     return unsealed(value, path)
 
 
 def checksum(pieces: Iterable[bytes | memoryview]) -> int:
-    """CRC-32 (ISO-HDLC, that of gzip) over some pieces as one, for data of which readers read small parts."""
+    """Return the CRC-32 (as in gzip) of the concatenated pieces, for data that is read in small parts."""
     value = 0
     for piece in pieces:
         value = zlib.crc32(piece, value)

@@ -1,4 +1,4 @@
-"""The frame of every stage: one writer at a time, no work done twice, and no finished result overwritten."""
+"""The life cycle of every stage: lock the output, reuse a matching result, and keep superseded ones."""
 
 import datetime
 import logging

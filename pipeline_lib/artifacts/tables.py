@@ -1,4 +1,4 @@
-"""Parquet tables with a checksum per column, so that a reader checks just the columns that it reads."""
+"""Parquet tables with a checksum per column, so that a reader verifies only the columns it reads."""
 
 import hashlib
 import itertools
@@ -18,11 +18,11 @@ SHAPES_NO_ARTIFACT = True
 
 _KEY = "checksums"
 ROWS_AT_A_TIME = 1 << 10
-"""Rows that are written, and counted in a digest, as one."""
+"""Rows per chunk, for writing and hashing."""
 
 
 def _bytes(rows: "pa.Array") -> bytes:
-    """The values of some rows; they depend neither on how they are packed nor on the library's version."""
+    """Serialize rows independently of their memory layout and of the pyarrow version."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -35,7 +35,7 @@ def _bytes(rows: "pa.Array") -> bytes:
 
 
 def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
-    """Add the rows of a table to the digest of each of its columns."""
+    """Add a table's rows to the digest of each column."""
     for name in table.column_names:
         for first in range(0, table.num_rows, ROWS_AT_A_TIME):
             rows = table[name].slice(first, ROWS_AT_A_TIME).combine_chunks()
@@ -43,15 +43,12 @@ def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
 
 
 def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapping[str, Any] | None = None) -> str:
-    """Write a table as Parquet, atomically, with the checksums of its columns in the file's metadata.
+    """Write Parquet atomically with column checksums in the metadata, and return the content digest.
 
     Args:
-        path: of the table.
-        table: its rows; a long one in pieces of ``ROWS_AT_A_TIME``, of which the last may be shorter.
-        record: of its origin, for a table that no other artifact has the record of.
-
-    Returns:
-        The digest of its content.
+        path: Output file.
+        table: A table, or its chunks of ``ROWS_AT_A_TIME`` rows (the last may be shorter).
+        record: Provenance to embed, if no other artifact stores it.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -76,12 +73,7 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
 
 
 def column_names(path: Path, maker: str) -> list[str]:
-    """The names of a table's columns.
-
-    Raises:
-        UserError: the table is missing; ``maker`` says what makes it.
-        CorruptFileError: it is no table.
-    """
+    """Return a table's column names. ``maker`` says how to create the file if it is missing."""
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker):
@@ -90,12 +82,7 @@ def column_names(path: Path, maker: str) -> list[str]:
 
 
 def check_table(path: Path) -> None:
-    """Read a table column by column.
-
-    Raises:
-        UserError: it is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Verify a table one column at a time. Raise ``CorruptFileError`` on a mismatch."""
     for name in column_names(path, "the target that makes it has not run"):
         read_table(path, [name])
 
@@ -103,16 +90,12 @@ def check_table(path: Path) -> None:
 def read_table(
     path: Path, columns: Sequence[str] | None = None, maker: str = "`manifest build` makes it"
 ) -> "pa.Table":
-    """Read some columns of a table that ``write_table`` wrote, and check them.
+    """Read and verify a table written by ``write_table``.
 
     Args:
-        path: of the table.
-        columns: which; those that the table has not are left out. None reads all.
-        maker: what makes it, for the message if it is missing.
-
-    Raises:
-        UserError: the table is missing.
-        CorruptFileError: it is not as it was written.
+        path: Parquet file.
+        columns: Columns to read, or None for all. Those that the table lacks are ignored.
+        maker: How to create the file, for the error message if it is missing.
     """
     import pyarrow.parquet as pq
 

@@ -1,7 +1,7 @@
-"""Specifications: everything that determines a job's artifact, as the job gets it in JSON.
+"""Job specs: everything that determines a job's artifact.
 
-A rule passes ``specification.model_dump_json()`` on the command line, so that a job needs no configuration file.
-Nothing that only people read (descriptions, the paper's numbers) is part of one.
+A rule passes ``specification.model_dump_json()`` on the command line, so jobs read no configuration file. Descriptions
+and the papers' results appear only in the report's spec.
 """
 
 from typing import Any
@@ -23,10 +23,10 @@ from pipeline_lib.utils.errors import UserError
 
 
 class ManifestSpec(Section):
-    """What the manifest stage gets.
+    """Spec of a manifest job.
 
-    A generated dataset reaches ``manifest build`` in the format ``table`` or ``boxes``, with the lists and the folder
-    that ``generate`` wrote (``media/{dataset}/train.csv``, ``validation.csv``) as its annotations and videos.
+    A synthetic dataset is passed in the ``table`` or ``boxes`` format, with the generated files in ``media/{dataset}/``
+    as its annotations and videos.
     """
 
     name: str
@@ -34,14 +34,14 @@ class ManifestSpec(Section):
 
 
 class DownloadSpec(Section):
-    """What the download stage gets."""
+    """Spec of a download job."""
 
     name: str
     download: Download
 
 
 class FramesSpec(Section):
-    """What the frames stage gets, per shard."""
+    """Spec of a frame extraction job, which handles one shard."""
 
     dataset: str
     frame_format: str
@@ -50,7 +50,7 @@ class FramesSpec(Section):
 
 
 class MotionSpec(Section):
-    """What the motion stage gets, per shard."""
+    """Spec of a motion extraction job, which handles one shard."""
 
     dataset: str
     frame_format: str
@@ -60,7 +60,7 @@ class MotionSpec(Section):
 
 
 class ProposalsSpec(Section):
-    """What ``propose`` gets, per shard."""
+    """Spec of a person proposal job, which handles one shard."""
 
     dataset: str
     frame_format: str
@@ -70,11 +70,11 @@ class ProposalsSpec(Section):
 
 
 class TrainingSpec(Section):
-    """What the trainer gets. ``teacher`` and ``init_from`` name runs whose weights are inputs of the job.
+    """Spec of a training job.
 
-    ``init_from`` is ``{experiment}/{split}-{seed}`` (below ``experiments/``), or ``imported/{name}`` for weights
-    that were imported, or ``random``; ``flow_init_from`` is a run too, whose weights the second network of ``rgb+flow``
-    starts from. The recipe holds the experiment's changes and the trial factor already.
+    ``teacher``, ``init_from`` and ``flow_init_from`` name weights that are inputs of the job. ``init_from`` is
+    ``{experiment}/{split}-{seed}``, ``imported/{name}`` or ``random``. ``flow_init_from`` initializes the flow stream
+    of an ``rgb+flow`` model. The recipe already includes the experiment's overrides and ``debug_scale``.
     """
 
     experiment: str
@@ -109,15 +109,15 @@ class TrainingSpec(Section):
 
     @property
     def subset(self) -> str:
-        """The list whose videos its training reads.
+        """The subset that the training reads.
 
-        Without steps the list only says the classes, and a dataset may have no videos to train on.
+        With zero steps it only provides the classes, so the dataset need not have training videos.
         """
         return "train" if self.recipe.steps else "validation"
 
     @model_validator(mode="after")
     def _objective_fits(self) -> "TrainingSpec":
-        """The same checks as of a configuration, because a specification may be written by hand."""
+        """Repeat the configuration's checks, because a spec can be written by hand."""
         if self.objective.needs_teacher and self.teacher is None:
             raise UserError(f"experiment {self.experiment}: the objective {self.objective.name} needs a teacher")
         taught_by_flow = self.teacher is not None and "flow" in streams(self.teacher.modality)
@@ -131,7 +131,7 @@ class TrainingSpec(Section):
 
 
 class EvaluationSpec(Section):
-    """What the evaluation gets: the run whose weights are evaluated, the protocol, and the task that it is evaluated by."""
+    """Spec of an evaluation job: the run, the protocol and the task."""
 
     task: str = "classification"
 
@@ -139,24 +139,24 @@ class EvaluationSpec(Section):
     protocol_name: str
     protocol: EvalConfig
     generated: Generated | None = None
-    """How the dataset's videos were drawn, if they are generated and the task asks for it."""
+    """The generator's settings, if the dataset is synthetic and the task needs them."""
 
     @property
     def place(self) -> tuple[str, int, int, str]:
-        """Experiment, split, seed and protocol, as ``Layout`` takes them."""
+        """The (experiment, split, seed, protocol) arguments for ``Layout`` methods."""
         return self.training.experiment, self.training.split, self.training.seed, self.protocol_name
 
 
 class FeaturesSpec(EvaluationSpec):
-    """What ``features`` gets: the endpoints too."""
+    """Spec of a feature extraction job: an evaluation spec plus the layers to pool."""
 
     endpoints: list[str] = Field(min_length=1)
 
 
 class EnsembleSpec(Section):
-    """What an ensemble's evaluation gets: its inputs are score files, not networks.
+    """Spec of an ensemble job, whose inputs are score files rather than models.
 
-    ``members`` are runs, ``{experiment}/{split}-{seed}``, in the order of the score files.
+    ``members`` are runs (``{experiment}/{split}-{seed}``) in the order of the score files.
     """
 
     task: str = "classification"
@@ -170,54 +170,54 @@ class EnsembleSpec(Section):
 
 
 class PrintedNumbers(Section):
-    """What one row of a paper's table prints for an experiment under one protocol."""
+    """The results that one row of a paper's table reports for an experiment and protocol."""
 
     source: str
-    """``D3D, Table 2``."""
+    """For example ``D3D, Table 2``."""
     protocol: str
     figures: dict[str, float]
-    """Figure (``pipeline_lib.report.paper_tables.config.METRICS``) → number as printed."""
+    """Metric (``pipeline_lib.report.paper_tables.config.METRICS``) → reported value."""
     differs: str | None = None
-    """Where our experiment is known not to be the paper's."""
+    """Known differences between our experiment and the paper's."""
 
 
 class ReportedExperiment(Section):
-    """What the report gets about one experiment or ensemble: which runs it has, and what people read about it."""
+    """The runs and description of one experiment or ensemble, for the report."""
 
     name: str
     description: str
     stage: str
     dataset: str
-    """The dataset that it (or an ensemble's members) is evaluated on."""
+    """The evaluation dataset."""
     modality: str
-    """``rgb``, ``flow``, or of an ensemble the members' joined by ``+``."""
+    """``rgb`` or ``flow``. For an ensemble, the members' modalities joined by ``+``."""
     frame_format: str | None = None
     motion: str | None = None
     model: str | None = None
     teacher: str | None = None
     init_from: str | None = None
-    """The weights that its training starts from: an experiment, public weights, or ``random``."""
+    """The initial weights: an experiment, pretrained weights or ``random``."""
     flow_init_from: str | None = None
-    """The experiment that its second network, on flow, starts from."""
+    """The experiment that initializes the flow stream."""
     members: list[str] = []
     splits: list[int]
     seeds: list[int]
     protocols: list[str]
     retrieval: str | None = None
     objective: Objective | None = None
-    """What its training minimizes; None for an ensemble."""
+    """The training objective; None for an ensemble."""
     features: str | None = None
-    """The protocol under which pooled features of its first run are stored."""
+    """The protocol used for the first run's pooled features."""
     gradcam: str | None = None
-    """The protocol under which it lies where the network of its first run looks; null: it knows no classes."""
+    """The protocol used for the first run's Grad-CAM maps; None if the model has no classifier."""
     network: ModelConfig | None = None
-    """With all its options."""
+    """The model config with all options filled in."""
     clip: tuple[int, int] | None = None
-    """Frames and side (pixels) of the clips that it is trained on."""
+    """Number of frames and crop size (pixels) of the training clips."""
     reported: list[PrintedNumbers] = []
-    """What the papers print for it; the first of a protocol is the one that is compared."""
+    """The papers' results. Ours are compared with the first entry for each protocol."""
     differs: list[str] = []
-    """What it differs in from the paper's experiment."""
+    """Differences from the paper's experiment."""
 
     @property
     def is_baseline(self) -> bool:
@@ -226,25 +226,25 @@ class ReportedExperiment(Section):
 
 
 class ReportSpec(Section):
-    """What the report gets; score files, metrics, training logs, summaries and a shard of each kind are its inputs."""
+    """Spec of a report job. Its inputs are scores, metrics, training logs, summaries and sample shards."""
 
     name: str
     title: str
     experiments: list[ReportedExperiment]
     protocols: dict[str, EvalConfig] = {}
-    """Those that the experiments are evaluated under."""
+    """The experiments' evaluation protocols."""
     tables: dict[str, PaperTable] = {}
-    """Tables of papers that are shown as printed, ours beside them."""
+    """The papers' tables to show next to our results."""
     class_groups: dict[str, dict[str, list[str]]] = {}
     """Dataset → its groups of classes, if it has any."""
     compare: list[tuple[str, str]] = []
-    """Pairs of experiments whose difference is shown; empty takes each student against its baselines."""
+    """Pairs of experiments to compare. If empty, each student is compared with its baselines."""
     notes: list[str] = []
-    """Sentences under the title: what kind of run this is (a trial, a generated dataset)."""
+    """Notes below the title, for example that the run is scaled down or the data is synthetic."""
 
     @property
     def pairs(self) -> list[tuple[str, str]]:
-        """``compare``, or else each student, and each ensemble, with the RGB baselines on the same dataset."""
+        """``compare``, or else each student and ensemble paired with the RGB baselines on its dataset."""
         return self.compare or [
             (first.name, second.name)
             for first in self.experiments
@@ -255,7 +255,7 @@ class ReportSpec(Section):
 
     @property
     def explained(self) -> list[str]:
-        """The experiments whose Grad-CAM is shown: the first two that are compared and have one, or else the first."""
+        """The experiments whose Grad-CAM is shown: the first compared pair that has it, or else the first."""
         able = [one.name for one in self.experiments if one.gradcam is not None]
         pair = next((pair for pair in self.pairs if set(pair) <= set(able)), None)
         return able[:1] if pair is None else list(pair)

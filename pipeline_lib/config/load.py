@@ -1,4 +1,4 @@
-"""From files to a checked configuration."""
+"""Load and validate the configuration files."""
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
@@ -31,17 +31,17 @@ def load(
     networks: Mapping[str, ModelEntry] | None = None,
     settings: Sequence[str] = (),
 ) -> Config:
-    """Read, merge and check config.yaml, the files of ``workflow`` beside it, overlays and the command line's values.
+    """Read, merge and validate the configuration.
 
     Args:
-        base: config.yaml; ``workflow/`` lies beside it.
-        overlays: further files, later over earlier.
-        changes: values that go over all files, as Snakemake's ``--config`` gives them; its key ``set`` holds settings.
-        networks: the catalog by name; None leaves ``model`` unchecked.
-        settings: ``KEY=VALUE`` with dotted keys, over everything.
+        base: Path of config.yaml. The files in ``workflow/`` next to it are read too.
+        overlays: Additional configuration files. Later ones take precedence.
+        changes: Values from Snakemake's ``--config``, which override all files. The key ``set`` holds settings.
+        networks: The model registry by name. None skips the validation of ``model``.
+        settings: Dotted ``KEY=VALUE`` overrides, applied last.
 
     Raises:
-        UserError: the user can fix it; the message has file, key, value and the nearest valid name.
+        UserError: If the configuration is invalid. The message gives the file, key, value and closest valid name.
     """
     plain, own = command_line.of_snakemake(changes)
     sources = read_sources(base, overlays, plain)
@@ -59,7 +59,7 @@ def load(
 
 
 def _find_lists_beside(base: Path, configuration: Config) -> None:
-    """Lists that come with the pipeline lie beside config.yaml, and Snakemake may work elsewhere (``--directory``)."""
+    """Resolve built-in list files relative to config.yaml, since Snakemake may run with ``--directory``."""
     for dataset in configuration.datasets.values():
         for name, value in dataset.annotations.items():
             if value is not None and WORKFLOW_FOLDER in Path(value).parents:

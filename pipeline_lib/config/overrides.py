@@ -1,7 +1,7 @@
-"""Single values over all files: ``--set KEY=VALUE`` of the commands, ``--config set=KEY=VALUE`` of Snakemake.
+"""Command-line overrides: ``--set KEY=VALUE``, or ``--config set=KEY=VALUE`` for Snakemake.
 
-Snakemake accepts no dot in a key of ``--config``, so the dotted key is the value of its key ``set``. Either way a value
-gets the type that the schema has at its key.
+Snakemake rejects dots in ``--config`` keys, so the dotted key is passed as the value of ``set``. Either way, values are
+converted to the type that the schema gives their key.
 """
 
 import json
@@ -17,7 +17,7 @@ from pipeline_lib.config.merge import COMMAND_LINE, Key, Sources
 from pipeline_lib.utils.errors import UserError
 
 SET = "--set"
-"""Where a value of ``--set`` came from, in messages."""
+"""How error messages name the source of a ``--set`` value."""
 SET_KEY = "set"
 """The key of Snakemake's ``--config`` that holds settings."""
 # Between two settings of one text: blanks, after which a key and `=` follow. A value may hold blanks itself.
@@ -25,7 +25,7 @@ _BETWEEN = re.compile(r"\s+(?=[A-Za-z_][\w.-]*=)")
 
 
 def value_of(text: str) -> Any:
-    """A value of the command line: JSON where it is JSON (``1e-3``, ``[8, 16]``), else YAML (``rgb``, ``{a: 1}``)."""
+    """Parse a command-line value as JSON (``1e-3``, ``[8, 16]``) or, failing that, YAML (``rgb``, ``{a: 1}``)."""
     try:
         return json.loads(text)
     except ValueError:
@@ -33,11 +33,7 @@ def value_of(text: str) -> Any:
 
 
 def split(setting: str) -> tuple[Key, str]:
-    """The key's names and the value's text of ``KEY=VALUE``.
-
-    Raises:
-        UserError: it is no ``KEY=VALUE``.
-    """
+    """Split ``KEY=VALUE`` into the key's components and the value's text. Raise ``UserError`` if malformed."""
     key, sign, text = setting.partition("=")
     names = tuple(key.strip().split("."))
     if not sign or not all(names):
@@ -49,11 +45,7 @@ def split(setting: str) -> tuple[Key, str]:
 
 
 def parsed_value(setting: str, text: str) -> Any:
-    """``value_of`` a setting's text.
-
-    Raises:
-        UserError: it is neither JSON nor YAML.
-    """
+    """Parse a setting's value. Raise ``UserError`` if it is neither JSON nor YAML."""
     try:
         return value_of(text)
     except (yaml.YAMLError, RecursionError, ValueError):
@@ -61,13 +53,13 @@ def parsed_value(setting: str, text: str) -> Any:
 
 
 def _wants_text_alone(model: type[BaseModel], key: Key, values: Any) -> bool:
-    """Whether the schema has text at a key and nothing else."""
+    """Return whether the schema accepts only strings at a key."""
     kinds = {node.get("type") for node in nodes_at(model, key, values)}
     return kinds == {"string"} or kinds == {"string", "null"}
 
 
 def _check_entry(sources: Sources, setting: str, names: Key, model: type[BaseModel]) -> None:
-    """Refuse a key inside an entry that does not exist: it would be a new one, which lacks all others of its keys."""
+    """Reject a key inside an unknown entry, which would create an entry without its required keys."""
     known = sources.values.get(names[0])
     is_by_name = not [key for node in nodes_at(model, names[:1], {}) for key in node.get("properties", {})]
     if len(names) > 2 and is_by_name and names[0] in model.model_fields:
@@ -77,15 +69,15 @@ def _check_entry(sources: Sources, setting: str, names: Key, model: type[BaseMod
 
 
 def apply(sources: Sources, settings: Sequence[str], model: type[BaseModel]) -> None:
-    """Lay settings over the merged values, later over earlier.
+    """Apply overrides to ``sources`` in place, in order.
 
     Args:
-        sources: changed in place.
-        settings: ``experiments.d3d_demo.objective.weight=10`` …
-        model: of the whole configuration; it says which values are text.
+        sources: The merged configuration files.
+        settings: Strings such as ``experiments.d3d_demo.seeds=[0, 1]``.
+        model: The root schema, which says which values are strings.
 
     Raises:
-        UserError: a setting is malformed, or its key lies in an entry that does not exist.
+        UserError: If a setting is malformed or its key is inside an unknown entry.
     """
     for setting in settings:
         names, text = split(setting)
@@ -98,11 +90,7 @@ def apply(sources: Sources, settings: Sequence[str], model: type[BaseModel]) -> 
 
 
 def of_snakemake(changes: Mapping[str, Any] | None) -> tuple[dict[str, Any], list[str]]:
-    """Snakemake's ``--config`` values as plain changes, and the settings in its key ``set``.
-
-    Args:
-        changes: as Snakemake parsed them; ``set`` holds one setting or several with blanks between.
-    """
+    """Split Snakemake's ``--config`` into plain values and the space-separated settings in its key ``set``."""
     others = dict(changes or {})
     held = others.pop(SET_KEY, None)
     texts = held if isinstance(held, list) else [] if held is None else [str(held)]
@@ -110,13 +98,10 @@ def of_snakemake(changes: Mapping[str, Any] | None) -> tuple[dict[str, Any], lis
 
 
 def retype(sources: Sources, model: type[BaseModel]) -> None:
-    """Give Snakemake's ``--config`` values the schema's types.
+    """Convert the values from Snakemake's ``--config`` to the schema's types, in place.
 
-    Snakemake guesses a plain value's type (``output=2024`` becomes a number) and takes what braces hold as text.
-
-    Args:
-        sources: changed in place, where a value came from ``--config``.
-        model: of the whole configuration.
+    Snakemake guesses the type of a plain value (``output=2024`` becomes a number) and keeps values inside braces as
+    strings.
     """
     for key in [key for key, origin in sources.origins.items() if origin == COMMAND_LINE]:
         holder: Any = sources.values

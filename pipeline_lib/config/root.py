@@ -1,4 +1,4 @@
-"""The whole configuration: config.yaml and its overlays, the recipes, the experiments."""
+"""The root of the configuration schema."""
 
 from os.path import normpath
 from typing import Annotated, Any, Literal, Self
@@ -23,28 +23,31 @@ from pipeline_lib.report.paper_tables.config import PaperTable
 from pipeline_lib.tasks.detection.proposals_config import Proposals
 
 SELECTED = "selected"
-"""What commands call that which ``select`` names; nothing else may be called so."""
+"""Reserved name for whatever ``select`` names."""
 
 
 class Hardware(Section):
-    """What a job may use. These settings change results only by rounding, so changing them reruns nothing."""
+    """Hardware settings. They affect results only through rounding, so changing them reruns nothing."""
 
     device: Literal["auto", "cpu", "cuda"] = "auto"
     deterministic: bool = False
-    """On a GPU, prefer deterministic kernels; the CPU always is deterministic."""
+    """Prefer deterministic GPU kernels. The CPU is always deterministic."""
     num_threads: int = Field(default=2, ge=1)
-    """Threads of a training on the CPU. Fixed, not taken from the machine: the order of float sums follows from it."""
+    """Threads for training on the CPU. Fixed rather than detected, because it determines the summation order."""
     gpus_per_training: int = Field(default=1, ge=1, exclude=True)
-    """GPUs of this machine that a training gets (torchrun starts a process for each); a cluster's profile has its own
-    numbers."""
+    """Local GPUs per training, with one torchrun process each. Cluster profiles set their own number."""
     compile: bool = False
-    """Compile the network with torch.compile (pays on a GPU after some thousand steps)."""
+    """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
     activation_checkpointing: Literal["auto", "always", "never"] = Field(default="auto", exclude=True)
-    """Compute activations again in the backward pass, so that they are not kept: the same weights with a fraction of
-    the memory, in about a third more time. ``auto`` does it where a GPU has no room for them."""
+    """Recompute activations in the backward pass: the same weights, much less memory, about a third slower.
+
+    ``auto`` enables it if the GPU would otherwise run out of memory.
+    """
     decode_on_gpu: bool = False
-    """Decode stored frames on the GPU (nvJPEG) and not in the loader's processes, where there are few CPU cores per GPU.
-    Recipes with RandAugment keep the processes, and so does the CPU."""
+    """Decode frames on the GPU (nvJPEG) instead of in loader workers. Useful with few CPU cores per GPU.
+
+    Ignored on the CPU and for recipes with RandAugment.
+    """
 
     @model_validator(mode="after")
     def _one_of_both(self) -> Self:
@@ -55,12 +58,12 @@ class Hardware(Section):
         return self
 
     def processes_decode(self, device: str) -> bool:
-        """Whether the loader's processes decode for a network on the device (``cpu`` or ``cuda``)."""
+        """Return whether the loader workers decode frames for a model on ``device`` (``cpu`` or ``cuda``)."""
         return device != "cuda" or not self.decode_on_gpu
 
 
 def _kind(value: Any) -> str:
-    """Tell an ensemble by its members, so that only one kind's errors are shown."""
+    """Distinguish ensembles from experiments by ``members``, so that only the relevant errors are shown."""
     is_ensemble = isinstance(value, Ensemble) or (isinstance(value, dict) and "members" in value)
     return "ensemble" if is_ensemble else "experiment"
 
@@ -74,34 +77,37 @@ class Config(Section):
     """config.yaml, merged with its overlays and with workflow/recipes and workflow/experiments."""
 
     output: PathText = "output"
-    """The output root: every artifact lies below it."""
+    """The output root, which contains all artifacts."""
     hardware: Hardware = Hardware()
     datasets: dict[Name, DatasetConfig]
     downloads: dict[Name, Download] = {}
-    """Where videos can be fetched from; the target ``download`` fetches them, no other stage does."""
+    """Video sources. Only the ``download`` target fetches them."""
     frame_formats: dict[Name, FrameFormat]
     motions: dict[Name, Motion]
     proposals: dict[Name, Proposals] = {}
-    """Where the boxes come from in which a detector looks for actions; a protocol names one of them."""
+    """Sources of person boxes for action detection. Protocols refer to them by name."""
     protocols: dict[Name, EvalConfig]
     recipes: dict[Name, Recipe] = {}
     experiments: dict[Name, AnyExperiment] = {}
     targets: dict[Name, Target] = {}
-    """Named sets of experiments; the targets ``evaluate`` and ``report`` cover those in ``select``."""
+    """Named sets of experiments. ``evaluate`` and ``report`` cover those in ``select``."""
     tables: dict[Name, PaperTable] = {}
-    """The tables and figures of the papers; each is a target too."""
+    """The papers' tables and figures. Each is also a target."""
     select: list[str] = ["demo"]
     """Experiments, targets and tables that ``evaluate`` and ``report`` cover."""
     init_from: str = IMAGENET
-    """What ``imagenet`` means as the start of an experiment: ``imagenet``, public weights of each network's 2D
-    relative; ``random``; or ``imported/NAME``, weights of your own (docs/models.md)."""
+    """What an experiment's ``init_from: imagenet`` resolves to.
+
+    ``imagenet``: pretrained weights of the model's 2D counterpart. ``random``: train from scratch. ``imported/NAME``:
+    your own weights (docs/models.md).
+    """
     debug_scale: float = Field(default=1.0, gt=0, le=1)
-    """Every recipe's steps and batch are multiplied by this: one number shrinks a run."""
+    """Multiplies every recipe's steps and batch size, for quick test runs."""
     time_limit_minutes: float | None = Field(default=None, gt=0, le=1e6)
-    """Snakemake stops so long after its first job began, as by Ctrl-C, and the same command goes on; null: no limit."""
+    """Stop this long after the first job starts, as with Ctrl-C. The same command resumes. null: no limit."""
 
     def named(self) -> dict[str, Target]:
-        """The targets by name, complete with the experiments of their tables, and each table that has experiments."""
+        """Return the targets by name with their tables' experiments added, and each table that has experiments."""
         found: dict[str, Target] = {}
         for name, target in self.targets.items():
             tables = [self.tables[table] for table in target.tables]
@@ -123,7 +129,7 @@ class Config(Section):
     @field_validator("datasets")
     @classmethod
     def _with_whole_subsets(cls, value: dict[str, DatasetConfig]) -> dict[str, DatasetConfig]:
-        """Parts of other datasets, complete; a name that does not exist is said with the other references."""
+        """Fill in ``subset_of`` datasets from their parents. Unknown names are reported later."""
         return {
             name: one.inherit_from(value[one.subset_of]) if one.subset_of in value else one
             for name, one in value.items()
@@ -132,7 +138,7 @@ class Config(Section):
     @field_validator("downloads")
     @classmethod
     def _archives_apart(cls, value: dict[str, Download]) -> dict[str, Download]:
-        """Lists of archives name their parts alike (``part_0.tar.gz`` of CVDF's train and val)."""
+        """Keep downloads apart, since archive names repeat (``part_0.tar.gz`` in CVDF's train and val)."""
         found: dict[str, str] = {}
         for name, one in value.items():
             if one.kind == "archives" and found.setdefault(normpath(one.destination), name) != name:

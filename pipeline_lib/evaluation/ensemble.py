@@ -1,4 +1,4 @@
-"""The ensemble stage: combines the predictions of some runs from their files, without a network."""
+"""Combine the stored predictions of several runs, without loading their models."""
 
 from pathlib import Path
 from typing import Any
@@ -13,18 +13,10 @@ from pipeline_lib.tasks.files import combine, metrics_of
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
-    """Make ``scores.h5`` and ``metrics.json`` of an ensemble from its members' score files.
-
-    Args:
-        specification: the members' runs (``{experiment}/{split}-{seed}``) and the protocol.
-        root: output root.
-        output: folder of the two files.
-
-    Returns:
-        The content of ``metrics.json``.
+    """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics.
 
     Raises:
-        UserError: a member's score file is missing, or the members have other classes or no video in common.
+        UserError: If a member's scores are missing, or the members have different classes or no video in common.
     """
     layout, task = Layout(root), specification.task
     scores, metrics = output / SCORES, output / METRICS

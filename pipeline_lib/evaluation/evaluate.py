@@ -1,6 +1,6 @@
-"""The evaluation stage: a trained network predicts for every video under a protocol; figures are computed.
+"""Run a trained model on every validation video under a protocol, and compute the metrics.
 
-The stage reads only what the network sees and what the task compares with: an RGB network needs no motion shard.
+Only the modalities that the model and the task need are read, so an RGB model needs no motion shards.
 """
 
 from collections.abc import Iterator
@@ -27,14 +27,14 @@ from pipeline_lib.utils.device import loader_workers
 
 @dataclass(frozen=True)
 class Evaluator:
-    """A trained network and how it is evaluated: what the stages ``evaluate`` and ``retrieve`` have in common.
+    """A trained model with its evaluation settings, shared by evaluation and retrieval.
 
     Attributes:
-        specification: the run and the protocol.
-        layout: of the output root.
-        trained: the network.
-        task: what it predicts.
-        num_workers: decoding processes.
+        specification: The run and the protocol.
+        layout: Paths below the output root.
+        trained: The model.
+        task: The evaluation task.
+        num_workers: Number of data loader workers.
     """
 
     specification: EvaluationSpec
@@ -45,15 +45,11 @@ class Evaluator:
 
     @property
     def modalities(self) -> tuple[str, ...]:
-        """The modalities that are read of a clip."""
+        """The modalities loaded for each clip."""
         return eval_modalities(self.task.name, self.specification.training.modality)
 
     def index(self, subset: str) -> ClipIndex:
-        """The videos of a list.
-
-        Raises:
-            UserError: none can be read, or the network was trained for other classes.
-        """
+        """Index a subset. Raise ``UserError`` if it is empty or the model was trained on other classes."""
         training = self.specification.training
         index = build_index(
             self.layout,
@@ -83,7 +79,7 @@ class Evaluator:
         return self.layout.summary(self.specification.training.dataset)
 
     def outputs(self, index: ClipIndex, forward: Forward, done: set[str] | None = None) -> Iterator[VideoOutputs]:
-        """The outputs of ``forward`` for the protocol's clips of each video that is not done."""
+        """Yield the outputs of ``forward`` on the protocol's clips, for each video not in ``done``."""
         known, training = done or set(), self.specification.training
         decodes = training.hardware.processes_decode(self.trained.device.type)
         clips = self.task.clips(
@@ -98,7 +94,7 @@ class Evaluator:
         )
 
     def parameters(self, **indices: ClipIndex) -> dict[str, Any]:
-        """Parameters of the evaluation for a record, with the digest of what each index selects."""
+        """Return the provenance parameters, including the digest of each index."""
         training = self.specification.training
         return {
             "task": self.specification.task,
@@ -109,20 +105,20 @@ class Evaluator:
         }
 
     def inputs(self, *indices: ClipIndex) -> dict[Path | str, str]:
-        """The inputs for a record: the manifest, the weights and the shards."""
+        """Return the provenance inputs: the manifest, the weights and the shards."""
         found: dict[Path | str, str] = {path: content_digest(path) for path in (self.summary, self.weights)}
         for index in indices:
             found |= index.inputs
         return found
 
     def versions(self) -> dict[str, str]:
-        """Versions of the tools that influence predictions."""
+        """Return the versions of the libraries that affect predictions."""
         return torch_versions(self.trained.device.type) | distribution_versions(
             ["simplejpeg", "opencv-contrib-python-headless", "h5py", "numpy"]
         )
 
     def names(self) -> dict[str, Any]:
-        """The run's name in its figures."""
+        """Return the fields that identify the run in its metrics file."""
         training = self.specification.training
         return {
             "experiment": training.experiment,
@@ -134,15 +130,10 @@ class Evaluator:
 
 
 def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
-    """Load the network of a run, to evaluate it.
-
-    Args:
-        specification: the run and the protocol.
-        root: output root, where manifest, shards and weights lie.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
+    """Load a run's model from the output root ``root`` for evaluation.
 
     Raises:
-        UserError: the weights are missing, damaged or of another run.
+        UserError: If the weights are missing, corrupt or belong to another run.
     """
     layout = Layout(root)
     trained = load_run(layout, specification.training)
@@ -151,11 +142,11 @@ def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int |
 
 
 def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_evaluated: int) -> dict[str, int]:
-    """How many videos of a list were accepted, rejected and evaluated: counts for ``metrics.json``.
+    """Count a subset's videos for ``metrics.json``.
 
     Returns:
-        ``listed``, ``accepted``, ``rejected``, ``missing`` (by the manifest), ``evaluated``, and
-        ``rejected_later`` (accepted, but a later stage could not use them).
+        The manifest's ``listed``, ``accepted``, ``rejected`` and ``missing``, plus ``evaluated`` and ``rejected_later``
+        (accepted, but unusable in a later stage).
     """
     column = f"subset_{split}"
     table = read_table(layout.manifest(dataset), ["status", column]).to_pandas()
@@ -170,19 +161,16 @@ def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_eva
 
 
 def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
-    """Make ``scores.h5`` and ``metrics.json`` of one run. After a kill the same call continues.
+    """Write a run's ``scores.h5`` and ``metrics.json``, and return the metrics. An interrupted call resumes.
 
     Args:
-        specification: the run and the protocol.
-        root: output root, where manifest, shards and weights lie.
-        output: folder of the two files.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
-
-    Returns:
-        The content of ``metrics.json``.
+        specification: The run and the protocol.
+        root: The output root, with the manifest, shards and weights.
+        output: Folder for the two files.
+        num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
 
     Raises:
-        UserError: an input is missing or unreadable, or the network was trained for other classes.
+        UserError: If an input is missing or unreadable, or the model was trained on other classes.
     """
     training, subset = specification.training, specification.protocol.subset
     scores, metrics = output / SCORES, output / METRICS

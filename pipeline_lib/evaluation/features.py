@@ -1,12 +1,11 @@
-"""Stores what a network's endpoints say of every video, and a map of the videos by it: t-SNE (S3D-G, section 4.5).
+"""Store pooled per-video features and their t-SNE embedding (S3D-G, section 4.5).
 
-``features.parquet`` has the columns ``id``, ``labels`` (the names of a video's classes), for each endpoint a column of
-its name with C float32 values, and ``tsne/ENDPOINT`` with two, null for videos that are not on the map.
+``features.parquet`` has the columns ``id``, ``labels`` (class names), one float32 vector column per layer, and
+``tsne/ENDPOINT`` with 2D coordinates, which are null for videos outside the t-SNE sample.
 
-The paper projects activations of 2,200 validation videos of Something-something by t-SNE (van der Maaten and Hinton
-2008), and says neither how it pools them nor with which settings. Here a video is the mean of its clips, a clip the
-mean over time and space; 50 principal components, a perplexity of 30 and a start from the first two components are
-taken. The settings and the seed are fixed, so that equal features make an equal map.
+The paper embeds 2,200 Something-Something validation videos with t-SNE (van der Maaten and Hinton 2008), but gives
+neither the pooling nor the settings. We average over time, space and clips, reduce to 50 principal components, and use
+a perplexity of 30, PCA initialization and a fixed seed.
 """
 
 import functools
@@ -36,26 +35,19 @@ from pipeline_lib.evaluation.stage_modules import features_modules
 logger = logging.getLogger(__name__)
 
 MOST_ON_MAP = 2200
-"""Videos on a map, as many as the paper samples."""
+"""Maximum number of videos in the t-SNE embedding, as in the paper."""
 COMPONENTS = 50
 PERPLEXITY = 30.0
 FEWEST_ON_MAP = 5
 
 
 def on_map(num_videos: int) -> np.ndarray:
-    """The rows of the videos that are on the map: all, or as many as the paper has, drawn with a fixed seed."""
+    """Return the rows to embed: all, or a sample of ``MOST_ON_MAP`` with a fixed seed."""
     return np.sort(np.random.default_rng(0).permutation(num_videos)[:MOST_ON_MAP])
 
 
 def tsne(features: np.ndarray) -> np.ndarray:
-    """The place of each video on the map.
-
-    Args:
-        features: (N, C), N ≥ ``FEWEST_ON_MAP``.
-
-    Returns:
-        float32 (N, 2). Only who is near to whom has a meaning: neither the axes nor long distances have one.
-    """
+    """Embed features (N, C), N ≥ ``FEWEST_ON_MAP``, as float32 (N, 2). Only local distances are meaningful."""
     values = features.astype(np.float64)
     if not np.ptp(values, axis=0).any():
         # All videos are alike: scikit-learn would divide by their spread, and crash.
@@ -70,7 +62,7 @@ def tsne(features: np.ndarray) -> np.ndarray:
 
 
 def _vectors(values: np.ndarray) -> pa.Array:
-    """Rows of float32 (N, C) as lists; a row of NaN is null."""
+    """Convert float32 (N, C) to a list column, with null for rows of NaN."""
     rows = pa.FixedSizeListArray.from_arrays(pa.array(values.reshape(-1), pa.float32()), values.shape[1])
     missing = np.isnan(values).all(axis=1)
     return pa.compute.if_else(pa.array(~missing), rows, pa.scalar(None, rows.type)) if missing.any() else rows
@@ -86,13 +78,13 @@ class _Stored:
         self._blob = np.memmap(journal.blob, "<f4", "r").reshape(-1, self.width)
 
     def read(self, rows: np.ndarray) -> dict[str, np.ndarray]:
-        """Endpoint → float32 (rows, C)."""
+        """Return float32 features (rows, C) by layer."""
         ends = np.cumsum(list(self.widths.values()))[:-1]
         return dict(zip(self.widths, np.split(self._blob[self.places[rows]], ends, axis=1), strict=True))
 
 
 def _rows(index: ClipIndex, stored: _Stored, maps: Mapping[str, np.ndarray]) -> Iterator[pa.Table]:
-    """The table, some rows at a time; ``maps`` has the places of all videos, float32 (N, 2), by endpoint."""
+    """Yield the table in chunks. ``maps`` has each layer's t-SNE coordinates, float32 (N, 2)."""
     for first in range(0, len(index), ROWS_AT_A_TIME):
         rows = range(first, min(first + ROWS_AT_A_TIME, len(index)))
         labels = [[index.classes[label] for label in index.labels[row]] for row in rows]
@@ -109,19 +101,12 @@ def _rows(index: ClipIndex, stored: _Stored, maps: Mapping[str, np.ndarray]) -> 
 def store_features(
     specification: FeaturesSpec, root: Path, output: Path, num_workers: int | None = None
 ) -> dict[str, int]:
-    """Write ``features.parquet`` of one run. After a kill the same call continues.
+    """Write a run's ``features.parquet`` and return each layer's feature size. An interrupted call resumes.
 
-    Args:
-        specification: the run, the protocol whose clips represent a video, and the endpoints.
-        root: output root, where manifest, shards and weights lie.
-        output: the file to write.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
-
-    Returns:
-        Endpoint → number of its features.
+    ``output`` is the file to write. The other arguments are as in ``evaluate``.
 
     Raises:
-        UserError: an input is missing or unreadable, or the network has no such endpoint.
+        UserError: If an input is missing or unreadable, or the model has no such layer.
     """
     training = specification.training
     modules = features_modules(training.model.name, specification.task)
@@ -157,7 +142,7 @@ def store_features(
 
 
 def _maps(stored: _Stored, num_videos: int) -> dict[str, np.ndarray]:
-    """Endpoint → places of all videos, NaN where one is not on the map; none of very few videos."""
+    """Return t-SNE coordinates by layer, NaN for unsampled videos; empty if there are too few videos."""
     rows = on_map(num_videos)
     if len(rows) < FEWEST_ON_MAP:
         logger.warning(f"{num_videos} videos are too few for t-SNE")

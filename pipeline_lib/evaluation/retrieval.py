@@ -1,9 +1,9 @@
-"""Nearest-neighbor retrieval and k-NN classification with a network's features, without a trained classifier.
+"""Evaluate features by nearest-neighbor retrieval and k-NN classification.
 
-The protocol that self-supervised video networks report (Xu et al. 2019, "Self-supervised Spatiotemporal Learning via
-Video Clip Order Prediction", section 4.4; Han et al. 2020, CoCLR, section 4.3): every video is the mean of its clips'
-pooled features, each validation video asks the training videos by cosine, and R@k counts the queries that find one of
-their own class among the k nearest. k-NN classification weighs its votes as Wu et al. 2018 (section 3.4).
+This is the usual protocol for self-supervised video models (Xu et al. 2019, "Self-supervised Spatiotemporal Learning
+via Video Clip Order Prediction", section 4.4; Han et al. 2020, CoCLR, section 4.3). A video's feature is the mean over
+its clips. Validation videos query the training videos by cosine similarity, and R@k is the fraction of queries with a
+video of their class among the k nearest. k-NN votes are weighted as in Wu et al. 2018 (section 3.4).
 """
 
 import functools
@@ -33,7 +33,7 @@ QUERIES_AT_ONCE = 512
 
 
 def _add_features(run: Evaluator, index: ClipIndex, subset: str, journal: Journal) -> None:
-    """Append the mean of each video's clips, of unit length, float32 (C,), unless an interrupted run has done so."""
+    """Append each unfinished video's L2-normalized mean clip feature, float32 (C,), to the journal."""
     training = run.specification.training
     forward = pooled_features(run.trained.network, training.modality)
     done = {entry.item["id"] for entry in journal.entries if entry.item["subset"] == subset}
@@ -46,7 +46,7 @@ def _add_features(run: Evaluator, index: ClipIndex, subset: str, journal: Journa
 
 
 def _features(journal: Journal, index: ClipIndex, subset: str) -> np.ndarray:
-    """The features of all videos, float32 (N, C), in the index's order."""
+    """Return the features of all videos in index order, float32 (N, C)."""
     places = {(entry.item["subset"], entry.item["id"]): place for place, entry in enumerate(journal.entries)}
     stored = np.memmap(journal.blob, "<f4", "r").reshape(len(journal.entries), -1)
     features: np.ndarray = stored[[places[subset, id] for id in index.ids]]
@@ -60,18 +60,17 @@ def neighbor_figures(
     gallery_labels: Sequence[tuple[int, ...]],
     num_classes: int,
 ) -> dict[str, float]:
-    """Retrieval and k-NN figures.
+    """Compute retrieval and k-NN metrics. Ties go to the earlier gallery video.
 
     Args:
-        queries: float32 (Q, C), of unit length.
-        query_labels: classes of each query; one of several suffices.
-        gallery: float32 (G, C), of unit length, G ≥ 1.
-        gallery_labels: classes of each.
-        num_classes: of both.
+        queries: L2-normalized float32 (Q, C).
+        query_labels: The classes of each query. Matching any one of them counts.
+        gallery: L2-normalized float32 (G, C), G ≥ 1.
+        gallery_labels: The classes of each gallery video.
+        num_classes: Number of classes.
 
     Returns:
-        ``recall_at_1``, ``recall_at_5``, ``recall_at_10`` and ``knn_top1``, shares in [0, 1]. Of equally near
-        videos the earlier one counts as nearer.
+        ``recall_at_1``, ``recall_at_5``, ``recall_at_10`` and ``knn_top1``, each in [0, 1].
     """
     marks = np.zeros((len(gallery), num_classes), dtype=np.float64)
     for row, labels in enumerate(gallery_labels):
@@ -98,21 +97,9 @@ def neighbor_figures(
 
 
 def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
-    """Make ``retrieval.json`` of one run: each validation video looks for the nearest training videos.
+    """Write a run's ``retrieval.json`` and return its content. An interrupted call resumes.
 
-    After a kill the same call continues.
-
-    Args:
-        specification: the run and the protocol whose clips represent a video.
-        root: output root, where manifest, shards and weights lie.
-        output: the file to write.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
-
-    Returns:
-        The file's content.
-
-    Raises:
-        UserError: an input is missing or unreadable.
+    ``output`` is the file to write. The other arguments are as in ``evaluate``.
     """
     training = specification.training
     modules = retrieval_modules(training.model.name, specification.task)

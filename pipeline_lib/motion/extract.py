@@ -1,10 +1,10 @@
-"""The motion stage: makes from a shard of frames a shard of motion with the same ids, order and rows.
+"""Compute a motion shard from a frame shard, with the same ids, order and rows.
 
-Kinds with the same flow, such as flow and its edges, can be made in one pass: the job of one leaves the others' videos
-beside their shards as if their own jobs had been interrupted at the end, and those jobs find nothing left to compute.
+Motions that share a flow, such as flow and its edges, can be computed in one pass. The job for one of them leaves
+complete journals for the others, whose jobs then only write the final file.
 
-Threads decode frames and encode JPEGs while the device computes. If the other frame of a row lies outside the video,
-the row repeats its nearest neighbor; the record's parameters say which rows do (``boundary``).
+Threads decode frames and encode JPEGs while the device computes. A row whose second frame is outside the video repeats
+the nearest valid row. The provenance parameter ``boundary`` says which rows do.
 """
 
 import logging
@@ -60,18 +60,18 @@ class _Chunk:
 
 @dataclass
 class _Made:
-    """A motion kind that this job makes, and the part that gets its videos."""
+    """A motion that this job computes, and the partial shard that receives its videos."""
 
     kind: Motion
     method: MotionMethod
     part: ShardPart
     done: Set[str]
-    """Ids of the videos that an interrupted run had finished, or that it is not made of."""
+    """Ids of the videos that are already finished or that this motion skips."""
 
 
 @dataclass
 class _Pending:
-    """A video whose rows are being encoded, those of each kind apart."""
+    """A video whose rows are being encoded, separately for each motion."""
 
     video: ShardVideo
     rows: list[list[Future[bytes]]]
@@ -80,7 +80,7 @@ class _Pending:
 
 @dataclass
 class StageFigures:
-    """How the time of the thread that feeds the device was spent, seconds."""
+    """Time breakdown of the thread that feeds the device, in seconds."""
 
     pairs: int = 0
     seconds: float = 0.0
@@ -89,7 +89,7 @@ class StageFigures:
     waiting_for_jpegs: float = 0.0
 
     def summary(self) -> dict[str, Any]:
-        """Plain data for the sidecar: pairs/s and what bound the job."""
+        """Return the throughput in pairs/s and the bottleneck, for the sidecar."""
         shares = {
             "decode": self.waiting_for_frames,
             "device": self.device,
@@ -104,7 +104,7 @@ class StageFigures:
 
 
 def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
-    """One stored frame: uint8 (H, W, 3) RGB, or (H, W) luma."""
+    """Decode a stored frame to uint8 (H, W, 3) RGB or (H, W) luma."""
     if color:
         rgb: np.ndarray = simplejpeg.decode_jpeg(jpeg, colorspace="RGB", fastdct=False, fastupsample=False)
         return rgb
@@ -115,7 +115,7 @@ def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
 def _chunks(
     shard: Shard, positions: list[int], method: MotionMethod, frame_offset: int, pool: ThreadPoolExecutor
 ) -> Iterator[_Chunk]:
-    """Decode the videos at ``positions`` of a shard, in pieces that overlap by the gap."""
+    """Decode the videos at ``positions`` of a shard, in chunks that overlap by the frame offset."""
     reach = abs(frame_offset)
     for position in positions:
         video = shard.videos[position]
@@ -138,7 +138,7 @@ def _chunks(
 
 
 def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
-    """Run a generator of chunks in another thread, a few chunks ahead of its consumer."""
+    """Prefetch a few chunks in a background thread."""
     queue: Queue[_Chunk | BaseException | None] = Queue(_CHUNKS_AHEAD)
 
     def produce() -> None:
@@ -159,19 +159,19 @@ def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
 
 
 def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int) -> list[np.ndarray]:
-    """Quantized motion of consecutive frames as gray images; if device memory runs out, the call is halved.
+    """Compute quantized motion as grayscale images, halving the batch if the device runs out of memory.
 
     Args:
-        methods: compute the motion; they have the same flow.
+        methods: Motion methods that share one flow.
         frames: uint8 (N, H, W) or (N, H, W, 3).
-        frame_offset: from frame t to t + gap.
+        frame_offset: Motion is computed from frame t to t + frame_offset.
 
     Returns:
-        uint8 (N − abs(gap), C · padded(H), W) of each method.
+        One uint8 array (N − abs(frame_offset), C · padded(H), W) per method.
 
     Raises:
-        ValueError: the frames cannot be used, or the motion is not finite.
-        RuntimeError: not even one pair fits the device (``gpu_is_full``), or it fails.
+        ValueError: If the frames are unusable or the motion is not finite.
+        RuntimeError: If the device fails or cannot fit a single pair (``gpu_is_full``).
     """
     try:
         motion = all_motion(methods, frames, frame_offset)
@@ -197,10 +197,10 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
 def _when_there_is_room(
     methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int
 ) -> list[np.ndarray]:
-    """``motion_images``; waits if not even one pair finds room, because another process may hold the GPU.
+    """Call ``motion_images``, waiting for GPU memory that another process may be holding.
 
     Raises:
-        UserError: there still is no room. No video is rejected for that: the job fails, and continues when retried.
+        UserError: If memory stays unavailable. No video is rejected, and a retry of the job resumes.
     """
     for seconds in (*_WAITS, None):
         try:
@@ -237,7 +237,7 @@ def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) 
 
 
 def _estimate(figures: StageFigures, total_pairs: int, wanted: str, method: str) -> None:
-    """Say once, after the first pairs on a CPU, how long the job will take."""
+    """Log the expected duration once, after the first pairs on a CPU."""
     left = (total_pairs - figures.pairs) * figures.device / max(figures.pairs, 1)
     if wanted == "cuda" or left > 600:
         logger.info(
@@ -249,7 +249,7 @@ def _estimate(figures: StageFigures, total_pairs: int, wanted: str, method: str)
 def _described(
     stage: Stage, kind: Motion, method: MotionMethod, frames: Path, device: torch.device, left_out: Sequence[str]
 ) -> tuple[dict[str, Any], dict[Path | str, str], dict[str, str]]:
-    """What determines the bytes of a shard: parameters, inputs and versions."""
+    """Return the parameters, inputs and versions that determine a shard's content."""
     frame_offset, weights = kind.frame_offset, kind.parsed_parameters.weights_file
     inputs: dict[Path | str, str] = {frames: content_digest(frames)}
     if weights is not None:
@@ -271,17 +271,17 @@ def _described(
 
 
 def _unwanted(kind: Motion, left_out: Sequence[str]) -> set[str]:
-    """Ids of the videos that a kind is not made of."""
+    """Return the ids of the videos that a motion skips."""
     return set(left_out) if kind.training_videos_only else set()
 
 
 def _begun(output: Path) -> bool:
-    """Whether a kind's shard exists, or its own job has begun."""
+    """Return whether a motion's shard exists or its own job has started."""
     return output.exists() or part_folder(output).exists()
 
 
 def _hand_over(part: ShardPart, output: Path) -> None:
-    """Put the part of another kind beside its shard, unless that kind's own job has begun."""
+    """Move another motion's partial shard into place, unless its own job has started."""
     part.journal.close()
     # Nobody waits: whoever holds the lock makes the same. A folder that cannot be written is that job's matter.
     with suppress(UserError, OSError), artifact_lock(output, wait_seconds=0):
@@ -298,26 +298,23 @@ def extract_motion(
     beside: Sequence[MotionSpec] = (),
     eval_only: Sequence[str] | None = None,
 ) -> dict[str, Any]:
-    """Make the motion shard of a frames shard; continues after the videos that an interrupted run had finished.
+    """Write the motion shard for a frame shard, resuming after the videos that an interrupted run finished.
 
     Args:
-        specification: the motion kind and the device.
-        frames: the frames shard.
-        output: path of the motion shard.
-        num_threads: threads for computing on the CPU, and for decoding and encoding.
-        max_failed_fraction: share of the shard's videos that may fail, in [0, 1]. It is not part of the specification,
-            because it changes no flow.
-        beside: other kinds with the same flow, whose shards somebody wants too. What does not exist yet is computed in
-            the same pass, and the jobs of those kinds find all videos done.
-        eval_only: ids of the videos that are on no training list, for kinds that are made of the others only; None if
-            nobody knows them.
+        specification: The motion and the device.
+        frames: The frame shard.
+        output: The motion shard to write.
+        num_threads: Threads for decoding, encoding and computing on the CPU.
+        max_failed_fraction: Tolerated fraction of failed videos. It affects no flow, so it is not in the spec.
+        beside: Other motions with the same flow. Those still missing are computed in the same pass.
+        eval_only: Ids of the videos in no training subset, which training-only motions skip. None if unknown.
 
     Returns:
-        Figures of this run: pairs, pairs per second, what bound it; none if the shard was finished before.
+        Statistics of this run (pairs, pairs per second, bottleneck); empty if the shard was up to date.
 
     Raises:
-        UserError: too many videos fail, wrong parameters, missing weights or a missing frames shard.
-        CorruptFileError: the frames shard is damaged.
+        UserError: If too many videos fail, a parameter is invalid, or the weights or the frame shard are missing.
+        CorruptFileError: If the frame shard is corrupt.
     """
     kind = specification.motion_kind
     # A job that needs no GPU reserves none: the GPUs are other jobs'.
@@ -361,7 +358,7 @@ def _run(
     device: torch.device,
     num_threads: int,
 ) -> dict[str, Any]:
-    """Compute and store the videos that a part does not hold yet; the first kind is the job's own."""
+    """Compute and store the remaining videos. The first motion in ``made`` is the job's own."""
     kind, method, part = made[0].kind, made[0].method, made[0].part
     frame_offset = kind.frame_offset
     methods = [one.method for one in made]

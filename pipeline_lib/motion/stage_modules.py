@@ -1,4 +1,4 @@
-"""Which modules compute a motion kind. This module imports no torch, so that a workflow can ask while it is parsed."""
+"""List the modules in the motion stages' fingerprints, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
@@ -9,13 +9,13 @@ SHAPES_NO_ARTIFACT = True
 STAGE = "pipeline_lib.motion.extract"
 
 STRENGTH = ("pipeline_lib.objectives.modist.strength_stage",)
-"""The modules that measure the strength of each frame's motion."""
+"""The modules that compute per-frame motion strength."""
 
 
 def motion_modules(kind: Motion) -> list[str]:
-    """The modules of a motion kind: the stage, its method, and the method of the flow that it is computed from.
+    """Return the modules of the stage, the motion method and its underlying flow method.
 
-    Flow that is read from files has a stage of its own.
+    Precomputed flow has its own stage.
     """
     method = METHODS[kind.method]
     if method.reads_files:

@@ -1,4 +1,4 @@
-"""Ctrl-C, or the end of its time, ends a workflow: Snakemake, its jobs, and what these have started."""
+"""Stop Snakemake, its jobs and their children on Ctrl-C or at the time limit."""
 
 import logging
 import signal
@@ -11,15 +11,15 @@ import psutil
 logger = logging.getLogger(__name__)
 
 PATIENCE_SECONDS = 1.0
-"""A terminal's Ctrl-C reaches the jobs by itself, so that most have ended after this."""
+"""Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
 LIMIT_SECONDS = 20.0
-"""A training finishes its step and saves within this; then it is killed, and goes on from its last checkpoint."""
+"""Time for a training to finish its step and save. After that it is killed and resumes from its last checkpoint."""
 
 
 def end_jobs_on_interrupt() -> None:
-    """Let SIGINT end the jobs of this process too.
+    """Forward SIGINT to this process's jobs.
 
-    A SIGINT that reaches Snakemake alone (``kill -INT``, a supervisor) only makes it wait until its jobs are done.
+    If only Snakemake receives SIGINT (``kill -INT``, a supervisor), it just waits for its jobs to finish.
     """
     earlier = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or earlier != signal.default_int_handler:
@@ -33,7 +33,7 @@ def end_jobs_on_interrupt() -> None:
 
 
 def interrupt_after(minutes: float) -> None:
-    """End this process and its jobs after so many minutes, as Ctrl-C does. The main thread calls it."""
+    """Interrupt this process and its jobs after ``minutes``, like Ctrl-C. Call it from the main thread."""
     # A shell starts commands in its background with SIGINT ignored.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -50,7 +50,7 @@ def interrupt_after(minutes: float) -> None:
 
 
 def jobs_of_this_process() -> list[psutil.Process]:
-    """The running commands of this package below this process, and everything below them."""
+    """Return the descendant processes that run this package's commands, and their descendants."""
     found: dict[int, psutil.Process] = {}
     for child in psutil.Process().children(recursive=True):
         try:

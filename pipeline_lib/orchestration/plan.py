@@ -1,4 +1,4 @@
-"""From a checked configuration to jobs: what each stage gets, and which artifacts a target asks for."""
+"""Turn a validated configuration into job specs and the artifacts that each target needs."""
 
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -43,16 +43,16 @@ def load_plan(
     changes: Mapping[str, Any] | None = None,
     settings: Sequence[str] = (),
 ) -> "Plan":
-    """Read the configuration in ``folder`` and plan its jobs.
+    """Load and validate a configuration, and plan its jobs.
 
     Args:
-        folder: of config.yaml and ``workflow/``. None takes ``find_project()``.
-        overlays: further files, later over earlier.
-        changes: values that go over all files.
-        settings: ``KEY=VALUE`` with dotted keys (``--set``), over all of these.
+        folder: Folder with config.yaml and ``workflow/``. Defaults to ``find_project()``.
+        overlays: Additional configuration files. Later ones take precedence.
+        changes: Values that override all files.
+        settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
 
     Raises:
-        UserError: the configuration is not valid.
+        UserError: If the configuration is invalid.
     """
     base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
     return Plan(
@@ -65,9 +65,8 @@ class Plan:
     """The jobs of one configuration.
 
     Args:
-        configuration: a checked configuration.
-        brought: loads the configuration without the user's files, which has the papers' experiments; None takes the
-            same one.
+        configuration: A validated configuration.
+        brought: Loads the built-in configuration without the user's overlays. Defaults to ``configuration``.
     """
 
     def __init__(self, configuration: Config, brought: Callable[[], Config] | None = None) -> None:
@@ -79,33 +78,32 @@ class Plan:
 
     @cached_property
     def published(self) -> Config:
-        """The configuration with the papers' experiments, whole and from the papers' starts."""
+        """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
         return as_published(self.configuration if self._brought is None else self._brought())
 
     # Names
 
     def names_of_stage(self, *stages: str) -> list[str]:
-        """The experiments that the rules of these names run."""
+        """Return the experiments that the rules with these names run."""
         return [name for name, entry in self.configuration.experiments.items() if entry.stage in stages]
 
     @cached_property
     def generated_names(self) -> list[str]:
-        """The datasets that are generated."""
+        """Names of the synthetic datasets."""
         datasets = self.configuration.datasets.items()
         return [name for name, dataset in datasets if dataset.is_generated and dataset.subset_of is None]
 
     @cached_property
     def report_names(self) -> list[str]:
-        """What a report can be asked for: each target, each experiment, and what the configuration selects."""
+        """Valid report names: every target, every experiment and the current selection."""
         names = [*self.targets, *self.configuration.experiments]
         return [*names, *({self.selected} - set(names))]
 
     @cached_property
     def selected(self) -> str:
-        """The name of the report on what the configuration selects, so that each selection has a page of its own.
+        """The report name for ``select``, unique to each selection.
 
-        A single target or experiment has its own page; several are ``first+second``. Of many names, those that do not
-        fit are in a digest.
+        Several names are joined as ``first+second``. Those that do not fit are replaced by a digest.
         """
         names = self.configuration.select
         whole = "+".join(names)
@@ -115,7 +113,7 @@ class Plan:
         return f"{kept}+{digest(names)[:8]}"
 
     def experiments_of(self, *names: str) -> list[str]:
-        """The experiments behind names of experiments, targets and ``selected``, each once, in order."""
+        """Expand experiment names, target names and ``selected`` to unique experiment names, in order."""
         found: dict[str, None] = {}
         for name in names:
             if name in self.configuration.experiments:
@@ -127,11 +125,7 @@ class Plan:
         return list(found)
 
     def _selected_experiments(self) -> list[str]:
-        """The experiments behind ``select``.
-
-        Raises:
-            UserError: it names nothing.
-        """
+        """Expand ``select`` to experiment names. Raise ``UserError`` if it is empty."""
         if not self.configuration.select:
             raise UserError(
                 "`select` in the configuration is empty, so that the targets `report` and `evaluate` have nothing to "
@@ -140,11 +134,7 @@ class Plan:
         return self.experiments_of(*self.configuration.select)
 
     def _target(self, name: str) -> Target:
-        """A target or table by name.
-
-        Raises:
-            UserError: there is none of this name, or it is a table of which nothing can be run yet.
-        """
+        """Look up a target or table. Raise ``UserError`` if it is unknown or has nothing to run."""
         if name not in self.targets:
             if name not in self.configuration.tables:
                 raise UserError(f"There is no target `{name}`. {nearest(name, self.report_names)}")
@@ -156,10 +146,10 @@ class Plan:
     # Runs
 
     def runs(self, *names: str) -> list[Run]:
-        """The runs of experiments (splits × seeds) and of ensembles (splits and seeds that all members have).
+        """Return the runs of experiments (splits × seeds) and ensembles (those common to all members).
 
         Raises:
-            UserError: the members of an ensemble have no split or no seed in common.
+            UserError: If an ensemble's members have no split or no seed in common.
         """
         for name in names:
             if name not in self._runs:
@@ -193,10 +183,10 @@ class Plan:
         return common
 
     def run(self, experiment: str, split: int | str | None = None, seed: int | str | None = None) -> Run:
-        """The run of this name (None: with the first split or seed), after checking that its sources exist.
+        """Return one run, by default with the experiment's first split and seed.
 
         Raises:
-            UserError: there is no such experiment or run, or no run that it can start or learn from.
+            UserError: If the run, its teacher or its ``init_from`` run is not configured.
         """
         if experiment not in self.configuration.experiments:
             check_not_imported(experiment)
@@ -216,11 +206,7 @@ class Plan:
     # What the stages before a training get
 
     def downloads(self) -> list[Path]:
-        """The summaries of every configured download.
-
-        Raises:
-            UserError: there is none.
-        """
+        """Return the summary paths of all downloads. Raise ``UserError`` if none is configured."""
         if not self.configuration.downloads:
             raise UserError(
                 "The target download has nothing to fetch: `downloads` in the configuration is empty. "
@@ -229,23 +215,23 @@ class Plan:
         return [self.layout.download_summary(name) for name in self.configuration.downloads]
 
     def download(self, name: str) -> DownloadSpec:
-        """What ``download`` gets."""
+        """Return the spec of a ``download`` job."""
         return DownloadSpec(name=name, download=self.configuration.downloads[name])
 
     def download_lists(self, name: str) -> list[str]:
-        """The lists of a download that lie here: whoever adds to them wants more to be fetched."""
+        """Return a download's local list files. They are inputs, so adding to one reruns the download."""
         download = self.configuration.downloads[name]
         files = [*download.annotations, *([] if download.urls is None else [download.urls])]
         # Snakemake takes braces for a wildcard.
         return [file for file in files if Path(file).is_file() and not {"{", "}"} & set(file)]
 
     def generate(self, name: str) -> ManifestSpec:
-        """What ``generate`` gets: only what shapes the videos."""
+        """Return the spec of a ``generate`` job, with only the settings that affect the videos."""
         dataset = self.configuration.datasets[name]
         return ManifestSpec(name=name, dataset=DatasetConfig(format="generated", generated=dataset.generated))
 
     def dataset(self, name: str) -> DatasetConfig:
-        """The dataset as ``manifest build`` reads it; a generated one is the list that ``generate`` wrote."""
+        """Return the dataset config for the manifest stage. A synthetic one points to its generated files."""
         dataset = self.configuration.datasets[name]
         if dataset.subset_of is not None:
             # The rest comes with the manifest of the whole.
@@ -265,7 +251,7 @@ class Plan:
         )
 
     def manifest(self, name: str) -> ManifestSpec:
-        """What ``manifest build`` gets: all but flips, which only the trainer uses."""
+        """Return the spec of a manifest job, without the flip settings that only training uses."""
         dataset = self.dataset(name).model_copy(update={"horizontal_flip": "allowed"})
         return ManifestSpec(name=name, dataset=dataset)
 
@@ -279,7 +265,7 @@ class Plan:
         return files
 
     def frames(self, dataset: str, frame_format: str) -> FramesSpec:
-        """What ``extract-frames`` gets."""
+        """Return the spec of a frame extraction job."""
         return FramesSpec(
             dataset=dataset,
             frame_format=frame_format,
@@ -288,7 +274,7 @@ class Plan:
         )
 
     def motion(self, dataset: str, frame_format: str, motion: str) -> MotionSpec:
-        """What ``extract-motion`` gets."""
+        """Return the spec of a motion extraction job."""
         kind = self.configuration.motions[motion]
         return MotionSpec(
             dataset=dataset,
@@ -299,7 +285,7 @@ class Plan:
         )
 
     def proposals(self, dataset: str, frame_format: str, proposals: str) -> ProposalsSpec:
-        """What ``propose`` gets."""
+        """Return the spec of a person proposal job."""
         settings = self.configuration.proposals[proposals]
         return ProposalsSpec(
             dataset=dataset,
@@ -312,10 +298,10 @@ class Plan:
     # Targets and reports
 
     def datasets_behind(self, name: str) -> list[str]:
-        """The datasets that a target needs, including those of its sources; each once, in order.
+        """List the datasets that a target needs, including those of its teachers and ``init_from`` runs.
 
         Raises:
-            UserError: an experiment behind the target does not fit what it starts or learns from.
+            UserError: If an experiment is incompatible with its teacher or initial weights.
         """
         runs = with_sources(self.runs(*self.experiments_of(name)))
         check_compatibility(self.configuration, NETWORKS, dict.fromkeys(run.experiment for run in runs))
@@ -323,12 +309,12 @@ class Plan:
         return list(dict.fromkeys(run.dataset for run in runs))
 
     def results(self, name: str) -> list[Path]:
-        """The figures of a target: metrics of every run and protocol, and retrieval if it is configured."""
+        """List a target's metrics files for every run and protocol, including retrieval if configured."""
         runs = self.runs(*self.experiments_of(name))
         return [path for run in runs for path in (*run.metrics, *run.retrievals)]
 
     def report_inputs(self, name: str) -> list[Path]:
-        """What a report shows: figures, scores, what images need, and the weights beside which the logs lie."""
+        """List a report's inputs: metrics, scores, plot data, and weights (which stand in for the training logs)."""
         names = self.experiments_of(name)
         runs = self.runs(*names)
         scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]
@@ -343,7 +329,7 @@ class Plan:
         ]
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
-        """What the papers print for an experiment, the tables that are asked for before the others."""
+        """Collect the papers' reported results for an experiment, those from the tables in ``first`` first."""
         found: list[PrintedNumbers] = []
         tables = self.configuration.tables
         for table in dict.fromkeys([*(one for one in first if one in tables), *tables]):
@@ -364,12 +350,7 @@ class Plan:
         return found
 
     def reported(self, name: str, first: Sequence[str] = ()) -> ReportedExperiment:
-        """What the report says of one experiment or ensemble.
-
-        Args:
-            name: its name.
-            first: tables whose numbers stand before those of others.
-        """
+        """Describe an experiment or ensemble for the report. Results from the tables in ``first`` come first."""
         entry = self.configuration.experiments[name]
         run = self.runs(name)[0]
         common: dict[str, Any] = {
@@ -399,7 +380,7 @@ class Plan:
         )
 
     def report(self, name: str) -> ReportSpec:
-        """What ``report`` gets: of a target, an experiment, or (``selected``) of everything that ``select`` names."""
+        """Return the report spec for a target, an experiment or ``selected``."""
         target = self.targets.get(name)
         described = target or self.configuration.experiments.get(name)
         is_described = name in self.targets or name in self.configuration.experiments

@@ -1,4 +1,4 @@
-"""One run: where its artifacts lie, what its jobs get, and which runs it starts or learns from."""
+"""A single run: its artifact paths, its job specs and the runs it depends on."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -26,21 +26,19 @@ from pipeline_lib.utils.errors import UserError
 
 
 def with_catalog_options(model: ModelConfig) -> ModelConfig:
-    """The network with all its options, so that an edit to the catalog changes the specification."""
+    """Fill in a model's registered options, so that editing the registry changes the spec."""
     return ModelConfig(name=model.name, options=resolve(model.name)[1] | model.options)
 
 
 @dataclass(frozen=True)
 class Run:
-    """One training of an experiment, or one combination of an ensemble's members.
-
-    ``Plan.run`` makes them and says which exist.
+    """One training of an experiment, or one combination of an ensemble's members. Create it with ``Plan.run``.
 
     Attributes:
-        experiment: name of the experiment or the ensemble.
-        split: of its dataset, from 1.
-        seed: of the training.
-        configuration: a checked configuration; runs of one configuration are compared by the other three.
+        experiment: Name of the experiment or ensemble.
+        split: Dataset split, starting at 1.
+        seed: Training seed.
+        configuration: A validated configuration. It is ignored when runs are compared.
     """
 
     experiment: str
@@ -53,16 +51,12 @@ class Run:
 
     @property
     def entry(self) -> Experiment | Ensemble:
-        """Its section of the configuration."""
+        """The config of the experiment or ensemble."""
         return self.configuration.experiments[self.experiment]
 
     @property
     def trained(self) -> Experiment:
-        """Its section of the configuration, if it is a training.
-
-        Raises:
-            UserError: it is an ensemble's.
-        """
+        """The experiment's config. Raises ``UserError`` for an ensemble."""
         entry = self.entry
         if not isinstance(entry, Experiment):
             raise UserError(
@@ -75,17 +69,17 @@ class Run:
 
     @cached_property
     def layout(self) -> Layout:
-        """All paths below the configuration's output root."""
+        """The paths below the output root."""
         return Layout(Path(self.configuration.output))
 
     @property
     def place(self) -> tuple[str, int, int]:
-        """Experiment, split and seed, as ``Layout`` takes them."""
+        """The (experiment, split, seed) arguments for ``Layout`` methods."""
         return self.experiment, self.split, self.seed
 
     @property
     def folder(self) -> Path:
-        """The training's folder: checkpoints, log and weights."""
+        """The folder with the checkpoints, log and weights."""
         return self.layout.experiment(*self.place)
 
     @property
@@ -94,31 +88,31 @@ class Run:
         return self.layout.weights(*self.place)
 
     def scores(self, protocol: str) -> Path:
-        """The score file under a protocol."""
+        """Return the path of the scores for a protocol."""
         return self.layout.scores(*self.place, protocol)
 
     @property
     def metrics(self) -> list[Path]:
-        """The metrics under each of its protocols."""
+        """The metrics file of each protocol."""
         return [self.layout.metrics(*self.place, protocol) for protocol in self.entry.protocols]
 
     @property
     def retrievals(self) -> list[Path]:
-        """The nearest-neighbor figures; none if the experiment does not ask for them."""
+        """The retrieval metrics files; empty unless the experiment enables retrieval."""
         entry = self.entry
         asked = entry.retrieval if isinstance(entry, Experiment) else None
         return [] if asked is None else [self.layout.retrieval(*self.place, asked)]
 
     @property
     def features(self) -> Path | None:
-        """The table of pooled features; None if the experiment does not ask for it."""
+        """The pooled features file; None unless the experiment enables it."""
         entry = self.entry
         asked = entry.visualization_protocol if isinstance(entry, Experiment) and entry.features else None
         return None if asked is None else self.layout.features(*self.place, asked)
 
     @property
     def gradcam(self) -> Path | None:
-        """Where its network looks in a few videos; None if it has no classes to look for, or is two networks."""
+        """The Grad-CAM file; None for two-stream models and models without a classifier."""
         entry = self.entry
         if not isinstance(entry, Experiment) or not entry.protocols or self.task != "classification":
             return None
@@ -129,14 +123,11 @@ class Run:
     # What it starts or learns from
 
     def _source(self, name: str) -> "Run":
-        """The run of experiment ``name`` that this one starts or learns from.
+        """Return the run of experiment ``name`` that serves as this run's teacher or initialization.
 
-        It has the same split if both use one dataset, or parts of one, because a network of another split has seen
-        this one's validation videos; otherwise the first split. It has the same seed if there is one; otherwise the
-        first seed.
-
-        Raises:
-            UserError: the experiment has no such split.
+        If both use the same dataset, or subsets of it, the split must match: a model from another split was trained on
+        this run's validation videos. Otherwise the first split is used. The seed matches if possible, and is otherwise
+        the first.
         """
         source = Run(name, self.split, self.seed, self.configuration).trained
         split = self.split
@@ -154,25 +145,25 @@ class Run:
 
     @cached_property
     def teacher(self) -> "Run | None":
-        """The run whose network teaches it."""
+        """The teacher's run, if there is one."""
         name = self.trained.teacher
         return None if name is None else self._source(name)
 
     @cached_property
     def init_from(self) -> "Run | None":
-        """The run whose weights it starts from; None if it starts from random or imported weights."""
+        """The run that provides the initial weights; None for random or imported weights."""
         name = self.trained.init_from
         return self._source(name) if name in self.configuration.experiments else None
 
     @cached_property
     def flow_init_from(self) -> "Run | None":
-        """The run whose weights the second network, on flow, starts from; None if there is none or it is random."""
+        """The run that initializes the flow stream; None if there is no such stream or it starts from scratch."""
         name = self.trained.flow_init_from
         return None if name is None else self._source(name)
 
     @property
     def imagenet(self) -> ImageNet | None:
-        """The public ImageNet weights that it starts from, or the experiments that it starts from do."""
+        """The ImageNet weights that this run starts from, directly or through ``init_from``."""
         if self.init_from is not None:
             return self.init_from.imagenet
         if (self.trained.init_from, self.configuration.init_from) != (IMAGENET, IMAGENET):
@@ -183,7 +174,7 @@ class Run:
 
     @property
     def first_weights(self) -> str:
-        """The start as the trainer gets it: a run, imported weights, or ``random``."""
+        """``init_from`` as the trainer gets it: a run, imported weights or ``random``."""
         if self.init_from is not None:
             return str(self.init_from)
         if self.imagenet is not None:
@@ -192,25 +183,25 @@ class Run:
 
     @property
     def start_in_words(self) -> str:
-        """The start as people read it: an experiment, ``imagenet (source)``, imported weights, or ``random``."""
+        """``init_from`` for display: an experiment, ``imagenet (source)``, imported weights or ``random``."""
         if self.init_from is not None:
             return self.init_from.experiment
         return self.first_weights if self.imagenet is None else f"{IMAGENET} ({self.imagenet.source})"
 
     @property
     def named_model(self) -> ModelConfig:
-        """Its network by name, with the options that differ from the name's, those for its first weights among them."""
+        """The model's name and its non-default options, including those required by the initial weights."""
         own = self.trained.model
         return own if self.imagenet is None else ModelConfig(name=own.name, options=self.imagenet.options | own.options)
 
     @property
     def model(self) -> ModelConfig:
-        """Its network with all options."""
+        """The model config with all options filled in."""
         return with_catalog_options(self.named_model)
 
     @cached_property
     def members(self) -> list["Run"]:
-        """The runs that an ensemble combines; none for a training."""
+        """The runs that an ensemble combines; empty for a training."""
         if isinstance(self.entry, Experiment):
             return []
         members = [member_name(member) for member in self.entry.members]
@@ -220,19 +211,19 @@ class Run:
 
     @property
     def sources(self) -> list["Run"]:
-        """The runs whose artifacts its job reads: teacher and starts, or an ensemble's members."""
+        """The runs this one depends on: its teacher and ``init_from`` runs, or an ensemble's members."""
         if isinstance(self.entry, Ensemble):
             return self.members
         return [run for run in (self.teacher, self.init_from, self.flow_init_from) if run is not None]
 
     @property
     def source_weights(self) -> list[Path]:
-        """The weights that a training starts or learns from, imported ones among them."""
+        """The weights files that the training reads: the teacher's and the initial weights."""
         return [run.weights for run in self.sources] + [self.layout.start(name) for name in self.imported_weights]
 
     @property
     def imported_weights(self) -> list[str]:
-        """The imported weights that its training reads itself, as ``imported/NAME``."""
+        """The imported weights that the training reads directly, as ``imported/NAME``."""
         if isinstance(self.entry, Ensemble):
             return []
         own = [self.first_weights] if self.first_weights.startswith(IMPORTED) else []
@@ -240,7 +231,7 @@ class Run:
 
     @cached_property
     def objective(self) -> Objective:
-        """What its training minimizes, with all options of the networks in it."""
+        """The training objective, with the options of its models filled in."""
         objective = self.trained.objective
         update: dict[str, Any] = {key: with_catalog_options(model) for key, model in objective.networks.items()}
         if self.configuration.init_from == RANDOM:
@@ -251,18 +242,18 @@ class Run:
 
     @property
     def dataset(self) -> str:
-        """The dataset that it is evaluated on; an ensemble's is its members'."""
+        """The evaluation dataset. For an ensemble it is that of the members."""
         entry = self.entry
         return self.members[0].dataset if isinstance(entry, Ensemble) else entry.dataset
 
     @property
     def shard_owner(self) -> str:
-        """The dataset below whose name the shards lie that it reads."""
+        """The dataset whose shards this run reads."""
         return self.configuration.datasets[self.dataset].shard_owner(self.dataset)
 
     @property
     def motion(self) -> str | None:
-        """The motion kind that its network or its teacher sees."""
+        """The motion representation that the model or its teacher takes as input."""
         experiment = self.trained
         if experiment.motion is not None or experiment.teacher is None:
             return experiment.motion
@@ -270,25 +261,25 @@ class Run:
 
     @property
     def task(self) -> str:
-        """What it is evaluated by. Features of a network without a classifier are compared by the videos' classes."""
+        """The evaluation task. A model without a classifier is evaluated by retrieval on the class labels."""
         if isinstance(self.entry, Ensemble):
             return self.members[0].task
         return self.trained.objective.task or "classification"
 
     @property
     def reads_motion(self) -> bool:
-        """Whether its training reads motion: for the network, the teacher, or the objective."""
+        """Whether the training reads motion, for the model, the teacher or the objective."""
         networks = [self, *([] if self.teacher is None else [self.teacher])]
         return self.trained.objective.reads_motion or any("flow" in streams(run.trained.modality) for run in networks)
 
     @property
     def motion_shards(self) -> list[Path]:
-        """The shards of motion that its training reads; none for an ensemble."""
+        """The motion shards that the training reads; empty for an ensemble."""
         return self._motion(self.layout.motion) if isinstance(self.entry, Experiment) and self.reads_motion else []
 
     @property
     def training_shards(self) -> list[Path]:
-        """The shards that the training reads, and the tables of strength or proposals if the objective needs them."""
+        """The shards that the training reads, plus motion strength or proposals if the objective needs them."""
         shards = self._shards(self.reads_motion)
         if self.trained.objective.needs_strength:
             shards += self._motion(self.layout.strength)
@@ -296,18 +287,18 @@ class Run:
 
     @property
     def evaluation_shards(self) -> list[Path]:
-        """The shards that an evaluation reads: motion only if the network sees it or its task compares with it."""
+        """The shards that an evaluation reads. Motion is included only if the model or the task needs it."""
         return self._shards("flow" in eval_modalities(self.task, self.trained.modality))
 
     @property
     def proposal_shards(self) -> dict[str, list[Path]]:
-        """The tables of all proposals that its training learns or a protocol evaluates, by their names."""
+        """The proposal files used in training or evaluation, by the name of the proposals."""
         learned = self.trained.objective.learned_boxes.proposals if isinstance(self.entry, Experiment) else None
         evaluated = [self.configuration.protocols[protocol].proposals for protocol in self.entry.protocols]
         return {name: self._proposals(name) for name in (learned, *evaluated) if name is not None}
 
     def proposals(self, protocol: str) -> list[Path]:
-        """The tables of proposals whose boxes a protocol evaluates; none if it takes the annotated boxes."""
+        """Return the proposal files of a protocol; empty if it uses ground-truth boxes."""
         return self._proposals(self.configuration.protocols[protocol].proposals)
 
     def _proposals(self, name: str | None) -> list[Path]:
@@ -331,9 +322,9 @@ class Run:
 
     @property
     def recipe(self) -> Recipe:
-        """The experiment's recipe with its changes, shrunk by the trial factor.
+        """The recipe with the experiment's overrides and ``debug_scale`` applied.
 
-        Its ``source`` is left out, because another wording for readers must not train anything again.
+        ``source`` is dropped, so that rewording a citation does not trigger retraining.
         """
         recipe = self.configuration.recipes[self.trained.recipe]
         changes = self.trained.overrides
@@ -344,11 +335,7 @@ class Run:
 
     @cached_property
     def training(self) -> TrainingSpec:
-        """What ``train`` gets.
-
-        Raises:
-            UserError: it is not a training, or a source lacks its split.
-        """
+        """The training spec. Raises ``UserError`` for an ensemble, or if a source run lacks this split."""
         experiment = self.trained
         dataset = self.configuration.datasets[experiment.dataset]
         return TrainingSpec(
@@ -374,7 +361,7 @@ class Run:
         )
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
-        """What ``evaluate``, ``retrieve`` and the Grad-CAM of the report get."""
+        """Return the spec for evaluation, retrieval and the report's Grad-CAM."""
         generated, training = self.configuration.datasets[self.dataset].generated, self.training
         # The drawn flow is that from each frame to the next.
         kind = training.motion_kind
@@ -390,10 +377,10 @@ class Run:
         )
 
     def stored_features(self, protocol: str, endpoints: list[str] | None = None) -> FeaturesSpec:
-        """What ``features`` gets; without endpoints those that the experiment asks for.
+        """Return the spec of a feature extraction job, by default for the experiment's configured layers.
 
         Raises:
-            UserError: the experiment names no endpoint.
+            UserError: If no layer is given or configured.
         """
         wanted = endpoints or self.trained.features
         if not wanted:
@@ -404,7 +391,7 @@ class Run:
         return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=wanted)
 
     def ensemble(self, protocol: str) -> EnsembleSpec:
-        """What ``ensemble`` gets."""
+        """Return the spec of an ensemble job."""
         assert isinstance(self.entry, Ensemble)
         return EnsembleSpec(
             task=self.task,
@@ -419,7 +406,7 @@ class Run:
 
 
 def with_sources(runs: Iterable[Run]) -> list[Run]:
-    """The runs and all that they start or learn from, each once, nearest first."""
+    """Return the runs and their transitive dependencies without duplicates, nearest first."""
     found: dict[Run, None] = {}
     waiting = list(runs)
     while waiting:
@@ -431,7 +418,7 @@ def with_sources(runs: Iterable[Run]) -> list[Run]:
 
 
 def sources_first(runs: Iterable[Run]) -> list[Run]:
-    """The runs and all that they start or learn from, each once, behind all of its sources."""
+    """Return the runs and their transitive dependencies in topological order."""
     found: dict[Run, None] = {}
     for run in runs:
         found |= dict.fromkeys(sources_first(run.sources))

@@ -1,7 +1,7 @@
-"""How many shards a dataset has, where its ``num_shards`` is not set.
+"""Choose the number of shards for datasets that do not set ``num_shards``.
 
-The number follows from how many videos are listed when the manifest is first made. After that it stays: a video's shard
-depends on it, so that another number would make all frames and all motion again.
+The number depends on how many videos are listed when the manifest is first built. It is fixed from then on, because
+changing it would move videos between shards and recompute all frames and motion.
 """
 
 from pipeline_lib.artifacts.layout import Layout
@@ -20,13 +20,10 @@ _VIDEOS_OF_ONE = 6400 / 64**2
 
 
 def shards_for(num_videos: int) -> int:
-    """The shards of so many listed videos: 1 below 7, 2 below 25, and twice as many at each fourfold, up to 256.
+    """Return the shard count: 1 below 7 videos, 2 below 25, then doubling per 4× more videos, up to 256.
 
-    So both the number of jobs and the size of each grow with the dataset, as its square root. On the complete lists
-    these are UCF101 and HMDB51 in 64 shards, Something-Something v2, Kinetics-400 and Kinetics-600 in 256.
-
-    Args:
-        num_videos: listed, after the dataset's filter.
+    Both the number of jobs and their size grow with the square root of the dataset size. UCF101 and HMDB51 get 64
+    shards; Something-Something v2, Kinetics-400 and Kinetics-600 get 256.
     """
     number = 1
     while number < MAX_AUTO_SHARDS and num_videos >= _VIDEOS_OF_ONE * (2 * number) ** 2:
@@ -35,12 +32,7 @@ def shards_for(num_videos: int) -> int:
 
 
 def listed_videos(dataset: DatasetConfig, whole: DatasetConfig | None = None) -> list[ListedVideo] | None:
-    """The videos that a dataset lists, after its filter; None if they are not known yet.
-
-    Args:
-        dataset: whose list is read.
-        whole: the dataset that it is a part of. Its filter comes first.
-    """
+    """List a dataset's videos after the filters of its parent ``whole`` and its own; None if not yet known."""
     # What is absent or malformed is said when something needs it.
     if dataset.is_generated or missing_data("", dataset):
         return None
@@ -67,7 +59,7 @@ def recorded_shards(layout: Layout, name: str) -> int | None:
 
 
 def with_shards(configuration: Config, layout: Layout) -> Config:
-    """The configuration with a number of shards for each dataset that has none and whose videos can be counted."""
+    """Fill in ``num_shards`` for each dataset that lacks it and whose videos can be counted."""
     datasets = dict(configuration.datasets)
     for name, dataset in datasets.items():
         if dataset.num_shards is not None or dataset.subset_of is not None:

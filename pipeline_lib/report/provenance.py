@@ -1,8 +1,7 @@
-"""The chain from a figure back to the annotation file: a walk over the artifacts' own records.
+"""Trace an artifact's provenance back to the annotation files.
 
-Every record names its inputs by their paths below the output root, with the digests of what was read. Each is compared
-with what the path holds now, so that the chain also tells which inputs have changed since then. The walk knows no
-stage.
+Each artifact records the paths and content digests of its inputs. Comparing these with the current files shows which
+inputs have changed since. The traversal does not depend on any particular stage.
 """
 
 import json
@@ -28,7 +27,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
 NUM_NAMED = 5
-"""Files of a folder that a message names."""
+"""Maximum number of a folder's files to name in a message."""
 
 # What a folder's chain begins with.
 HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, GENERATED)
@@ -36,14 +35,14 @@ HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, GENERATED)
 
 @dataclass
 class Link:
-    """One artifact of the chain, or all of a folder that were read together.
+    """A node of the provenance tree: one artifact, or the files of a folder that were read together.
 
     Attributes:
-        name: its path below the output root; of several files with a ``*``, and how many there are.
-        facts: lines about it.
-        state: ``""``, or what is wrong (``changed since``, ``missing``).
-        inputs: what it was made from.
-        record: the artifact's own record, the first file's: parameters, inputs, versions, digests.
+        name: Path below the output root. For several files, a glob pattern and their number.
+        facts: Lines that describe it.
+        state: ``""``, or the problem (``changed since``, ``missing``).
+        inputs: The nodes it was made from.
+        record: The provenance of the artifact, or of the first file.
     """
 
     name: str
@@ -53,7 +52,7 @@ class Link:
     record: Record = field(default_factory=dict)
 
     def lines(self) -> list[str]:
-        """The chain as indented text; a branch that occurs again is shown once."""
+        """Format the tree as indented text, showing repeated branches once."""
         return self._lines(0, set())
 
     def _lines(self, depth: int, shown: set[tuple[str, ...]]) -> list[str]:
@@ -66,11 +65,11 @@ class Link:
         return [head, *body, *(line for link in self.inputs for line in link._lines(depth + 1, shown))]
 
     def as_data(self) -> dict[str, Any]:
-        """The chain as plain data."""
+        """Return the tree as plain data."""
         return asdict(self)
 
     def problems(self) -> list[str]:
-        """Every broken link, as text."""
+        """Describe every missing or changed input."""
         own = [f"{self.name}: {self.state}"] if self.state else []
         return own + [problem for link in self.inputs for problem in link.problems()]
 
@@ -83,7 +82,7 @@ def _versions(record: Record) -> str:
 
 
 def _made(artifact: Path, record: Record) -> list[str]:
-    """How an artifact was made, from its record, and where and when, from its sidecar."""
+    """Describe how an artifact was made (from its provenance), and where and when (from its sidecar)."""
     facts = []
     if "digest" in record:
         facts.append(f"stage {record.get('stage')}, origin {record['digest'][:16]}, code {code_label(record)}")
@@ -102,7 +101,7 @@ def _made(artifact: Path, record: Record) -> list[str]:
 
 
 def _counts(records: Sequence[Record]) -> list[str]:
-    """``N videos, M rejected`` of one artifact or of several together."""
+    """Format the total ``N videos, M rejected`` of some artifacts."""
     total: Counter[str] = Counter()
     for record in records:
         total.update(record.get("counts", {}))
@@ -110,7 +109,7 @@ def _counts(records: Sequence[Record]) -> list[str]:
 
 
 def _own_facts(path: Path, record: Record) -> list[str]:
-    """The figures of an evaluation, or what imported weights say of their origin."""
+    """Describe an evaluation's metrics or the source of imported weights."""
     if path.suffix == ".json":
         figures = parse_json(path.read_text(encoding="utf-8")).get("metrics")
         return [", ".join(f"{name} {value}" for name, value in figures.items())] if isinstance(figures, dict) else []
@@ -120,7 +119,7 @@ def _own_facts(path: Path, record: Record) -> list[str]:
 
 
 def _matching(place: Path) -> list[Path]:
-    """The files of a path, or of a pattern whose last part has a ``*``."""
+    """List the files that match a path, whose last component may contain ``*``."""
     return sorted(place.parent.glob(place.name)) if "*" in place.name else [place] if place.is_file() else []
 
 
@@ -129,7 +128,7 @@ def _names(keys: Sequence[str]) -> str:
 
 
 class Chain:
-    """Builds the links of the artifacts below one output root."""
+    """A builder of provenance trees for the artifacts below one output root."""
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
@@ -138,13 +137,7 @@ class Chain:
         self._links: dict[tuple[str, Path, int], Link] = {}
 
     def link(self, name: str, paths: Sequence[Path], state: str = "") -> Link:
-        """The link of existing files, with everything behind them.
-
-        Args:
-            name: as shown, without the number of files.
-            paths: one artifact, or those of one folder that were read together.
-            state: what is wrong with them.
-        """
+        """Build the node and subtree for one existing artifact, or for a folder's files that were read together."""
         key = (name, paths[0], len(paths))
         if key not in self._links:
             try:
@@ -182,7 +175,7 @@ class Chain:
         return self.layout.key(path) or str(path)
 
     def _follow(self, name: str, named: Sequence[Mapping[str, str]], outside: Mapping[str, str]) -> list[Link]:
-        """The links of the inputs that records name; the inputs of several files are one link per folder."""
+        """Build the nodes for recorded inputs, grouping the inputs of several files by folder."""
         if "*" not in name:
             return [self._input({key: value}, outside) for key, value in named[0].items()]
         folders: dict[Path, dict[str, str]] = defaultdict(dict)
@@ -192,11 +185,11 @@ class Chain:
         return [self._input(expected, outside) for expected in folders.values()]
 
     def _input(self, expected: Mapping[str, str], outside: Mapping[str, str]) -> Link:
-        """An input, or all inputs of one folder, as they are now; an input from outside may be on another machine.
+        """Build the node for the current state of an input, or of a folder's inputs.
 
         Args:
-            expected: key → digest of what was read, empty where none is known.
-            outside: key → path, of inputs outside the output root.
+            expected: Key → recorded digest, empty if unknown.
+            outside: Key → path of inputs outside the output root, which may be on another machine.
         """
         files = {key: _matching(self.layout.root / outside.get(key, key)) for key in expected}
         there = sorted(path for found in files.values() for path in found)
@@ -217,7 +210,7 @@ class Chain:
         return self.link(name, there, "; ".join(states)) if there else Link(name, state="missing")
 
     def _digest(self, key: str, paths: Sequence[Path]) -> str:
-        """The content's digest; of a damaged file none, because ``link`` says what it is."""
+        """Return the content digest, or none for a corrupt file, which ``link`` reports."""
         try:
             return contents_digest(paths) if "*" in key else self._content(paths[0])
         except UserError:
@@ -225,14 +218,10 @@ class Chain:
 
 
 def chain_of(path: Path) -> Link:
-    """The chain behind an artifact.
-
-    Args:
-        path: any artifact below an output root (metrics.json, scores.h5, weights.safetensors, a shard, a report, a
-            file of a manifest), or the folder of one.
+    """Return the provenance tree of an artifact (metrics, scores, weights, shard, report, manifest) or its folder.
 
     Raises:
-        UserError: the path is none of these.
+        UserError: If the path is not an artifact below an output root.
     """
     if not path.exists():
         raise UserError(f"{path}: there is no such file or folder.")

@@ -1,4 +1,4 @@
-"""The modules of the report stage: the page, and the presentation of each task."""
+"""List the modules in the report stage's fingerprint: the page and each task's presentation."""
 
 from pipeline_lib.config.tasks import TASKS, task_package
 

@@ -1,7 +1,7 @@
-"""Checks that everything below an output root is as it was written.
+"""Verify the integrity of all artifacts below an output root.
 
-Two ways lead to that. A stage writes the SHA-256 of its files to its sidecar, which covers every byte. Without a
-sidecar (a copy may have left it out) an artifact's own checksums cover all that a later stage reads of it.
+Each stage writes the SHA-256 of its files to a sidecar, which covers every byte. If the sidecar is missing, the
+artifact's embedded checksums still cover everything that later stages read.
 """
 
 import os
@@ -37,7 +37,7 @@ from pipeline_lib.utils.errors import UserError
 
 _SIDECAR = ".run.json"
 _MADE_TOGETHER = {SUMMARY: [MANIFEST], SCORES: [METRICS], WEIGHTS: [TRAINING_LOG, SPECIFICATION]}
-"""What belongs beside an artifact that has no sidecar to tell it, by the artifact's name."""
+"""Expected companion files by artifact name, used when the sidecar is missing."""
 
 
 @dataclass(frozen=True)
@@ -50,15 +50,15 @@ class Finding:
 
 @dataclass
 class Verification:
-    """What was found.
+    """The result of ``verify``.
 
     Attributes:
-        num_files: checked.
-        num_bytes: in these.
-        damaged: those that are not as they were written.
-        missing: those that other artifacts say should be there.
-        unreadable: those that the disk did not give, with its message.
-        unknown: files that nothing says anything about.
+        num_files: Number of files checked.
+        num_bytes: Their total size.
+        damaged: Corrupt files.
+        missing: Files that other artifacts refer to but that do not exist.
+        unreadable: Files with I/O errors.
+        unknown: Files without any checksum.
     """
 
     num_files: int = 0
@@ -70,11 +70,11 @@ class Verification:
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing is damaged, missing or unreadable."""
+        """Whether no file is corrupt, missing or unreadable."""
         return not (self.damaged or self.missing or self.unreadable)
 
     def lines(self) -> list[str]:
-        """The findings as text."""
+        """Format the findings as text."""
         lines = []
         for title, findings in (("damaged", self.damaged), ("missing", self.missing)):
             if findings:
@@ -97,7 +97,7 @@ class Verification:
 
 
 def root_of(folder: Path) -> Path:
-    """The output root that a folder is or lies below."""
+    """Return the output root that is or contains ``folder``."""
     parts = folder.absolute().parts
     inside = [position for position, name in enumerate(parts) if name in Layout.rooms() and position]
     return (
@@ -108,7 +108,7 @@ def root_of(folder: Path) -> Path:
 
 
 def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
-    """What reads a file as later stages do; None if nothing of it can be checked without a sidecar."""
+    """Return the function that verifies a file's embedded checksums, or None if it has none."""
     parts = path.absolute().relative_to(root.absolute()).parts
     room, name = parts[0], path.name
     if name.endswith(_SIDECAR):
@@ -133,15 +133,10 @@ def _check_checkpoint(path: Path) -> None:
 
 
 def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] | None:
-    """Check one file.
-
-    Args:
-        root: of the output.
-        path: the file.
-        expected: SHA-256 of the file as it was written, if it is known.
+    """Verify one file, against the SHA-256 ``expected`` if that is known.
 
     Returns:
-        None if it is as it was written; else ``damaged``, ``unreadable`` or ``unknown``, and the reason.
+        None if the file is intact. Otherwise ``damaged``, ``unreadable`` or ``unknown``, and the reason.
     """
     checker = _checker(root, path)
     try:
@@ -161,7 +156,7 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] 
 
 
 def _files(folder: Path) -> Iterator[Path]:
-    """The files below a folder, sorted; no logs, events or costs, nothing hidden (locks, unfinished parts)."""
+    """Yield a folder's files in sorted order, skipping logs, events, costs and hidden files."""
     for place, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in ("logs", "tensorboard"))
         # A page of costs is for people and from the sidecars; no artifact.
@@ -169,7 +164,7 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
-    """SHA-256 by path, as sidecars and generated datasets tell it; and what else should be there, with the reason."""
+    """Return the recorded SHA-256 by path, and the other files that should exist with the reason for each."""
     digests: dict[Path, str] = {}
     companions: dict[Path, str] = {}
     for path in paths:
@@ -192,14 +187,10 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
 
 
 def verify(folder: Path, num_workers: int) -> Verification:
-    """Check all artifacts below a folder, several files at a time; the memory does not grow with their number or size.
-
-    Args:
-        folder: an output root, or a folder below one.
-        num_workers: processes.
+    """Verify all artifacts in an output root or one of its subfolders, in parallel and in bounded memory.
 
     Raises:
-        UserError: there is no such folder, or no artifact below it.
+        UserError: If the folder does not exist or contains no artifacts.
     """
     if not folder.is_dir():
         raise UserError(f"{folder}: there is no such folder; give the output root, or a folder below it.")
@@ -235,7 +226,7 @@ def verify(folder: Path, num_workers: int) -> Verification:
 
 
 def _is_artifact(root: Path, path: Path) -> bool:
-    """Whether a file is of the kinds that stages write, and not, say, a public checkpoint as its publisher wrote it."""
+    """Return whether a file is of a type that stages write, unlike, say, a downloaded checkpoint."""
     parts = path.absolute().relative_to(root.absolute()).parts
     if parts[0] not in (*Layout.rooms(), "exports") or parts[:2] == ("imported", "downloads"):
         return False
@@ -246,7 +237,7 @@ def _is_artifact(root: Path, path: Path) -> bool:
 def _results(
     root: Path, paths: Sequence[Path], digests: Mapping[Path, str], num_workers: int
 ) -> Iterator[tuple[Path, tuple[str, str] | None]]:
-    """Check files in processes of their own: a library that reads damaged bytes may end its process."""
+    """Check files in worker processes, because a library may crash on corrupt data."""
     # The largest first, so that the last process does not begin with a file of gigabytes.
     waiting = sorted(paths, key=lambda path: (-path.stat().st_size, path))
     context = get_context("forkserver")

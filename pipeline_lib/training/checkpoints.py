@@ -1,4 +1,4 @@
-"""Checkpoints: atomic, self-checking, tied to what they were made from."""
+"""Save and load checkpoints atomically, with a checksum and the run's provenance digest."""
 
 import errno
 import hashlib
@@ -20,55 +20,50 @@ logger = logging.getLogger(__name__)
 
 
 def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
-    """SHA-256 of what a header says, and of the state."""
+    """Hash the header fields and the serialized state."""
     hasher = hashlib.sha256(json.dumps([header["step"], header["digest"], header["size"]]).encode())
     hasher.update(content)
     return hasher.hexdigest()
 
 
 class Checkpoints:
-    """The checkpoints of one run, in one folder.
+    """The checkpoints of one run.
 
-    A file is one line of JSON (step, digest, size of the rest, and SHA-256 of these three and the rest), then the
-    state. So a half-written or damaged file is noticed before any of it is used.
+    Each file is a JSON header line (step, digest, payload size, and a SHA-256 of these and the payload) followed by the
+    state. A truncated or corrupt file is detected before it is loaded.
 
     Args:
-        folder: where they lie; it is made if it does not exist.
-        digest: of the training's provenance. ``store.claim`` keeps the checkpoints of other digests apart.
-        keep: how many of the last ones are kept; the best one is kept as well.
+        folder: Checkpoint folder, created if necessary.
+        digest: The training's provenance digest. ``store.claim`` sets aside checkpoints with other digests.
+        keep: Number of recent checkpoints to keep, in addition to the best one.
     """
 
     def __init__(self, folder: Path, digest: str, keep: int) -> None:
         self.folder, self.digest, self.keep = folder, digest, keep
 
     def path(self, step: int) -> Path:
-        """File of the checkpoint after ``step`` steps."""
+        """Return the path of the checkpoint after ``step`` steps."""
         return self.folder / f"step_{step:09d}.pt"
 
     def paths(self) -> list[Path]:
-        """Complete-looking checkpoints, oldest first."""
+        """List the checkpoint files, oldest first, without verifying them."""
         return sorted(self.folder.glob("step_*.pt"))
 
     @property
     def last_path(self) -> Path | None:
-        """File of the last complete-looking checkpoint."""
+        """The latest checkpoint file, unverified."""
         return max(self.paths(), default=None)
 
     @property
     def best_path(self) -> Path:
-        """File of the best checkpoint so far: a second name, which stays when the first is removed."""
+        """The best checkpoint so far, under a second name that outlives the original."""
         return self.folder / "best.pt"
 
     def save(self, step: int, state: dict[str, Any], best: bool = False) -> Path:
-        """Write the state after ``step`` steps; remove what is older than the last ``keep``.
+        """Save ``state`` after ``step`` steps and delete all but the last ``keep`` checkpoints.
 
-        Args:
-            step: steps done.
-            state: what ``torch.save`` takes.
-            best: whether it is the best so far, which is kept even if it is not among the last.
-
-        Raises:
-            OSError: the disk is full; the earlier checkpoints are untouched.
+        With ``best``, it is also kept as the best checkpoint. If the disk is full, ``OSError`` is raised and earlier
+        checkpoints are untouched.
         """
         buffer = io.BytesIO()
         torch.save(state, buffer)
@@ -99,11 +94,7 @@ class Checkpoints:
                 shutil.copyfile(written, temporary)
 
     def latest(self) -> tuple[int, dict[str, Any]] | None:
-        """Step and state of the last undamaged checkpoint, or None. Damaged ones are removed and named.
-
-        Raises:
-            OSError: a checkpoint cannot be read now.
-        """
+        """Load the step and state of the latest valid checkpoint, or None. Corrupt ones are logged and deleted."""
         for path in reversed(self.paths()):
             found = self.read(path)
             if found is not None:
@@ -114,11 +105,11 @@ class Checkpoints:
         return None
 
     def best(self) -> tuple[int, dict[str, Any]] | None:
-        """Step and state of the best checkpoint, or None if there is none or it is damaged."""
+        """Load the step and state of the best checkpoint; None if it is missing or corrupt."""
         return self.read(self.best_path)
 
     def read(self, path: Path) -> tuple[int, dict[str, Any]] | None:
-        """Step and state of a checkpoint; None if it is not as it was written."""
+        """Load the step and state of a checkpoint; None if it is corrupt."""
         header = self._header(path)
         if header is None:
             return None
@@ -145,5 +136,5 @@ class Checkpoints:
         return header if complete else None
 
     def remove(self) -> None:
-        """Remove the folder; the final weights are written."""
+        """Delete the folder. Call this after the final weights are written."""
         shutil.rmtree(self.folder, ignore_errors=True)

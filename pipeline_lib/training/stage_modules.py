@@ -1,4 +1,4 @@
-"""Which modules a training runs. This module imports no torch, so that a workflow can ask while it is parsed."""
+"""List the modules in the training stage's fingerprint, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.models.registry import resolve
@@ -8,9 +8,9 @@ RUN = "pipeline_lib.training.train"
 
 
 def training_modules(specification: TrainingSpec) -> list[str]:
-    """The modules that a training's fingerprint covers: the trainer, its objective, its networks and its teacher's.
+    """Return the modules of the trainer, the objective, the models and the teacher.
 
-    The trainer imports objective and networks by name, so that an edit to one network does not retrain the others.
+    The trainer imports objectives and models by name, so that editing one model does not retrain the others.
     """
     networks = [specification.model, *specification.objective.networks.values()]
     if specification.teacher is not None:

@@ -1,4 +1,4 @@
-"""One training from its specification to the final weights: what ``train`` and the workflow's rules run."""
+"""Run one training from its spec to the final weights."""
 
 import importlib
 from collections.abc import Mapping, Sequence
@@ -67,22 +67,21 @@ def train(
     num_workers: int | None = None,
     overfit: int | None = None,
 ) -> int:
-    """Train one network; continue at the last checkpoint of the same origin.
+    """Train a model, resuming from the latest checkpoint with the same provenance.
 
     Args:
-        specification: everything that determines the result.
-        root: the output root; manifest, shards, teacher and first weights are found through it.
-        output: the run's folder. Written: ``weights.safetensors`` (last), ``metrics.jsonl``, ``specification.json``;
-            ``tensorboard/`` and, until the end, ``checkpoints/``.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
-        overfit: train only on the first so many videos, again and again. A network that cannot memorize them has a
-            fault. It is for trial folders; the workflow never sets it.
+        specification: Everything that determines the result.
+        root: The output root, with the manifest, shards, teacher and initial weights.
+        output: The run's folder. It receives ``specification.json``, ``metrics.jsonl``, ``tensorboard/``, temporary
+            ``checkpoints/`` and finally ``weights.safetensors``.
+        num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
+        overfit: Train on only this many videos, to check that the model can memorize them. The workflow never sets it.
 
     Returns:
-        0, or ``EXIT_INTERRUPTED`` after a signal (the state is saved; the same command continues).
+        0, or ``EXIT_INTERRUPTED`` after a signal. In that case a checkpoint is saved and the same command resumes.
 
     Raises:
-        UserError: an input is missing or does not fit, or the loss is not finite.
+        UserError: If an input is missing or incompatible, or the loss is not finite.
     """
     layout, recipe = Layout(root), specification.recipe
     device = choose_device(specification.hardware.device)
@@ -203,7 +202,7 @@ def train(
 
 
 def memory_message(specification: TrainingSpec, plan: BatchPlan) -> str:
-    """What to do if the device has no room for a step."""
+    """Return advice for a step that runs out of memory."""
     remedies = ["Close what else runs on this GPU; the same command then goes on from the last checkpoint"]
     if specification.hardware.compile:
         remedies.append("set hardware.compile: false, which lets the backward pass compute activations again")
@@ -220,9 +219,9 @@ def memory_message(specification: TrainingSpec, plan: BatchPlan) -> str:
 
 
 def prepare_torch(hardware: Hardware, device: torch.device) -> None:
-    """Set the process up: threads and deterministic kernels.
+    """Set the thread count and enable deterministic kernels.
 
-    On the CPU the number of threads is fixed by the configuration, because the order of float sums follows from it.
+    On the CPU the thread count comes from the configuration, because it determines the summation order.
     """
     if device.type == "cpu":
         torch.set_num_threads(hardware.num_threads)
@@ -237,7 +236,7 @@ def prepare_torch(hardware: Hardware, device: torch.device) -> None:
 
 
 def build_objective(specification: TrainingSpec) -> TrainingObjective:
-    """The objective that the specification names."""
+    """Instantiate the spec's training objective."""
     module = importlib.import_module(specification.objective.module)
     objective: TrainingObjective = module.build(specification)
     return objective
@@ -250,10 +249,10 @@ def reuse_weights(
     lists: Mapping[str, ClipIndex],
     device: torch.device,
 ) -> bool:
-    """Describe the training by all that determines its result, and return whether that result exists.
+    """Set the training's provenance, and return whether matching weights already exist.
 
     Raises:
-        UserError: the teacher's weights or those that it starts from are missing.
+        UserError: If the teacher's weights or the initial weights are missing.
     """
     parameters = specification.identity | {name: index.digest for name, index in lists.items()}
     inputs = {}
@@ -271,27 +270,27 @@ def reuse_weights(
 
 
 def teacher_path(specification: TrainingSpec, layout: Layout) -> Path | None:
-    """Weights of the teacher, if there is one."""
+    """Return the path of the teacher's weights, if there is a teacher."""
     teacher = specification.teacher
     return None if teacher is None else layout.weights(teacher.experiment, str(teacher.split), str(teacher.seed))
 
 
 def start_paths(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
-    """Weights that the network starts from, by what it sees, or each of its two; none for random ones."""
+    """Return the initial weights of each stream by modality, omitting randomly initialized ones."""
     starts = zip(streams(specification.modality), (specification.init_from, specification.flow_init_from), strict=False)
     return {seen: layout.start(init_from) for seen, init_from in starts if init_from not in (RANDOM, None)}
 
 
 def further_starts(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
-    """Weights that networks in the ending start from, by their attribute there."""
+    """Return the initial weights of models inside the auxiliary head, by attribute name."""
     return {name: layout.start(init_from) for name, init_from in specification.objective.first_weights.items()}
 
 
 def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> nn.Module:
-    """The network with its first weights: random, or those of another run if the specification names one.
+    """Build the model and load its initial weights, if the spec names any.
 
     Raises:
-        UserError: the other run's weights are of another network, or a part of the network would stay random.
+        UserError: If the weights are for another architecture or would leave part of the model uninitialized.
     """
     torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
@@ -309,7 +308,7 @@ def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence
 
 
 def prepare_module(module: TrainModule, recipe: Recipe, device: torch.device) -> TrainModule:
-    """Move the module to its device and set up its batch normalizations as the recipe says; none is synchronized."""
+    """Move the module to its device and configure BatchNorm from the recipe, without synchronizing it."""
     if recipe.frozen_batch_norm:
         batch_norm.freeze(module)
     if recipe.batch_norm_momentum is not None:
@@ -325,9 +324,9 @@ def keeps_activations(
     device: torch.device,
     ranks: DistContext,
 ) -> bool:
-    """Whether the activations of a pass are kept for its backward pass, as configured or, with ``auto``, as they fit.
+    """Return False if activation checkpointing is forced or, with ``auto``, needed to fit in memory.
 
-    A smaller pass would need less too, but change what a batch normalization sees, and with it the weights.
+    We do not shrink the micro-batch instead, because that changes the BatchNorm statistics and so the weights.
     """
     hardware = specification.hardware
     if hardware.activation_checkpointing != "auto":
@@ -356,10 +355,10 @@ def keeps_activations(
 def load_teacher(
     specification: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device
 ) -> nn.Module:
-    """A frozen teacher in eval mode.
+    """Load the teacher, frozen and in eval mode.
 
     Raises:
-        UserError: its weights are missing, or its logits teach and are of other classes than the student's.
+        UserError: If its weights are missing, or its logits are distilled and its classes differ from the student's.
     """
     path = teacher_path(specification, layout)
     assert path is not None and specification.teacher is not None
@@ -382,9 +381,9 @@ def write_artifacts(
     stage: Stage,
     found: Mapping[str, Any],
 ) -> None:
-    """Write specification, log and weights. The weights come last, because they mark the training as finished.
+    """Write the spec, the log and finally the weights, which mark the training as finished.
 
-    ``found`` is what the training found out about its clips, for the weights' metadata.
+    ``found`` holds facts about the training clips for the weights' metadata.
     """
     write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
     write_bytes(output / TRAINING_LOG, log)
@@ -402,7 +401,7 @@ def write_artifacts(
 
 
 def figures(trainer: Trainer) -> dict[str, Any]:
-    """Measurements of this run, for its sidecar."""
+    """Return this run's measurements for its sidecar."""
     device = trainer.runtime.device
     return {
         "seconds": trainer.times.summary(),
@@ -414,6 +413,6 @@ def figures(trainer: Trainer) -> dict[str, Any]:
 
 
 def shares(seconds: Mapping[str, float]) -> str:
-    """Shares of the time by phase, as text."""
+    """Format the fraction of time spent in each phase."""
     whole = sum(seconds.values()) or 1.0
     return ", ".join(f"{name} {value / whole:.1%}" for name, value in seconds.items())

@@ -1,4 +1,4 @@
-"""Where libraries keep what they compile, on machines whose installation and home cannot be written (containers)."""
+"""Provide cache folders for compiled code where the installation and home folder are read-only (containers)."""
 
 import getpass
 import hashlib
@@ -14,10 +14,10 @@ PACKAGE = Path(__file__).resolve().parents[1]
 
 
 def prepare_caches() -> None:
-    """Name a temporary folder to each library that could write its cache nowhere else.
+    """Point each library without a writable cache at a temporary folder, unless its variable is already set.
 
-    A variable that is set already stays. numba would not import a function that it is told to keep, Triton and torch
-    would fail at the first kernel, and matplotlib would warn in every process.
+    Otherwise numba fails to import cached functions, Triton and torch fail at the first kernel, and matplotlib warns in
+    every process.
     """
     home = Path(os.environ.get("HOME") or "~").expanduser()
     user_cache = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
@@ -47,13 +47,13 @@ def linked_package() -> Path:
 
 
 def can_be_written(folder: Path) -> bool:
-    """Whether a folder can be written, or can be made."""
+    """Return whether a folder is writable or can be created."""
     existing = next((place for place in (folder, *folder.parents) if place.exists()), None)
     return existing is not None and existing.is_dir() and os.access(existing, os.W_OK | os.X_OK)
 
 
 def user_name() -> str:
-    """The user's name, or the number where the machine knows no name for it."""
+    """Return the user's name, or the uid if it has no name."""
     try:
         return getpass.getuser()
     # Python 3.13 raises OSError where earlier versions raise KeyError.
@@ -62,9 +62,9 @@ def user_name() -> str:
 
 
 def private_folder() -> Path | None:
-    """A folder for temporary files that nobody else can write, the same one for the user's next processes.
+    """Return a per-user temporary folder that nobody else can write, or None if there is none.
 
-    None if there is none: what is kept there is believed later, so a folder of somebody else must not be used.
+    Cached code is trusted, so another user's folder must never be used.
     """
     folder = Path(tempfile.gettempdir()) / f"pipeline-caches-{os.getuid()}"
     try:

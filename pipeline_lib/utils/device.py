@@ -1,4 +1,4 @@
-"""The device that ``hardware.device`` means on this machine."""
+"""Resolve ``hardware.device`` and the number of data loader workers for this machine."""
 
 import logging
 import re
@@ -25,7 +25,7 @@ _WITHOUT_GPU = (
 
 
 def _unusable() -> str:
-    """Why torch cannot use the GPU that is here, and what helps; empty if it can, or if there is none."""
+    """Explain why torch cannot use this machine's GPU; return "" if it can or there is none."""
     reason = ""
     if torch.cuda.is_available():
         # Here torch itself only warns, and fails at the first kernel.
@@ -51,15 +51,14 @@ def _unusable() -> str:
 
 
 def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse") -> torch.device:
-    """The device of ``auto``, ``cpu`` or ``cuda``; ``auto`` is a GPU if there is one that torch can use.
+    """Resolve ``auto``, ``cpu`` or ``cuda`` to a device. ``auto`` picks a GPU if torch can use one.
 
     Args:
-        name: as configured.
-        without_gpu: what to do if ``cuda`` is configured and there is no such GPU: ``refuse``, or ``warn`` and take
-            the CPU.
+        name: The configured device.
+        without_gpu: What to do if ``cuda`` is unavailable: ``refuse``, or ``warn`` and fall back to the CPU.
 
     Raises:
-        UserError: ``cuda`` is configured, there is no such GPU, and that is refused; or it is another name.
+        UserError: If the name is unknown, or ``cuda`` is unavailable with ``refuse``.
     """
     if name not in ("auto", "cpu", "cuda"):
         raise UserError(
@@ -79,15 +78,10 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
 
 
 def loader_workers(asked: int | None, device: torch.device, num_processes: int = 1) -> int:
-    """Number of decoding processes: as asked, else none on the CPU and most of this job's cores beside a GPU.
+    """Return the number of data loader workers: ``asked``, or else 0 on a CPU and most cores with a GPU.
 
-    On the CPU a job uses only the threads that its rule reserved. Decoding is a few per cent of a step there, and
-    another process on the same cores would cost more time than it saves.
-
-    Args:
-        asked: a number, or None to choose.
-        device: where the network computes.
-        num_processes: processes of this job on this machine, which share its cores.
+    On a CPU, decoding takes a few percent of a step, and a worker on the same cores would cost more than it saves.
+    ``num_processes`` is the number of local ranks, which share the job's cores.
     """
     if device.type == "cpu":
         return asked or 0

@@ -1,4 +1,4 @@
-"""Errors whose message is for the user and not for a developer: the user's own, and the machine's."""
+"""Errors that are shown to the user as a message without a traceback."""
 
 import errno
 import os
@@ -17,7 +17,7 @@ NO_ANSWER = frozenset(
         *(errno.ESHUTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENXIO, errno.ENODEV),
     }
 )
-"""What a disk or its server says that is away, each file system in its own way."""
+"""The errno values with which file systems report an unreachable disk or server."""
 _TOO_MANY = frozenset({errno.EMFILE, errno.ENFILE})
 # Libraries that write with C or Rust code (HDF5, safetensors, Arrow) only say the number in their message.
 _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
@@ -39,10 +39,10 @@ def _shortened(line: str) -> str:
 
 
 class UserError(Exception):
-    """A problem that the user can fix: it is printed as one message without a traceback, with exit status 2.
+    """A problem that the user can fix. It is printed without a traceback, and the exit status is 2.
 
-    The message names the file, the key and the wrong value, and says what to do. Of a very long line, such as a file's
-    whole content in the place of a name, beginning and end are kept.
+    The message should name the file, key and offending value, and say what to do. Very long lines are shortened in the
+    middle.
     """
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ class UserError(Exception):
 
 
 def error_number(error: BaseException) -> int | None:
-    """The ``errno`` that an error of the machine has or names in its text; None if it is no such error."""
+    """Return the ``errno`` of an OS error, from its attribute or its text; None for other errors."""
     number = getattr(error, "errno", None)
     if isinstance(number, int):
         return number
@@ -61,17 +61,17 @@ def error_number(error: BaseException) -> int | None:
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether an error says that a disk or a user's share of it is full."""
+    """Return whether an error means that the disk is full or the quota is exceeded."""
     return error_number(error) in NO_ROOM
 
 
 def gpu_is_full(error: BaseException) -> bool:
-    """Whether an error says that a GPU has no memory left."""
+    """Return whether an error means that a GPU is out of memory."""
     return isinstance(error, RuntimeError) and _FULL_GPU.search(str(error)) is not None
 
 
 def file_of(error: BaseException) -> str:
-    """The file that an error of the machine names, of one that is still written its final name; empty if none."""
+    """Return the file that an OS error names (the final name for a temporary file), or "" if none."""
     place = getattr(error, "filename", None)
     named = os.fspath(place) if isinstance(place, str | bytes | os.PathLike) else ""
     path = named.decode(errors="backslashreplace") if isinstance(named, bytes) else named
@@ -79,7 +79,7 @@ def file_of(error: BaseException) -> str:
 
 
 def machine_fault(error: BaseException) -> str | None:
-    """What the machine refuses, where, and what helps, as one message; None if an error says something else."""
+    """Describe an error of the operating system or hardware and its fix; return None for other errors."""
     if gpu_is_full(error):
         asked = str(error).partition("\n")[0].partition(" GPU ")[0]
         return f"the GPU has no memory left ({asked}). Close what else runs on it (nvidia-smi shows it) and {_AGAIN}."

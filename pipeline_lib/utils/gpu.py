@@ -1,9 +1,8 @@
-"""The GPUs of one machine, shared out among jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
+"""Allocate one machine's GPUs to jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
 
-Jobs of one machine would all take the first GPU. This command waits until ``COUNT`` GPUs are free, tells the command
-which they are (``CUDA_VISIBLE_DEVICES``), and becomes it. A GPU is held by the name of a socket, which the kernel
-frees when the command and all its children have ended, however they ended. On a cluster the scheduler shares the GPUs
-out.
+Local jobs would otherwise all use the first GPU. This wrapper waits until ``COUNT`` GPUs are free, sets
+``CUDA_VISIBLE_DEVICES`` and execs the command. Each GPU is locked by a named socket, which the kernel releases when the
+command and all its children have exited. On a cluster the scheduler allocates GPUs instead.
 """
 
 import ctypes
@@ -28,13 +27,13 @@ SHAPES_NO_ARTIFACT = True
 CONTROL_GROUP = Path("/sys/fs/cgroup")
 
 CORES_PER_GPU = 17
-"""More do not help a job with a GPU: 16 processes decode for it, and one feeds it."""
+"""The most cores that a GPU job can use: 16 data loader workers and the main process."""
 
 
 def visible_gpus() -> dict[str, str]:
-    """The GPUs that jobs may use: name in ``CUDA_VISIBLE_DEVICES`` → UUID. Those it names already, or all.
+    """Map the ``CUDA_VISIBLE_DEVICES`` name of each visible GPU to its UUID.
 
-    They are asked of the driver's ``nvidia-smi``, because torch takes seconds to load.
+    This calls ``nvidia-smi``, because importing torch takes seconds.
     """
     try:
         command = ["nvidia-smi", "--query-gpu=index,uuid", "--format=csv,noheader"]
@@ -53,9 +52,9 @@ def visible_gpus() -> dict[str, str]:
 
 
 def outdated_driver() -> str | None:
-    """What to tell the user if the driver is too old for this torch; None if it is not, or nobody knows.
+    """Return a warning if the NVIDIA driver is known to be too old for this torch build, else None.
 
-    torch then sees no GPU, and with ``hardware.device: auto`` the CPU computes, which only the jobs' logs would say.
+    torch then sees no GPU, and ``hardware.device: auto`` falls back to the CPU with a note only in the job logs.
     """
     try:
         needed = int(version("nvidia-cuda-runtime").partition(".")[0])
@@ -74,7 +73,7 @@ def outdated_driver() -> str | None:
 
 
 def _lock(uuid: str) -> int | None:
-    """Take a GPU without waiting: the open socket that holds it, or None if another job has it."""
+    """Try to lock a GPU; return the socket that holds it, or None if another job has it."""
     taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
@@ -89,16 +88,16 @@ def _lock(uuid: str) -> int | None:
 
 
 def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[str]:
-    """Wait until ``count`` of the GPUs are free, and hold them until this process and its children have ended.
+    """Wait for ``count`` free GPUs, and lock them until this process and its children exit.
 
     Args:
-        count: how many GPUs are needed, at least 1.
-        of: the GPUs, as ``visible_gpus`` gives them. Each is locked by its UUID, because two jobs of a cluster may
-            have different GPUs of one machine, and each of them calls its own 0.
-        poll_seconds: pause between two looks.
+        count: Number of GPUs, at least 1.
+        of: The result of ``visible_gpus``. GPUs are locked by UUID, because two cluster jobs on one machine may each
+            call a different GPU 0.
+        poll_seconds: Polling interval.
 
     Raises:
-        UserError: there are fewer GPUs.
+        UserError: If the machine has fewer GPUs.
     """
     if count > len(of):
         raise UserError(
@@ -125,16 +124,16 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
 
 
 def cores() -> int:
-    """How many cores this job may use: what its rule reserved beside other jobs with GPUs, or all.
+    """Return the number of cores this job may use: those that its rule reserved, or else all.
 
-    A container that sees every core of its machine may have been given the time of a few (``docker run --cpus 2``).
+    A container's CPU quota (``docker run --cpus 2``) is respected.
     """
     reserved = int(os.environ.get("PIPELINE_CORES", 0))
     return reserved or min(len(os.sched_getaffinity(0)), _cores_of_container() or sys.maxsize)
 
 
 def _cores_of_container() -> int | None:
-    """How many cores' time the kernel gives this container, rounded up; None if it sets no limit."""
+    """Return the container's CPU quota in cores, rounded up; None if it is unlimited."""
     # Version 2 of control groups has both numbers in one file, version 1 a file for each.
     for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
         try:
@@ -147,7 +146,7 @@ def _cores_of_container() -> int | None:
 
 
 def main(words: Sequence[str]) -> NoReturn:
-    """Hold as many GPUs as the first word says, and become the command of the others."""
+    """Lock the number of GPUs given by the first argument, then exec the remaining arguments."""
     if len(words) < 2 or not words[0].isdecimal() or words[0] == "0":
         print("usage: python -m pipeline_lib.utils.gpu COUNT COMMAND [ARGUMENT …]", file=sys.stderr)
         sys.exit(2)

@@ -1,4 +1,4 @@
-"""JSON and YAML from files that anybody may have written: plain data of bounded depth and size, or a ``ValueError``."""
+"""Parse untrusted JSON and YAML into plain data of bounded depth and size."""
 
 import json
 from typing import Any
@@ -8,15 +8,11 @@ import yaml
 SHAPES_NO_ARTIFACT = True
 
 MAX_VALUES = 1_000_000
-"""How many values a YAML file may stand for. Aliases that name aliases stand for millions in a few lines."""
+"""Limit on the values in a YAML file after expanding aliases, against "billion laughs" input."""
 
 
 def parse_json(text: str | bytes) -> Any:
-    """The value of a JSON text.
-
-    Raises:
-        ValueError: it is no JSON, is nested too deeply, or is not UTF-8.
-    """
+    """Parse JSON. Raise ``ValueError`` if it is invalid, nested too deeply or not UTF-8."""
     try:
         return json.loads(text)
     except RecursionError:
@@ -24,15 +20,11 @@ def parse_json(text: str | bytes) -> Any:
 
 
 def parse_yaml(text: str, loader: Any = yaml.SafeLoader) -> Any:
-    """The value of a YAML text.
-
-    Args:
-        text: of one document.
-        loader: a safe one, that builds plain data only.
+    """Parse one YAML document with a safe ``loader``.
 
     Raises:
-        yaml.YAMLError: it is no YAML.
-        ValueError: it is nested too deeply or in itself, its aliases stand for too many values, or a key is no text.
+        yaml.YAMLError: If the syntax is invalid.
+        ValueError: If it is too deep, recursive or too large after expanding aliases, or a key is not a string.
     """
     try:
         value = yaml.load(text, Loader=loader)
@@ -47,7 +39,7 @@ def parse_yaml(text: str, loader: Any = yaml.SafeLoader) -> Any:
 
 
 def _count(value: Any, known: dict[int, int] | None = None) -> int:
-    """How many values a value holds, aliases counted as often as they are named."""
+    """Count the nested values, with aliases expanded."""
     known = {} if known is None else known
     if not isinstance(value, dict | list):
         return 1

@@ -1,4 +1,4 @@
-"""Pickles from elsewhere: numbers, text, containers and numpy arrays, without running any code in them."""
+"""Load untrusted pickles of numbers, strings, containers and numpy arrays without executing code."""
 
 import collections
 import pickle
@@ -8,26 +8,26 @@ import numpy as np
 
 
 def _latin1(text: str, encoding: str = "latin1") -> bytes:
-    """The function by which Python 2 pickles make bytes; other codecs could run code or fill the memory."""
+    """Encode bytes as Python 2 pickles do. Other codecs could run code or exhaust memory."""
     if encoding not in ("latin1", "latin-1"):
         raise pickle.UnpicklingError(f"codec {encoding}")
     return text.encode("latin1")
 
 
 class _Array:
-    """Stands for numpy's array class, which a pickle names and could call to ask for gigabytes."""
+    """A placeholder for ``np.ndarray``, which a pickle could call to allocate gigabytes."""
 
     def __init__(self, *_: object) -> None:
         raise pickle.UnpicklingError("array of an unusual kind")
 
 
 def _frombuffer(content: bytes, kind: np.dtype[Any], shape: tuple[int, ...], order: str) -> np.ndarray[Any, Any]:
-    """An array of the pickle's own bytes (protocol 5)."""
+    """Build an array from the pickle's own bytes (protocol 5)."""
     return np.frombuffer(content, dtype=kind).reshape(shape, order="F" if order == "F" else "C")
 
 
 def _reconstruct(kind: type, shape: tuple[int, ...], _letter: bytes) -> np.ndarray[Any, Any]:
-    """An empty array that the pickle's next instruction fills; numpy's own function would build any class."""
+    """Return an empty array for the pickle to fill. numpy's version would instantiate any class."""
     if kind is not _Array or shape not in ((0,), 0):
         raise pickle.UnpicklingError("array of an unusual kind")
     return np.ndarray((0,), "b")
@@ -50,10 +50,10 @@ for _module in ("builtins", "__builtin__"):
 
 
 class ArraysUnpickler(pickle.Unpickler):
-    """Unpickles numbers, text, containers and numpy arrays; anything else is an ``UnpicklingError``."""
+    """An unpickler that raises ``UnpicklingError`` for all but numbers, strings, containers and numpy arrays."""
 
     def find_class(self, module: str, name: str) -> Any:
-        """The accepted class or function of that name."""
+        """Look up a global in the allowlist."""
         try:
             return _ADMITTED[module, name]
         except KeyError:

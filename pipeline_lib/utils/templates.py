@@ -1,4 +1,4 @@
-"""Text from Jinja templates."""
+"""Load Jinja templates."""
 
 from collections.abc import Iterable
 from importlib import resources
@@ -7,11 +7,9 @@ import jinja2
 
 
 def templates(package: str, names: Iterable[str]) -> jinja2.Environment:
-    """The templates in a package's folder; those of HTML escape what they are given.
+    """Return a Jinja environment for a package's templates, with autoescaping for HTML.
 
-    Args:
-        package: a name.
-        names: of the files; no others can be read, since the fingerprint of a stage covers only what a module names.
+    Only the files in ``names`` can be loaded, because a stage's fingerprint covers only the files its modules list.
     """
     folder = resources.files(package)
     return jinja2.Environment(

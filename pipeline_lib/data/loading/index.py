@@ -1,4 +1,4 @@
-"""Which videos can be read, and where each lies: the manifest joined with the tables of the packed shards."""
+"""Index the readable videos of a subset by joining the manifest with the shards' tables."""
 
 import hashlib
 import resource
@@ -26,7 +26,7 @@ from pipeline_lib.tasks.detection.keyframe_index import Keyframes, read_keyframe
 from pipeline_lib.utils.errors import UserError
 
 FLOW_STORED = (2, 128, 127)
-"""How flow is stored: (u, v), zero at 128, the bound 127 bytes from there (``pipeline_lib.motion.quantize``)."""
+"""Flow quantization: channels (u, v), zero at 128, the bound at ±127 (``pipeline_lib.motion.quantize``)."""
 
 
 _COLUMNS = (
@@ -50,18 +50,16 @@ class FrameSource(Protocol):
 
 @dataclass(frozen=True)
 class ClipIndex:
-    """The readable videos of one list of a dataset, in columns, which the processes of one machine share.
+    """The readable videos of one dataset subset, stored as columns in shared memory.
 
-    A forked worker sees the columns of the process that started it. When an index is pickled for another process, its
-    columns go into one file that every process maps (``SharedArrays``): so ten million videos take a gigabyte per
-    machine, however many workers read them.
+    Forked workers inherit the columns. Pickling puts them in one memory-mapped file (``SharedArrays``), so ten million
+    videos take about a gigabyte per machine, regardless of the number of workers.
 
-    A video is in the index if the manifest accepts it and every needed shard holds it. Rows are sorted by id, so
-    that the order depends only on the set of videos.
+    A video is included if the manifest accepts it and every required shard contains it. Rows are sorted by id.
     """
 
     classes: tuple[str, ...]
-    """The dataset's classes, sorted; labels are positions in it."""
+    """Sorted class names. Labels are indices into them."""
     ids: Texts
     """Video ids (N)."""
     labels: Labels
@@ -79,7 +77,7 @@ class ClipIndex:
     widths: np.ndarray
     """Width of the stored frames, pixels, int32 (N,)."""
     fps: np.ndarray
-    """Rate of the stored frames, float64 (N,)."""
+    """Frame rate of the stored frames, float64 (N,)."""
     frames_paths: tuple[Path, ...]
     """Frames shards, in shard order."""
     motion_paths: tuple[Path, ...]
@@ -89,17 +87,17 @@ class ClipIndex:
     digest: str
     """SHA-256 over the selected videos, their labels and their frames."""
     motion_stored: tuple[int, int, int] = FLOW_STORED
-    """Channels of a motion frame, the byte of zero, and the bytes from there to the bound."""
+    """Number of motion channels, the byte value of zero, and the distance from it to the bound."""
     inputs: dict[Path | str, str] = field(default_factory=dict)
-    """The shards as records name them: a pattern below the output root, and the digest of the files that match."""
+    """The shards for provenance: glob pattern below the output root → digest of the matching files."""
     strengths: Strengths | None = None
-    """The strength of each frame's motion, if it was read."""
+    """Per-frame motion strength, if it was loaded."""
     keyframes: Keyframes | None = None
     """Keyframes and their boxes, if they were read."""
     frame_format: dict[str, Any] | None = None
     """How the frames were scaled and stored, as the shards record it."""
     generated: Generated | None = None
-    """How the videos were drawn, if they are generated and somebody asks for their true motion."""
+    """The generator's settings, if the videos are synthetic and their ground-truth flow is needed."""
     in_memory: Mapping[Path, FrameSource] | None = None
     """Sources to read instead of the files at ``frames_paths`` and ``motion_paths``."""
 
@@ -134,7 +132,7 @@ class ClipIndex:
             self.__dict__[name] = group(**columns) if was_read else None
 
     def video(self, row: int) -> StoredVideo:
-        """The video of a row."""
+        """Return the video in a row."""
         return StoredVideo(
             row=row,
             num_frames=int(self.video_frames[row]),
@@ -145,12 +143,12 @@ class ClipIndex:
         )
 
     def with_whole_frames(self) -> "ClipIndex":
-        """For a network that finds its own boxes: it looks at every keyframe, whoever is there."""
+        """Return an index that covers every keyframe, for models that predict their own boxes."""
         assert self.keyframes is not None, "the index was built without keyframes"
         return replace(self, keyframes=self.keyframes.whole_frames())
 
     def first(self, count: int) -> "ClipIndex":
-        """An index of the first ``count`` videos (or all, if there are fewer), with its own digest."""
+        """Return an index of at most the first ``count`` videos, with its own digest."""
         return replace(
             self,
             ids=self.ids[:count],
@@ -181,15 +179,10 @@ def _listed(layout: Layout, dataset: str, split: int, subset: str) -> pd.DataFra
 
 
 def kept_fraction(ids: Sequence[str], labels: Sequence[tuple[int, ...]], share: float) -> set[str]:
-    """A fixed part of each class (by a video's first label): the rounded share, but at least one video.
+    """Select a fixed fraction in (0, 1] of each class (by first label), rounded, but at least one video.
 
-    Videos are ranked by the SHA-256 of their ids, so that smaller parts lie within larger ones and every run, seed and
-    machine gets the same part.
-
-    Args:
-        ids: of the videos.
-        labels: of each video.
-        share: in (0, 1].
+    Videos are ranked by the SHA-256 of their ids. Smaller selections are therefore nested in larger ones, and are the
+    same for every run, seed and machine.
     """
     classes: dict[tuple[int, ...], list[str]] = {}
     for id, own in zip(ids, labels, strict=True):
@@ -217,20 +210,20 @@ def build_index(
     """Join the manifest with the shards' tables.
 
     Args:
-        layout: the output root's layout.
-        dataset: name of the dataset.
-        frame_format: name of the frame format.
-        motion: name of the motion kind, or None if only RGB is read.
-        num_shards: the dataset's number of shards.
-        split: official split, from 1.
+        layout: Paths below the output root.
+        dataset: Dataset name.
+        frame_format: Frame format name.
+        motion: Motion name, or None to read only RGB.
+        num_shards: The dataset's number of shards.
+        split: Official split, starting at 1.
         subset: ``train`` or ``validation``.
-        with_strengths: read the strength tables beside the motion shards too.
-        share: of the videos of each class that is kept, in (0, 1]; see ``kept_fraction``.
-        with_keyframes: read the keyframes and boxes of a detection dataset too.
-        proposals: name of the proposals at these keyframes; None takes the annotated boxes.
+        with_strengths: Also load the motion strength tables.
+        share: Fraction of each class to keep, in (0, 1]. See ``kept_fraction``.
+        with_keyframes: Also load the keyframes and boxes of a detection dataset.
+        proposals: Name of the proposals to load. None uses the ground-truth boxes.
 
     Raises:
-        UserError: a manifest or shard is missing or unreadable, a video's class is unknown, or no video remains.
+        UserError: If a manifest or shard is missing or unreadable, a class is unknown, or no video remains.
     """
     summary = read_summary(layout.summary(dataset))
     classes, below = tuple(summary.classes), summary.shard_owner or dataset
@@ -326,7 +319,7 @@ def build_index(
 
 @dataclass(frozen=True)
 class _Rows:
-    """Videos that are in every needed shard; ``listed`` is each one's place in the list, ascending by id."""
+    """Videos present in every required shard. ``listed`` is each one's position in the subset, sorted by id."""
 
     listed: np.ndarray
     shard: np.ndarray
@@ -342,7 +335,7 @@ class _Rows:
 
     @classmethod
     def joined(cls, parts: Sequence["_Rows"]) -> "_Rows":
-        """All parts, in the order of the list."""
+        """Concatenate the parts in subset order."""
         if not parts:
             return cls(*(np.empty(0, dtype=np.int64) for _ in fields(cls)))
         columns = [np.concatenate(column) for column in zip(*(part.__dict__.values() for part in parts), strict=True)]
@@ -350,7 +343,7 @@ class _Rows:
 
 
 def _rows_of_shard(position: int, group: pd.DataFrame, frames: Shard, flow: Shard | None) -> _Rows:
-    """The listed videos that a shard, and that of its motion, hold."""
+    """Return the listed videos that are in both a frame shard and its motion shard."""
     held = [
         (place, frames.index[id], -1 if flow is None else flow.videos[flow.index[id]].first_frame)
         for place, id in zip(group.index, group["id"], strict=True)
@@ -372,7 +365,7 @@ def _rows_of_shard(position: int, group: pd.DataFrame, frames: Shard, flow: Shar
 def _digest(
     classes: Sequence[str], ids: Sequence[str], labels: Sequence[Sequence[int]], rows: _Rows, origins: Sequence[str]
 ) -> str:
-    """``digest([classes, [[id, labels, frames, height, width], …], origins])``, without all of it in memory at once."""
+    """Compute ``digest([classes, [[id, labels, frames, height, width], …], origins])`` incrementally."""
     told = hashlib.sha256(f"[{canonical_json(list(classes))},[".encode())
     for begin in range(0, len(ids), _DIGEST_ROWS):
         block = slice(begin, begin + _DIGEST_ROWS)
@@ -384,7 +377,7 @@ def _digest(
 
 
 def _described(layout: Layout, paths: Sequence[Path]) -> dict[Path | str, str]:
-    """A folder's shards for a record."""
+    """Describe a folder's shards for provenance."""
     there = [path for path in paths if path.is_file()]
     if not there:
         return {}
@@ -393,7 +386,7 @@ def _described(layout: Layout, paths: Sequence[Path]) -> dict[Path | str, str]:
 
 
 def _most_open_files() -> int:
-    """How many shards this process may hold open, after its limit has been raised as far as the system lets it."""
+    """Raise the open-file limit as far as allowed, and return how many shards may be open at once."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = _OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _OPEN_FILES)
     if soft != resource.RLIM_INFINITY and soft < allowed:
@@ -403,7 +396,7 @@ def _most_open_files() -> int:
 
 
 class OpenShards:
-    """Shards opened lazily, at most ``limit`` at a time; None takes as many as the system lets a process open."""
+    """Lazily opened shards, at most ``limit`` at a time. None uses the system's limit."""
 
     def __init__(self, limit: int | None = None) -> None:
         self.limit = limit

@@ -1,4 +1,4 @@
-"""The manifest stage: from annotations and videos to one table with a status and a reason per video."""
+"""Build the manifest: a table with a status and, if rejected, a reason for every annotated video."""
 
 import hashlib
 import json
@@ -65,12 +65,12 @@ _DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps",
 
 
 def _libavcodec() -> str:
-    """Version of the decoders inside PyAV, which are not those of the ffmpeg command."""
+    """Return the version of PyAV's bundled decoders, which differ from those of the ffmpeg executable."""
     return ".".join(str(part) for part in av.library_versions["libavcodec"])
 
 
 def shard_index(id: str, num_shards: int) -> int:
-    """The packed shard of a video: SHA-256 of its id modulo the number of shards."""
+    """Return a video's shard: the SHA-256 of its id modulo the number of shards."""
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
@@ -89,7 +89,7 @@ def _is_unchanged(path: Path, probe: Probe) -> bool:
 def _probe_all(
     dataset: DatasetConfig, paths: Sequence[str], cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
-    """Probes by path, and how many of them came from the cache."""
+    """Return the probes by path, and the number of cache hits."""
     decode = dataset.probe == "decode"
     code = code_identity("manifest", ["pipeline_lib.data.manifest.probe"])
     origin = digest({"code": code, "decode": decode, "av": av.__version__})
@@ -124,7 +124,7 @@ def _probe_all(
 
 
 def _status_and_reason(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
-    """Status and reason of one video."""
+    """Decide whether a video is accepted, and why not."""
     if video.reason:
         return REJECTED, video.reason
     if not path:
@@ -155,7 +155,7 @@ def _status_and_reason(video: ListedVideo, path: str, probe: Probe | None, datas
 
 
 def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
-    """The reason if too little of a file lies in the part of it that is the video, else an empty string."""
+    """Return a rejection reason if the video's segment of the file has too few frames, else ""."""
     if not probe.fps or video.start is None or video.end is None:
         return ""
     end = video.end
@@ -174,7 +174,7 @@ def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
 
 
 def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> ListedVideo:
-    """A video whose file has only its source's name: the file is that part already, or it is the whole source."""
+    """Resolve a file named after its source video, which may be the trimmed segment or the whole source."""
     if video.trim or probe is None or probe.seconds is None or video.start is None or video.end is None:
         return video
     is_named_by_source = video.names[1:] == (split_suffix(path.rsplit("/", 1)[-1])[0],)
@@ -182,7 +182,7 @@ def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> Liste
 
 
 def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVideo:
-    """A video that lasts longer than ``longest`` seconds as the part of that length in its middle."""
+    """Trim a video to its central ``longest`` seconds."""
     if probe is None or probe.seconds is None:
         return video
     first, last = 0.0, probe.seconds
@@ -195,7 +195,7 @@ def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVi
 
 
 def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> list[ListedVideo]:
-    """Reject a video whose file already belongs to an earlier one, unless each takes its own interval of the file."""
+    """Reject a video whose file belongs to an earlier one, unless they are different segments of it."""
     owner: dict[str, str] = {}
     result = []
     for video, path in zip(videos, paths, strict=True):
@@ -209,7 +209,7 @@ def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> l
 
 
 def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> tuple[list[ListedVideo], list[str]]:
-    """Reject a video whose path is not UTF-8: neither the table nor a shard's list can hold it."""
+    """Reject videos whose path is not UTF-8, which Parquet and JSON cannot store."""
     rejected = [
         video if is_utf8(path) or video.reason else video._replace(reason="unusable name: it is not UTF-8; rename it")
         for video, path in zip(videos, paths, strict=True)
@@ -218,10 +218,7 @@ def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> t
 
 
 def _with_printable_names(video: ListedVideo) -> ListedVideo:
-    """A video whose id, labels and group can be written, its labels in one Unicode form.
-
-    Its file is still looked for under its own name.
-    """
+    """Make the id, labels and group valid UTF-8, and normalize the labels. The file name is unchanged."""
     texts = (video.id, video.group, *video.labels)
     if all(map(str.isascii, texts)):
         return video
@@ -260,10 +257,9 @@ def _columns(
 
 
 def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -> str:
-    """SHA-256 over the rows that decide what is trained on and evaluated, and over the filter.
+    """Return the SHA-256 of the filter and of the rows that determine the training and evaluation data.
 
-    Paths, modification times and the number of shards are not part of it, so that the same data has the same digest on
-    every machine.
+    Paths, modification times and the shard count are excluded, so the same data has the same digest on every machine.
     """
     names = (*_DIGEST_COLUMNS[2:], *subset_columns(num_splits), "content_digest", "status", "reason")
     hasher = hashlib.sha256(json.dumps(identity, sort_keys=True).encode())
@@ -276,7 +272,7 @@ def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -
 def _mean_seconds(
     videos: Sequence[ListedVideo], columns: dict[str, list[Any]], probes: dict[str, Probe]
 ) -> float | None:
-    """Duration of an average accepted video, as it will be stored; None if no probe knows one."""
+    """Return the mean stored duration of the accepted videos, or None if it is unknown."""
     found = []
     for video, path, status in zip(videos, columns["path"], columns["status"], strict=True):
         seconds = probes[path].seconds if path in probes else None
@@ -291,7 +287,7 @@ def _mean_seconds(
 def _shard_lists(
     columns: dict[str, list[Any]], listed: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
 ) -> Iterable[tuple[str, list[dict[str, Any]]]]:
-    """The list of each shard for the frames stage: accepted videos without labels, sorted by id."""
+    """Yield each shard's accepted videos, without labels and sorted by id."""
     rows: dict[str, list[int]] = defaultdict(list)
     for index, status in enumerate(columns["status"]):
         if status == ACCEPTED:
@@ -332,12 +328,9 @@ def _shard_video(
 
 
 def _check_generated(dataset: DatasetConfig) -> None:
-    """Refuse damage of generated videos, because it would otherwise be counted as bad videos.
+    """Raise ``CorruptFileError`` for corrupt synthetic videos, which would otherwise just be rejected.
 
-    Only those below an output root are checked: what was generated to somewhere else is the user's, who may change it.
-
-    Raises:
-        CorruptFileError: a file is not the one that was generated.
+    Only videos below an output root are checked. The user may edit those generated elsewhere.
     """
     for marker in (Path(folder) / GENERATED for folder in dataset.videos):
         layout = Layout.above(marker)
@@ -349,10 +342,10 @@ def _check_generated(dataset: DatasetConfig) -> None:
 
 
 def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
-    """Read the annotations, mark what is unusable, apply the filter; sorted by id.
+    """Read the annotations, mark unusable videos, apply the filter and sort by id.
 
     Raises:
-        UserError: something is not configured, absent or not in the format.
+        UserError: If the annotations or videos are not configured, missing or malformed.
     """
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_generated(dataset)
@@ -366,19 +359,16 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
 
 
 def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
-    """Make ``manifest.parquet``, ``summary.json`` and the shard lists of a dataset.
+    """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary.
 
     Args:
-        specification: the dataset.
-        output: folder ``manifests/{dataset}``; probes of earlier runs lie there in ``.probes.sqlite``.
-        num_workers: probing processes.
-
-    Returns:
-        The summary.
+        specification: The dataset.
+        output: The folder ``manifests/{dataset}``. Probes are cached there in ``.probes.sqlite``.
+        num_workers: Number of probing processes.
 
     Raises:
-        UserError: annotations or videos are not configured or do not exist, a file is not in its format, or more
-            videos are unusable than ``max_reject_fraction`` allows.
+        UserError: If the annotations or videos are not configured, missing or malformed, or the unusable videos exceed
+            ``max_reject_fraction``.
     """
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:

@@ -1,4 +1,4 @@
-"""Probes of earlier runs: only new or changed files are probed again, and an interrupted run goes on."""
+"""Cache probe results, so that only new or changed files are probed and an interrupted run resumes."""
 
 import errno
 import json
@@ -27,16 +27,14 @@ _REFUSED = {
 
 
 class ProbeCache:
-    """A table of probes by path; a probe is valid while the file keeps its size and change time.
+    """An SQLite table of probes by path. An entry is valid while the file's size and ctime are unchanged.
 
-    Use under ``artifact_lock`` of the manifest: SQLite's own locks are left out, since not every file system has them.
+    Use it while holding the manifest's ``artifact_lock``. SQLite's own locking is disabled, because not every file
+    system supports it. Disk errors are raised as ``OSError``.
 
     Args:
-        path: the SQLite file; made if it does not exist, made anew if it cannot be read.
-        origin: identifies the probing code, its options and PyAV's version; probes of another origin are dropped.
-
-    Raises:
-        OSError: the disk is full or refuses; it names the file. So do the methods.
+        path: The database. It is created if missing and recreated if corrupt.
+        origin: Identifies the probing code, its options and the PyAV version. Entries with another origin are dropped.
     """
 
     def __init__(self, path: Path, origin: str) -> None:
@@ -50,7 +48,7 @@ class ProbeCache:
         self._committed = time.monotonic()
 
     def _begin_anew(self, error: sqlite3.DatabaseError) -> None:
-        """Make a damaged file anew."""
+        """Recreate a corrupt database."""
         if _refusal(error) is not None:
             raise error
         self._connection.close()
@@ -86,7 +84,7 @@ class ProbeCache:
         self._connection.commit()
 
     def load(self) -> dict[str, tuple[int, int, Probe]]:
-        """All probes: path → (size, change time in ns, probe); none if the file is damaged."""
+        """Return path → (size, ctime in ns, probe) for all entries; empty if the database is corrupt."""
         found = {}
         with self._named_faults():
             try:
@@ -105,7 +103,7 @@ class ProbeCache:
         return found
 
     def store(self, path: str, size: int, mtime_ns: int, probe: Probe) -> None:
-        """Remember a probe. Probes are written to disk every two seconds, so that a kill loses few."""
+        """Add a probe. Entries are committed every two seconds, so a killed process loses few."""
         text = json.dumps(sealed(probe.to_json() | {"file": [path, size, mtime_ns]}))
         with self._named_faults():
             self._connection.execute("INSERT OR REPLACE INTO probes VALUES (?, ?, ?, ?)", (path, size, mtime_ns, text))
@@ -127,6 +125,6 @@ class ProbeCache:
 
 
 def _refusal(error: sqlite3.DatabaseError) -> int | None:
-    """The ``errno`` of an error that says something about the disk and not about the file's content."""
+    """Return the ``errno`` if the error comes from the disk rather than from the database's content."""
     # The lowest eight bits are the primary code (sqlite.org/rescode.html).
     return _REFUSED.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)

@@ -1,6 +1,6 @@
-"""Which bytes a video has: the digest by which a manifest knows them and the frames stage finds them again.
+"""Content digests of videos, which the manifest records and the frames stage verifies.
 
-It imports no decoder, because the frames stage's code depends on it.
+This module imports no decoder, because it is part of the frames stage's fingerprint.
 """
 
 import hashlib
@@ -20,10 +20,10 @@ _KINDS = {
 
 
 def file_identity(path: Path) -> tuple[int, int]:
-    """Return the size in bytes and the change time in ns, which, unlike the modification time, no tool can set back.
+    """Return the size in bytes and the ctime in ns, which, unlike the mtime, no tool can set back.
 
-    Of a folder of images it is the size of all, and the time of the one that changed last: another image under the same
-    name leaves the folder itself as it was.
+    For a folder of images, return the total size and the latest ctime: overwriting an image does not change the folder
+    itself.
     """
     status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
@@ -34,13 +34,13 @@ def file_identity(path: Path) -> tuple[int, int]:
 
 
 def not_regular(path: Path) -> str:
-    """The reason if a path is a pipe, a socket or a device, which reading could wait for forever; else empty."""
+    """Return a rejection reason for a pipe, socket or device, which could block forever; else ""."""
     kind = _KINDS.get(stat.S_IFMT(path.stat().st_mode))
     return f"not a video: it is {kind}, not a file" if kind else ""
 
 
 def is_utf8(text: str) -> bool:
-    """Whether a name can be written in UTF-8; others come from old disks (Latin-1 names) or damaged lists."""
+    """Return whether a name can be encoded as UTF-8. Latin-1 file names and corrupt annotations cannot."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -49,7 +49,7 @@ def is_utf8(text: str) -> bool:
 
 
 def printable(text: str) -> str:
-    r"""A name that can be written in UTF-8: a byte that belongs to no character becomes ``\xe9``."""
+    r"""Make a name valid UTF-8 by escaping invalid bytes, as in ``\xe9``."""
     if is_utf8(text):
         return text
     # Python reads such a byte as the character U+DC00 + byte (PEP 383).
@@ -58,7 +58,7 @@ def printable(text: str) -> str:
 
 
 def image_files(folder: Path) -> list[Path]:
-    """The images of a video that comes as a folder, sorted by name; then those in its folders ``u`` and ``v``."""
+    """List a frame folder's images sorted by name, followed by those in its ``u`` and ``v`` subfolders."""
     return [
         image
         for place in (folder, folder / "u", folder / "v")
@@ -68,11 +68,7 @@ def image_files(folder: Path) -> list[Path]:
 
 
 def read_through(path: Path) -> None:
-    """Read a file, or a folder's images, to the end: it waits until a file server answers that has stalled.
-
-    Raises:
-        OSError: the disk does not give it.
-    """
+    """Read a file or a folder's images to the end, which waits out a stalled file server."""
     for file in image_files(path) if path.is_dir() else [path]:
         with open(file, "rb") as opened:
             while opened.read(1 << 20):
@@ -80,13 +76,13 @@ def read_through(path: Path) -> None:
 
 
 def frames_digest(folder: Path) -> str:
-    """SHA-256 of the names and sizes of a folder's images."""
+    """Return the SHA-256 of the names and sizes of a folder's images."""
     listed = [(str(image.relative_to(folder)), image.stat().st_size) for image in image_files(folder)]
     return hashlib.sha256(repr(listed).encode()).hexdigest()
 
 
 def content_digest(path: Path, size: int, whole: bool) -> str:
-    """SHA-256 of the whole file, or else of its size and its first and last 64 KiB (``sampled-`` in front)."""
+    """Return the SHA-256 of the whole file, or of its size and first and last 64 KiB (prefix ``sampled-``)."""
     with open(path, "rb") as file:
         if whole:
             return hashlib.file_digest(file, "sha256").hexdigest()
@@ -96,7 +92,7 @@ def content_digest(path: Path, size: int, whole: bool) -> str:
 
 
 def digest_as(recorded: str, path: Path) -> str:
-    """The digest of a file or a folder of images as it is now, taken in the way of a recorded one."""
+    """Compute the current digest of a file or frame folder by the same method as ``recorded``."""
     if path.is_dir():
         return frames_digest(path)
     return content_digest(path, path.stat().st_size, whole=not recorded.startswith(_SAMPLED))

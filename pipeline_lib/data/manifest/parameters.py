@@ -9,18 +9,18 @@ from pipeline_lib.data.manifest.filters import filter_identity
 from pipeline_lib.data.manifest.schema import ListedVideo, Listing
 
 VIDEOS = "videos"
-"""The name of the folders' content as an input, where no annotation file lists the videos."""
+"""The input name for the folder listing, used when no annotation file lists the videos."""
 
 
 def manifest_parameters(specification: ManifestSpec) -> dict[str, Any]:
-    """The parameters of a manifest's record. The filter's lists enter as digests, because it holds no path."""
+    """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
     return specification.model_dump(
         mode="json", exclude={"dataset": {"annotations", "videos", "replacements", "filter"}}
     ) | {"filter": filter_identity(specification.dataset.filter)}
 
 
 def listing_digest(videos: list[ListedVideo]) -> str:
-    """Digest of which videos are listed, with their classes and lists."""
+    """Digest the listed videos with their classes and subsets."""
 
     def text(name: str) -> str:
         # A name on the disk need not be UTF-8.
@@ -30,5 +30,5 @@ def listing_digest(videos: list[ListedVideo]) -> str:
 
 
 def listed_inputs(listing: Listing) -> dict[str, str]:
-    """Name → digest of each annotation file; of a folder of videos, of which videos it holds."""
+    """Return the digest of each annotation file, or of a video folder's listing, by name."""
     return source_digests(listing.sources) if listing.sources else {VIDEOS: listing_digest(listing.videos)}

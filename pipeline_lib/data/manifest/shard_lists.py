@@ -1,4 +1,4 @@
-"""The list of a shard: the accepted videos that it holds, as the manifest writes it and the frames stage reads it."""
+"""Read and write shard lists, which tell the frames stage which videos belong in each shard."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -14,10 +14,10 @@ from pipeline_lib.artifacts.tables import read_table
 
 
 def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
-    """Digest of everything in a shard's list that decides its frames.
+    """Digest everything in a shard list that determines its frames.
 
-    A video enters by the digest of its bytes and not by its path, so that moved files keep their frames. A manifest
-    without probing has no digests; there the path is used.
+    Videos are identified by content, so moving files does not recompute their frames. Without probing there are no
+    content digests, and paths are used instead.
     """
     return digest(
         [
@@ -30,7 +30,7 @@ def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
 
 
 def eval_only(videos: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Sorted ids of the videos of a shard's list that are on no training list."""
+    """Return the sorted ids of a shard's videos that are in no training subset."""
     return sorted(video["id"] for video in videos if video.get("eval_only"))
 
 
@@ -63,12 +63,7 @@ def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapp
 
 
 def read_shard_list(path: Path) -> list[dict[str, Any]]:
-    """The videos of ``shards/{shard}.json``.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Read the videos in ``shards/{shard}.json`` and verify the checksum."""
     content = read_sealed_json(path, "`manifest build` makes it")
     videos: list[dict[str, Any]] = content["videos"]
     return videos

@@ -1,4 +1,4 @@
-"""Which modules build a manifest: those of other formats are not among them."""
+"""List the modules in the manifest stage's fingerprint."""
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.formats import FORMATS
@@ -8,7 +8,7 @@ SHAPES_NO_ARTIFACT = True
 
 
 def manifest_modules(dataset: DatasetConfig) -> list[str]:
-    """The stage, and the importer of the dataset's format; a part of another dataset needs none."""
+    """Return the stage's module and, unless the dataset is a subset of another, its format's importer."""
     if dataset.subset_of is not None:
         return ["pipeline_lib.data.manifest.subsets"]
     return ["pipeline_lib.data.manifest.build", FORMATS[dataset.format].module]

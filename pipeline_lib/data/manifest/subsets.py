@@ -1,4 +1,4 @@
-"""The manifest of a part of another dataset: the rows of the whole that the filter leaves; nothing is probed again."""
+"""Build the manifest of a ``subset_of`` dataset by filtering its parent's rows, without probing again."""
 
 from collections import Counter
 from pathlib import Path
@@ -30,7 +30,7 @@ from pipeline_lib.data.manifest.stage_modules import manifest_modules
 
 
 def _kept_ids(table: pa.Table, specification: ManifestSpec) -> list[str]:
-    """The ids that the filter leaves, of all that the whole lists, whether usable or not."""
+    """Return the parent's ids that pass the filter, including unusable videos."""
     subsets = subset_columns(specification.dataset.num_splits)
     columns = (table[name].to_pylist() for name in ("id", "labels", *subsets))
     videos = [ListedVideo(id, tuple(labels), tuple(own), (id,)) for id, labels, *own in zip(*columns, strict=True)]
@@ -42,17 +42,12 @@ def _with_ids(table: pa.Table, ids: pa.Array) -> pa.Table:
 
 
 def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
-    """Make the same files as ``build_manifest``, of a part of another dataset.
+    """Write the same files as ``build_manifest`` for a subset of another dataset, and return the summary.
 
-    Args:
-        specification: ``dataset`` names the whole and the filter.
-        output: folder ``manifests/{dataset}``; that of the whole lies beside it.
-
-    Returns:
-        The summary.
+    ``output`` is ``manifests/{dataset}``, and the parent's manifest must be in a sibling folder.
 
     Raises:
-        UserError: the whole has no manifest, the filter leaves nothing, or too much of it is unusable.
+        UserError: If the parent has no manifest, the filter leaves nothing, or too many videos are unusable.
     """
     name, dataset = specification.name, specification.dataset
     assert dataset.subset_of is not None

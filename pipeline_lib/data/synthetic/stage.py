@@ -1,4 +1,4 @@
-"""Writes a generated dataset: H.264 videos, their lists, and a marker that the folder is complete."""
+"""Write a synthetic dataset: H.264 videos, their annotations and a completion marker."""
 
 import io
 import struct
@@ -26,9 +26,9 @@ from pipeline_lib.tasks.detection.datasets.synthetic import HEADER, keyframe_row
 from pipeline_lib.utils.errors import UserError
 
 MARKER = GENERATED
-"""The file that is written last, with the digest of every other file; without it a folder is not complete."""
+"""Written last, with the digest of every other file. A folder without it is incomplete."""
 MODULES = ("pipeline_lib.data.synthetic.stage",)
-"""The modules that the fingerprint of a generated dataset covers."""
+"""The modules in this stage's fingerprint."""
 
 # One thread and no version strings, so that the bytes depend only on the frames and the encoder.
 _ENCODE = (
@@ -47,17 +47,17 @@ def _turn_display(video: bytes) -> bytes:
 
 
 def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, executable: str | Path) -> None:
-    """Encode a video as H.264 in an mp4, atomically.
+    """Encode a video atomically as an H.264 MP4.
 
     Args:
-        frames: (T, H, W, 3) RGB in display orientation, H and W even.
-        fps: rate.
-        rotated: store the frames turned, with a rotation flag by which players turn them back.
-        path: of the mp4.
-        executable: the ffmpeg to run.
+        frames: (T, H, W, 3) RGB in display orientation, with even H and W.
+        fps: Frame rate.
+        rotated: Store the frames rotated, with a display matrix that undoes the rotation.
+        path: Output file.
+        executable: The ffmpeg to run.
 
     Raises:
-        UserError: ffmpeg fails, for example because it was built without libx264.
+        UserError: If ffmpeg fails, for example because it was built without libx264.
     """
     if rotated:
         frames = np.ascontiguousarray(np.rot90(frames, axes=(1, 2)))
@@ -94,29 +94,25 @@ def write_flow(scene: Scene, path: Path) -> None:
 
 
 def video_path(subset: str, index: int) -> str:
-    """A video's path in the folder; it does not tell the class."""
+    """Return a video's relative path, which does not reveal its class."""
     return f"{subset}/{subset}_{index:06d}.mp4"
 
 
 def generate(name: str, generated: Generated, output: Path, num_threads: int = 1, flow: bool = False) -> dict[str, Any]:
-    """Make a generated dataset.
+    """Generate a synthetic dataset and return the content of ``generated.json``.
 
-    Writes ``train/*.mp4``, ``validation/*.mp4``, then ``train.csv`` and ``validation.csv`` (columns ``path``,
-    relative to the file, and ``label``; of videos with several objects a row per box), and last ``generated.json`` with
-    the digest of all of them.
+    Writes ``train/*.mp4`` and ``validation/*.mp4``, then ``train.csv`` and ``validation.csv`` (a relative ``path`` and
+    a ``label``; one row per box for multi-object videos), and finally ``generated.json`` with all their digests.
 
     Args:
-        name: the dataset's, for messages.
-        generated: its parameters.
-        output: folder.
-        num_threads: videos made at a time; the bytes do not depend on it.
-        flow: also write ``flow/{subset}/*.npz``, the true flow of every frame pair.
-
-    Returns:
-        The content of ``generated.json``.
+        name: Dataset name, for messages.
+        generated: The generator's settings.
+        output: Output folder.
+        num_threads: Number of videos rendered in parallel. It does not affect the output.
+        flow: Also write the ground-truth flow to ``flow/{subset}/*.npz``.
 
     Raises:
-        UserError: ffmpeg is missing or cannot encode, the folder holds somebody's videos, or another process writes it.
+        UserError: If ffmpeg is missing or fails, the folder contains other videos, or another process holds the lock.
     """
     _check_ours(output)
     executable = ffmpeg_executable()
@@ -174,11 +170,7 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
 
 
 def _check_ours(output: Path) -> None:
-    """Refuse a folder with videos or lists that were not generated, because they would be deleted.
-
-    Raises:
-        UserError: it has such names, and neither the marker nor the lock that every earlier run has left.
-    """
+    """Raise ``UserError`` if the folder has videos or CSV files that we did not generate and would delete."""
     if any((output / name).exists() for name in (MARKER, f".{MARKER}.lock")):
         return
     names = (*SUBSETS, *(f"{subset}.csv" for subset in SUBSETS), "flow")

@@ -1,4 +1,4 @@
-"""The frames stage: decodes the videos of a shard once and stores their frames as JPEGs in a packed shard."""
+"""Decode a shard's videos once and store their frames as JPEGs in one HDF5 file."""
 
 import itertools
 import logging
@@ -46,7 +46,7 @@ _STORED_COLORS = frozenset({"YCbCr", "Gray"})
 
 @dataclass(frozen=True)
 class EncodedVideo:
-    """One video's frames as JPEGs; ``height`` and ``width`` are theirs, pixels."""
+    """One video's frames as JPEGs, with their ``height`` and ``width`` in pixels."""
 
     frames: list[bytes]
     height: int
@@ -58,16 +58,16 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
     """Decode one video and encode its frames.
 
     Args:
-        video: an entry of a shard list: ``path``, optionally ``digest``, ``start`` and ``end`` (seconds), ``stream``
-            and ``fps``; of a folder of images ``images_per_second``; of a part of a file
-            ``sampled_digest``, which is compared in place of ``digest``; of a video whose image begins late ``late``.
-        specification: size, rate and quality.
-        num_threads: of ffmpeg's decoder; the frames do not depend on it.
+        video: A shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``stream``
+            and ``fps``. Frame folders have ``images_per_second``. Segments of a file have ``sampled_digest``, which is
+            checked instead of ``digest``. ``late`` is the video stream's start offset.
+        specification: Frame size, fps and JPEG quality.
+        num_threads: ffmpeg decoder threads. They do not affect the frames.
 
     Raises:
-        DecodingError: the video cannot be used, or is no longer the one of the digest; the message is the reason.
-        UserError: the machine does not let it be read, which says nothing about the video.
-        FileNotFoundError: something else than the video is gone.
+        DecodingError: If the video is unusable or no longer matches its digest. The message is the rejection reason.
+        UserError: On an I/O error, which is not the video's fault.
+        FileNotFoundError: If something other than the video is missing.
     """
     options = DecodingOptions(
         specification.frames.short_side,
@@ -134,7 +134,7 @@ def _decoded(video: Mapping[str, Any], options: DecodingOptions, specification: 
 
 
 def _is_away(folder: Path) -> bool:
-    """Whether a folder is gone or empty, as that of a disk that is not mounted: no verdict on the videos in it."""
+    """Return whether a folder is missing or empty, as an unmounted disk would be."""
     try:
         with os.scandir(folder) as entries:
             return next(entries, None) is None
@@ -143,7 +143,7 @@ def _is_away(folder: Path) -> bool:
 
 
 def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) -> float:
-    """Frames a second of a decoded video; 0 if nobody knows it."""
+    """Return a decoded video's fps, or 0 if it is unknown."""
     if Path(video["path"]).is_dir() and options.fps is None:
         return options.images_per_second or 0.0
     known = float(video.get("fps") or 0.0)
@@ -153,12 +153,10 @@ def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) ->
 
 
 def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
-    """The bytes of a folder's images where they are what the stage would store: JPEGs, small enough, at the rate.
-
-    Another compression would only lose. Otherwise None: ffmpeg decodes, scales and encodes them.
+    """Return a folder's JPEGs without re-encoding if their size and fps already fit, else None.
 
     Raises:
-        DecodingError: the folder cannot be used, a JPEG is damaged, or sizes differ.
+        DecodingError: If the folder is unusable, a JPEG is corrupt, or the sizes differ.
     """
     if folder.problem:
         raise DecodingError(folder.problem)
@@ -195,17 +193,13 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
 
 
 def _identity(path: Path) -> tuple[int, int, int]:
-    """Inode, size and time of the last change: another file, or other bytes, have others."""
+    """Return the inode, size and ctime, which change if the file is replaced or modified."""
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
-    """The frames as JPEGs; a frame that is equal to the one before takes no memory of its own.
-
-    Raises:
-        DecodingError: the video is larger or longer than any real one.
-    """
+    """Encode frames as JPEGs, sharing repeated ones. Raise ``DecodingError`` for an implausibly large video."""
     if max(raw.height, raw.width) > _MAX_SIDE:
         raise DecodingError(f"too large: {raw.width}×{raw.height}, a JPEG holds at most {_MAX_SIDE} pixels a side")
     frames: list[bytes] = []
@@ -227,10 +221,9 @@ def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
 def _results(
     videos: Sequence[Mapping[str, Any]], specification: FramesSpec, num_workers: int
 ) -> Iterator[tuple[str, EncodedVideo | DecodingError]]:
-    """Extract videos in parallel; yields them in their order, so that the shard needs no copy to have it.
+    """Extract videos in parallel and yield them in order, so that the shard needs no sorting pass.
 
-    A video that takes much longer than the others does not keep the workers idle: once half a gigabyte waits behind it,
-    that is yielded before it.
+    A slow video does not stall the workers: once half a gigabyte of results waits behind it, those are yielded first.
     """
     # If there are fewer videos than threads, the decoders share the threads.
     num_threads = max(1, num_workers // max(1, len(videos)))
@@ -262,15 +255,10 @@ def _results(
 
 
 def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | None) -> str:
-    """What is wrong with the number of frames of a video whose length the list gives; empty if nothing is.
+    """Describe a mismatch between a video's frame count and its listed ``seconds``; return "" if none.
 
-    AVA's movies have 27,030 frames at 30 a second. With fewer, their keyframes would lie elsewhere: a video was converted
-    at another rate, or ends before its time.
-
-    Args:
-        video: an entry of a shard list, perhaps with ``seconds``.
-        encoded: its frames.
-        fps: of the frame format; with None the frames are those of the file.
+    AVA's movies have 27,030 frames at 30 fps. With fewer, the keyframes would be misplaced: the movie was converted at
+    another frame rate or is truncated. ``fps`` is the frame format's, or None for the file's own.
     """
     if fps is None or "seconds" not in video:
         return ""
@@ -285,22 +273,18 @@ def extract_frames(
     num_workers: int,
     max_failed_fraction: float = 1.0,
 ) -> None:
-    """Make a frames shard; continues after the videos that an interrupted run had finished.
-
-    The record names a video by the digest of its bytes and not by its path, so that moved files keep their frames. A
-    manifest without probing has no digests; there the path is used.
+    """Write a frame shard, resuming after the videos that an interrupted run finished.
 
     Args:
-        specification: the frame format and what becomes of damaged videos.
-        shard_list: ``shards/{shard}.json`` of the manifest.
-        output: the ``.h5`` file.
-        num_workers: videos decoded at a time.
-        max_failed_fraction: share of the shard's videos that may be unusable, in [0, 1]. It is not part of the
-            specification, because it changes no frame.
+        specification: The frame format and the handling of corrupt videos.
+        shard_list: The manifest's ``shards/{shard}.json``.
+        output: The ``.h5`` file.
+        num_workers: Number of videos decoded in parallel.
+        max_failed_fraction: Tolerated fraction of unusable videos. It affects no frame, so it is not in the spec.
 
     Raises:
-        UserError: too many videos are unusable, the shard list or a video cannot be read, another process is making
-            the shard, or the disk is full.
+        UserError: If too many videos are unusable, an input is unreadable, another process holds the lock, or the disk
+            is full.
     """
     videos = read_shard_list(shard_list)
     with Stage("extract_frames", MODULES, output) as stage:

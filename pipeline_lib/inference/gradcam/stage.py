@@ -1,4 +1,4 @@
-"""Where a trained network looks in a few videos of its validation list, for the report."""
+"""Compute Grad-CAM maps on a few validation videos for the report."""
 
 from collections import Counter
 from pathlib import Path
@@ -14,12 +14,12 @@ from pipeline_lib.inference.gradcam.compute import grad_cam
 from pipeline_lib.inference.gradcam.maps import GradCamVideo, read_gradcams, write_gradcams
 
 NUM_VIDEOS = 4
-"""As many as a report shows the motion of, and the same ones."""
+"""Number of videos. They are the same ones as in the report's motion gallery."""
 NUM_MOMENTS = 4
 
 
 def one_of_each_class(index: ClipIndex, count: int) -> list[int]:
-    """Rows of at most ``count`` videos: the first of each class, by the classes' names, then the second of each."""
+    """Return the rows of at most ``count`` videos, round-robin over the classes in name order."""
     turns: Counter[str] = Counter()
     order = []
     for row, labels in enumerate(index.labels):
@@ -32,19 +32,13 @@ def one_of_each_class(index: ClipIndex, count: int) -> list[int]:
 def explain(
     specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None
 ) -> list[GradCamVideo]:
-    """Write ``gradcam.json`` of one run: the class that its network predicts, in the middle clip of each video.
+    """Write a run's ``gradcam.json``, with maps for the predicted class on each video's central clip.
 
-    The videos follow from the list alone, so that two networks are seen on the same ones, and none is chosen for what a
-    network makes of it.
-
-    Args:
-        specification: the run, and the protocol whose crop and length of clips are taken.
-        root: output root, where manifest, shards and weights lie.
-        output: the file to write.
-        num_workers: decoding processes; None chooses. The result does not depend on it.
+    The choice of videos depends only on the subset, so all models are shown on the same ones and none is cherry-picked.
+    ``output`` is the file to write. The other arguments are as in ``evaluate``.
 
     Raises:
-        UserError: an input is missing or unreadable, or the network has no classifier.
+        UserError: If an input is missing or unreadable, or the model has no classifier.
     """
     training = specification.training
     modules = gradcam_modules(training.model.name, specification.task)

@@ -1,7 +1,7 @@
-"""Starts from imported weights, checked before anything runs: does the file fit, and can it be fetched?
+"""Check that pretrained weights are compatible and downloadable before any job runs.
 
-Frames are extracted for days before a training reads its first weights. What is known of them is known before: from the
-header of the file, or from the table of public sources where the file is not there yet.
+Frame extraction can take days before a training loads its initial weights. The checks need only the file's header or,
+if it is not downloaded yet, the table of public sources.
 """
 
 import functools
@@ -24,11 +24,7 @@ logger = logging.getLogger(__name__)
 
 
 def check_starts(runs: Iterable[Run]) -> None:
-    """Refuse runs whose imported first weights are of a network that theirs cannot start from.
-
-    Raises:
-        UserError: one message with every problem: the key, what differs, and what to do.
-    """
+    """Raise one ``UserError`` that lists every run whose imported weights do not fit its model."""
     problems = [
         f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(found)}. Set `model` and its "
         "options to what the file holds, or start from other weights (docs/models.md)."
@@ -40,11 +36,7 @@ def check_starts(runs: Iterable[Run]) -> None:
 
 
 def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
-    """Refuse to begin a run whose imported first weights are absent and cannot be fetched; a dry run only warns.
-
-    Raises:
-        UserError: one message with every problem: the key, the file, and the ways out.
-    """
+    """Raise one ``UserError`` that lists all missing weights that cannot be downloaded. A dry run only warns."""
     readers: dict[str, list[tuple[str, Run]]] = {}
     for run in _first_of_each(runs):
         if _starts_imported(run):
@@ -68,7 +60,7 @@ def _warn(problem: str) -> None:
 
 
 def _first_of_each(runs: Iterable[Run]) -> Iterator[Run]:
-    """The first run of each experiment."""
+    """Yield the first run of each experiment."""
     seen = set()
     for run in runs:
         if run.experiment not in seen and isinstance(run.entry, Experiment):
@@ -77,18 +69,18 @@ def _first_of_each(runs: Iterable[Run]) -> Iterator[Run]:
 
 
 def _starts_imported(run: Run) -> bool:
-    """Whether a run reads imported first weights itself."""
+    """Return whether a run is initialized directly from imported weights."""
     return run.first_weights.startswith(IMPORTED) and run.init_from is None
 
 
 def _key(run: Run) -> str:
-    """The key that says what a run starts from."""
+    """Return the configuration key that sets a run's initial weights."""
     by_switch = run.trained.init_from == IMAGENET and run.configuration.init_from != IMAGENET
     return "init_from" if by_switch else f"experiments.{run.experiment}.init_from"
 
 
 def _some(keys: list[str], most: int = 3) -> str:
-    """Several keys, the first few by name."""
+    """Format a list of keys, naming only the first few."""
     keys = list(dict.fromkeys(keys))
     return ", ".join(keys[:most]) + (f" and {len(keys) - most} more" if len(keys) > most else "")
 
@@ -117,12 +109,12 @@ def _start(name: str, options: dict[str, Any], modality: str) -> Start:
 
 
 def _source(name: str) -> Source | None:
-    """The public source of imported weights, if it is one."""
+    """Return the public source of imported weights, if they have one."""
     return SOURCES.get(name.removeprefix(IMPORTED))
 
 
 def _unfetchable(name: str, run: Run) -> str | None:
-    """Why imported weights that a run reads, if they are not there, cannot be fetched, and what to do; or None."""
+    """Explain why missing imported weights cannot be downloaded and what to do; None if there is no problem."""
     path, source = run.layout.start(name), _source(name)
     if path.is_file():
         return None

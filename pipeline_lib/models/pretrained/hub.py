@@ -1,7 +1,4 @@
-"""Models of Hugging Face's hub: from its cache, or downloaded into it.
-
-torch is not imported, since the plan of a run asks.
-"""
+"""Download models from the Hugging Face Hub, without importing torch (the planner imports this)."""
 
 import logging
 import urllib.parse
@@ -18,32 +15,27 @@ logger = logging.getLogger(__name__)
 SHAPES_NO_ARTIFACT = True
 
 WEIGHTS = "model.safetensors"
-"""The file of a model's weights."""
+"""Name of a model's weights file."""
 
 
 def host() -> str:
-    """The hub's server, or the mirror that the environment variable ``HF_ENDPOINT`` names."""
+    """Return the Hub's host, or that of the mirror in ``HF_ENDPOINT``."""
     return urllib.parse.urlsplit(huggingface_hub.constants.ENDPOINT).hostname or ""
 
 
 def cached(model: str) -> Path | None:
-    """The folder of a model in the hub's cache, or None if its weights are not there.
-
-    Raises:
-        ValueError: no model can have this name.
-    """
+    """Return a model's folder in the Hub cache, or None. Raise ``ValueError`` for an invalid name."""
     files = [huggingface_hub.try_to_load_from_cache(model, name) for name in ("config.json", WEIGHTS)]
     return Path(str(files[1])).parent if all(isinstance(file, str) for file in files) else None
 
 
 def fetch(model: str) -> Path:
-    """The folder of a model. What is in the cache is taken as it is, so that it does not change between two stages.
+    """Return the folder of ``model`` (``OWNER/NAME`` or a local folder), downloading it if necessary.
 
-    Args:
-        model: ``OWNER/NAME``, or a folder with its files.
+    A cached model is never updated, so it cannot change between stages.
 
     Raises:
-        UserError: the hub has no such model, or it is not in the cache and cannot be downloaded.
+        UserError: If the model does not exist, or is not cached and cannot be downloaded.
     """
     folder = Path(model).expanduser()
     if folder.is_dir():

@@ -1,4 +1,4 @@
-"""Weights that torchvision knows by name, for networks that are used as they are: RAFT and detectors of people."""
+"""Download torchvision's pretrained weights for RAFT and the person detectors."""
 
 import logging
 from pathlib import Path
@@ -16,14 +16,14 @@ SHAPES_NO_ARTIFACT = True
 
 
 def fetch(model: str, name: str) -> Path:
-    """The file of a network's weights: from torch's hub cache, or downloaded into it.
+    """Return the path of pretrained weights in the torch hub cache, downloading them if necessary.
 
     Args:
-        model: torchvision's name of the network, such as ``raft_large``.
-        name: of its weights, such as ``C_T_V2``.
+        model: torchvision model name, such as ``raft_large``.
+        name: Weights name, such as ``C_T_V2``.
 
     Raises:
-        UserError: torchvision has no weights of this name, or they are not there and cannot be downloaded.
+        UserError: If the weights are unknown, or are not cached and cannot be downloaded.
     """
     known = torchvision.models.get_model_weights(model)
     names = known.__members__

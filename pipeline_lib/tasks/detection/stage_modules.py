@@ -1,4 +1,4 @@
-"""Which modules and files make proposals. It imports no torch, so that a workflow can ask while it is parsed."""
+"""List the modules and files that proposals depend on, without importing torch (Snakemake imports this)."""
 
 from pathlib import Path
 from typing import Any
@@ -14,30 +14,30 @@ _DETECTORS = {
     "torchvision": "pipeline_lib.tasks.detection.torchvision_detector",
     "hub": "pipeline_lib.tasks.detection.hub_detector",
 }
-"""Module of each kind of person detector, by its ``source``."""
+"""The module of each person detector, by ``source``."""
 
 
 def proposal_modules(settings: Proposals) -> list[str]:
-    """The modules that a shard of proposals is made with."""
+    """Return the modules of a proposal job."""
     detector = [detector_module(settings)] if isinstance(settings, PersonDetector) else []
     return ["pipeline_lib.tasks.detection.proposals", *detector]
 
 
 def detector_module(settings: PersonDetector) -> str:
-    """The module whose ``Detector(settings, device)`` is a person detector."""
+    """Return the module that defines the person detector, ``Detector(settings, device)``."""
     return _DETECTORS[settings.source]
 
 
 def proposal_parameters(settings: Proposals) -> dict[str, Any]:
-    """What the record of proposals holds of their settings: no path of this machine."""
+    """Return the settings to store as provenance, without local paths."""
     return settings.model_dump(mode="json", exclude={"path"})
 
 
 def file_digests(settings: Proposals) -> dict[str, str]:
-    """Name in the record → digest of the file from outside that proposals are read from; empty where there is none.
+    """Return the digest of the external proposals file by provenance key; empty if none is configured.
 
     Raises:
-        UserError: it does not exist.
+        UserError: If the file does not exist.
     """
     if not isinstance(settings, BoxFile):
         return {}
