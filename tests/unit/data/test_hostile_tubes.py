@@ -54,8 +54,8 @@ def test_a_hostile_pickle_is_one_message(tmp_path: Path, name: str, monkeypatch:
 
 # Each case is a process otherwise, of a third of a second.
 MANY = (
-    "import sys; from pathlib import Path; from pipeline_lib.data.manifest import tubes\n"
-    "for path in sorted(Path(sys.argv[1]).iterdir()): tubes.print_tubes(str(path))\n"
+    "import sys; from pathlib import Path; from pipeline_lib.tasks.detection.datasets import tube_pickles\n"
+    "for path in sorted(Path(sys.argv[1]).iterdir()): tube_pickles.print_tubes(str(path))\n"
 )
 
 

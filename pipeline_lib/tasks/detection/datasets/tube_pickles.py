@@ -62,7 +62,8 @@ def load_tubes(path: Path) -> dict[str, Any]:
     Raises:
         UserError: If the file is malformed, references anything but arrays and plain data, or exceeds the limits.
     """
-    script = "import sys; from pipeline_lib.data.manifest import tubes; tubes.print_tubes(sys.argv[1])"
+    script = "import sys; from pipeline_lib.tasks.detection.datasets import tube_pickles"
+    script += "; tube_pickles.print_tubes(sys.argv[1])"
     try:
         process = run_in_subprocess(script, [os.fspath(path)], _SECONDS)
     except subprocess.TimeoutExpired:
