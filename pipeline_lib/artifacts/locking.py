@@ -78,10 +78,10 @@ def _opened(path: Path) -> tuple[IO[str], bool]:
     file = open(descriptor, "a+", encoding="utf-8")
     has_locks = _has_locks(file)
     advice = (
-        f"so the lock is {other} and holds on this machine alone. Before you start the same work on another machine, "
-        "see that it has ended on this one."
+        f"so the lock is {other} and only protects this machine. Do not run the same job on another machine at the "
+        "same time."
         if has_locks
-        else "and the folder for temporary files has none either. See that the same work does not run twice at a time."
+        else "and neither does the temporary folder. Do not run the same job twice at the same time."
     )
     logger.warning(f"{path.parent}: this file system has no locks, {advice}")
     return file, has_locks

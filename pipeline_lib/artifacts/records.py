@@ -135,9 +135,7 @@ def check_weights_file(path: Path) -> None:
         seal = parse_json(parse_json(file.read(length))["__metadata__"][SEAL]) if is_ours else {}
         found = hashlib.file_digest(file, "sha256").hexdigest()
     if found != seal.get("data"):
-        raise CorruptFileError(
-            path, "its tensors do not agree with their checksum" if is_ours else "it has no checksums"
-        )
+        raise CorruptFileError(path, "its tensors do not match their checksum" if is_ours else "it has no checksums")
 
 
 def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
@@ -150,7 +148,7 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
         if is_ours:
             seal = parse_json(header["__metadata__"][SEAL])
             if hashlib.sha256(memoryview(content)[8 + length :]).hexdigest() != seal["data"]:
-                raise CorruptFileError(path, "its tensors do not agree with their checksum")
+                raise CorruptFileError(path, "its tensors do not match their checksum")
         return content, metadata
 
 
@@ -173,7 +171,7 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
     if seal is not None:
         told = parse_json(seal)
         if digest([{**header, "__metadata__": texts}, told["data"]]) != told["header"]:
-            raise CorruptFileError(path, "its header does not agree with its checksum")
+            raise CorruptFileError(path, "its header does not match its checksum")
     elif "provenance" in texts:
         raise CorruptFileError(path, "its header has no checksum")
     return seal is not None, {name: _plain(text) for name, text in texts.items()}

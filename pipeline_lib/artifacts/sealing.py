@@ -30,7 +30,7 @@ class CorruptFileError(UserError):
         self.path, self.what = Path(path), what
 
     def __str__(self) -> str:
-        return f"{self.path} is damaged: {self.what}. Delete it and run the same command again."
+        return f"{self.path} is corrupt: {self.what}. Delete it and run the same command again."
 
 
 def unreadable(path: Path, error: Exception, maker: str) -> UserError:
@@ -87,7 +87,7 @@ def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any
     """Verify and strip a value's checksum. Raise ``CorruptFileError`` on a mismatch."""
     if not is_sealed(value):
         older = isinstance(value, dict) and CHECKSUM not in value
-        raise CorruptFileError(path, f"{what} " + ("has no checksum" if older else "does not agree with its checksum"))
+        raise CorruptFileError(path, f"{what} " + ("has no checksum" if older else "does not match its checksum"))
     return {key: value[key] for key in value if key != CHECKSUM}
 
 

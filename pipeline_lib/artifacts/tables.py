@@ -113,5 +113,5 @@ def read_table(
         _count(table, digests)
         for name, found in digests.items():
             if found.hexdigest() != expected[name]:
-                raise CorruptFileError(path, f"the column {name} does not agree with its checksum")
+                raise CorruptFileError(path, f"the column {name} does not match its checksum")
     return table

@@ -151,9 +151,11 @@ class DatasetConfig(Section):
             try:
                 num_groups = re.compile(value).groups
             except re.error as error:
-                raise ValueError(f"{value!r} is no regular expression ({error})") from None
+                raise ValueError(f"{value!r} is not a valid regular expression ({error})") from None
             if not num_groups:
-                raise ValueError(f"{value!r}: put what names the source into brackets, as in '_(g[0-9]+)_'")
+                raise ValueError(
+                    f"{value!r}: put the part that identifies the source in parentheses, as in '_(g[0-9]+)_'"
+                )
         return value
 
     @model_validator(mode="after")
@@ -162,9 +164,9 @@ class DatasetConfig(Section):
             if self.has_boxes:
                 raise ValueError("max_seconds: keyframes may lie outside the middle of a video; remove the key")
             if FORMATS[self.format].folders_of_frames:
-                raise ValueError("max_seconds: folders of images are used whole; take the key away")
+                raise ValueError("max_seconds: frame folders cannot be trimmed; remove the key")
             if self.probe == "none":
-                raise ValueError("max_seconds: with `probe: none` nobody knows how long a video is; take `headers`")
+                raise ValueError("max_seconds: video durations are unknown with `probe: none`; set `probe: headers`")
         return self
 
     def shard_owner(self, name: str) -> str:
@@ -204,7 +206,7 @@ class FrameFormat(Section):
 
 def _not_zero(frame_offset: int) -> int:
     if frame_offset == 0:
-        raise ValueError("a gap of 0 gives no motion; set at least 1 or at most −1")
+        raise ValueError("a frame offset of 0 gives no motion; set at least 1 or at most −1")
     return frame_offset
 
 

@@ -21,8 +21,8 @@ def ensemble_problems(ensemble: Ensemble, configuration: Config) -> Iterator[Pro
         elif seed is None and [name for name, _ in members].count(source) > 1:
             yield (
                 ("members",),
-                f"`{member}` takes each seed in turn, and so at times the same run as another member. Name its "
-                f"seed too, as `{source}@0`.",
+                f"`{member}` follows the ensemble's seed, so it can be the same run as another member. Pin its seed "
+                f"too, as in `{source}@0`.",
             )
 
 
@@ -41,9 +41,12 @@ def ensemble_incompatibilities(ensemble: Ensemble, configuration: Config) -> Ite
         if task is not None and not TASKS[task].averages:
             yield ("members",), f"`{member}` is evaluated with the task `{task}`, whose predictions cannot be averaged."
         elif task != "classification" and ensemble.average == "logits":
-            yield ("average",), f"`{member}` is evaluated with the task `{task}`, which keeps scores and no logits."
+            yield ("average",), f"`{member}` is evaluated with the task `{task}`, which stores scores but no logits."
         if experiment.objective.proposes_boxes:
-            yield ("members",), f"`{member}` finds boxes of its own, and only scores of the same boxes can be averaged."
+            yield (
+                ("members",),
+                f"`{member}` predicts its own boxes, but only scores for the same boxes can be averaged.",
+            )
         if "@" in member and seed not in experiment.seeds:
             yield ("members",), f"`{member}`: {source} has the seeds {experiment.seeds}."
         for protocol in ensemble.protocols:

@@ -18,7 +18,7 @@ def nearest(name: str, valid: Iterable[str]) -> str:
     """Return a hint with the closest valid name, or the valid names if none is close."""
     names = sorted(valid)
     if not names:
-        return "There is none to choose from."
+        return "None is defined."
     matches = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
     if matches:
         return f"Did you mean `{matches[0]}`?"
@@ -139,7 +139,7 @@ def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -
         problem = f"unknown key. {nearest(key[-1], valid_keys(model, key[:-1], values))}"
     elif kind in ("missing", "union_tag_not_found"):
         key = (*key, "name") if kind == "union_tag_not_found" else key
-        problem = "this key is required, and missing."
+        problem = "this required key is missing."
     elif kind == "string_pattern_mismatch" and "[key]" in location:
         problem = "a name consists of letters, digits and underscores."
     elif is_of_section:

@@ -83,8 +83,8 @@ class _ExperimentChecks:
         if protocol is not None and protocol.subset != "validation":
             yield (
                 ("retrieval",),
-                f"`{name}` is for the list `{protocol.subset}`; in retrieval each validation video asks the training "
-                "videos. Name a protocol without `subset`.",
+                f"`{name}` evaluates the subset `{protocol.subset}`, but retrieval always queries the training videos "
+                "with the validation videos. Use a protocol without `subset`.",
             )
 
     def check_splits_and_seeds(self) -> Iterator[Problem]:
@@ -95,7 +95,7 @@ class _ExperimentChecks:
             if len(set(values)) != len(values) or not (values or may_be_empty):
                 yield (field,), f"{values!r}: give at least one, and each only once."
         if any(seed < 0 for seed in experiment.seeds):
-            yield ("seeds",), "a seed is not negative."
+            yield ("seeds",), "seeds must not be negative."
         if experiment.dataset in self.configuration.datasets:
             num_splits = self.configuration.datasets[experiment.dataset].num_splits
             for split in experiment.splits:
@@ -130,8 +130,8 @@ class _ExperimentChecks:
             if unreached:
                 yield (
                     ("overrides",),
-                    f"schedule.{name}: {unreached} never come, because the training ends after {self.recipe.steps} "
-                    "steps; set them too (`debug_scale` shrinks a recipe as a whole).",
+                    f"schedule.{name}: {unreached} are never reached, because training ends after {self.recipe.steps} "
+                    "steps; change them too, or use `debug_scale` to scale the whole recipe.",
                 )
 
     def check_model_options(self) -> Iterator[Problem]:
@@ -181,8 +181,8 @@ class _ExperimentChecks:
             if options.clip_side not in (None, sampling.crop):
                 yield (
                     (*key, "options", "side"),
-                    f"{model.name} takes clips of {options.clip_side} pixels a side; the recipe's `sampling.crop` is "
-                    f"{sampling.crop}.",
+                    f"{model.name} needs a crop size of {options.clip_side} pixels, but the recipe's `sampling.crop` "
+                    f"is {sampling.crop}.",
                 )
 
     def check_eval_clip_size(self) -> Iterator[Problem]:
@@ -197,26 +197,26 @@ class _ExperimentChecks:
                 ):
                     yield (
                         (field,),
-                        f"`{name}` has clips of another length than {options.clip_frames} frames, the only one that "
-                        f"{self.experiment.model.name} takes.",
+                        f"`{name}` does not use clips of {options.clip_frames} frames, the only length that "
+                        f"{self.experiment.model.name} supports.",
                     )
                 crops = (None, options.clip_side)
                 if protocol is not None and options.clip_side is not None and protocol.crop not in crops:
                     yield (
                         (field,),
-                        f"`{name}` has clips of {protocol.crop} pixels a side; {self.experiment.model.name} takes "
-                        f"{options.clip_side} only.",
+                        f"`{name}` has a crop size of {protocol.crop} pixels, but {self.experiment.model.name} "
+                        f"supports only {options.clip_side}.",
                     )
 
     def check_objective_requirements(self) -> Iterator[Problem]:
         experiment, objective = self.experiment, self.objective
         if experiment.flow_init_from is not None and len(streams(experiment.modality)) == 1:
-            yield ("flow_init_from",), "only with `modality: rgb+flow` there is a second network, on flow; remove it."
+            yield ("flow_init_from",), "only `modality: rgb+flow` has a flow stream; remove this key."
         if objective.is_frozen and len(streams(experiment.modality)) > 1:
-            yield ("modality",), "a frozen trunk has one classifier, and the networks of `rgb+flow` have two."
+            yield ("modality",), "a frozen backbone supports one classifier, but `rgb+flow` models have two."
         if experiment.modality not in objective.modalities:
             supported = " or ".join(objective.modalities)
-            yield ("modality",), f"the network of the objective `{objective.name}` sees {supported}."
+            yield ("modality",), f"the objective `{objective.name}` needs the modality {supported}."
         if objective.task is None and experiment.protocols:
             yield ("protocols",), f"the objective `{objective.name}` trains no classifier to evaluate; write []."
         if objective.needs_teacher and experiment.teacher is None:
@@ -225,18 +225,18 @@ class _ExperimentChecks:
         if teacher is not None and objective.distills_logits and teacher.objective.task != "classification":
             yield (
                 ("teacher",),
-                f"`{experiment.teacher}` has not learned the classes of videos, so its logits teach nothing. Set "
-                "`objective.endpoint` to features, or name another teacher.",
+                f"`{experiment.teacher}` is not a trained video classifier, so its logits cannot be distilled. Set "
+                "`objective.endpoint` to features, or choose another teacher.",
             )
         if experiment.teacher is not None and not objective.needs_teacher:
             yield ("teacher",), f"the objective `{objective.name}` uses no teacher; remove it."
         if experiment.motion is None and "flow" in streams(experiment.modality):
             yield (
                 ("motion",),
-                f"an experiment with `modality: {experiment.modality}` names the motion kind that it sees.",
+                f"an experiment with `modality: {experiment.modality}` must set `motion`.",
             )
         elif experiment.motion is None and objective.reads_motion:
-            yield ("motion",), f"the objective `{objective.name}` names the motion kind that it learns."
+            yield ("motion",), f"the objective `{objective.name}` needs `motion` to be set."
 
     def check_detection_setup(self) -> Iterator[Problem]:
         dataset, options = (
@@ -248,16 +248,17 @@ class _ExperimentChecks:
         if not dataset.has_boxes:
             yield (
                 ("dataset",),
-                f"{self.experiment.dataset} has no boxes, which the objective `{self.objective.name}` learns; these "
-                f"formats have: {', '.join(name for name, format in FORMATS.items() if format.has_boxes)}.",
+                f"{self.experiment.dataset} has no boxes, which the objective `{self.objective.name}` needs. Formats "
+                f"with boxes: {', '.join((name for name, format in FORMATS.items() if format.has_boxes))}.",
             )
         for name in self.experiment.protocols if self.objective.proposes_boxes else ():
             protocol = self.configuration.protocols.get(name)
             if protocol is not None and protocol.proposals is not None:
                 yield (
                     ("protocols",),
-                    f"`{name}` evaluates the boxes of `{protocol.proposals}`, and the objective `{self.objective.name}` "
-                    "finds its own. Take a protocol without `proposals`, such as `keyframes`.",
+                    f"`{name}` evaluates the boxes of `{protocol.proposals}`, but the objective "
+                    f"`{self.objective.name}` predicts its own. Use a protocol without `proposals`, such as "
+                    "`keyframes`.",
                 )
         for name in self.experiment.protocols:
             protocol = self.configuration.protocols.get(name)
@@ -265,7 +266,7 @@ class _ExperimentChecks:
                 changed = "reverse" if protocol.reverse else "num_crops"
                 yield (
                     ("protocols",),
-                    f"`{name}` sets `{changed}`, and a detector is evaluated on whole frames in their order.",
+                    f"`{name}` sets `{changed}`, but detectors are evaluated on whole frames in order.",
                 )
         if options is not None and options.clip_side is not None:
             yield (
@@ -291,24 +292,24 @@ class _ExperimentChecks:
             if init_from == RANDOM:
                 yield (
                     (key,),
-                    f"the recipe {experiment.recipe} keeps the first weights' statistics of batch normalization "
-                    "(`frozen_batch_norm`), and random weights have none. Name an experiment"
-                    f"{' that sees flow' if key == 'flow_init_from' else ' or public weights'}.",
+                    f"the recipe {experiment.recipe} freezes the BatchNorm statistics (`frozen_batch_norm`), which "
+                    "needs pretrained weights. Name an "
+                    f"experiment{' that sees flow' if key == 'flow_init_from' else ' or public weights'}.",
                 )
 
     def check_zero_step_recipe(self) -> Iterator[Problem]:
         if self.recipe is None or self.recipe.steps:
             return
         if self.objective.name != "classification":
-            yield ("overrides", "steps"), f"with 0 nothing learns the objective `{self.objective.name}`."
+            yield ("overrides", "steps"), f"with 0 the objective `{self.objective.name}` trains nothing."
         experiment = self.experiment
         starts = {"init_from": experiment.init_from, "flow_init_from": experiment.flow_init_from or RANDOM}
         for key, init_from in list(starts.items())[: len(streams(experiment.modality))]:
             if init_from in (RANDOM, IMAGENET):
-                hint = " or a public network (`flowdistill weights list`)"
+                hint = " or pretrained weights (`flowdistill weights list`)"
                 yield (
                     (key,),
-                    f"the recipe trains nothing (`steps: 0`), and `{init_from}` has no classifier of videos. Name an "
+                    f"the recipe trains nothing (`steps: 0`), and `{init_from}` has no video classifier. Name an "
                     f"experiment{' that sees flow' if key == 'flow_init_from' else hint}.",
                 )
 
@@ -321,8 +322,8 @@ class _ExperimentChecks:
         if options.clip_frames not in (None, sampling.num_frames) or options.clip_side not in (None, sampling.crop):
             yield (
                 ("teacher",),
-                f"{self.experiment.teacher} sees the student's clips, {sampling.num_frames} frames of {sampling.crop} "
-                "pixels a side, and its network takes clips of another size only.",
+                f"{self.experiment.teacher} gets the student's clips ({sampling.num_frames} frames, crop size "
+                f"{sampling.crop}), but its model needs another input size.",
             )
 
     def check_teacher_fps(self) -> Iterator[Problem]:
@@ -337,8 +338,8 @@ class _ExperimentChecks:
             )
             yield (
                 ("frame_format",),
-                f"`{experiment.frame_format}` has {student_fps}, and {experiment.teacher} learned flow at "
-                f"{teacher_fps} (`{teacher.frame_format}`): the same movement is of another length there.",
+                f"`{experiment.frame_format}` has {student_fps}, but {experiment.teacher} was trained on flow at "
+                f"{teacher_fps} (`{teacher.frame_format}`), so the flow magnitudes differ.",
             )
 
     def check_motion_is_flow(self) -> Iterator[Problem]:
@@ -347,13 +348,14 @@ class _ExperimentChecks:
             if "flow" in streams(experiment.modality) and experiment.modality in self.objective.modalities:
                 yield (
                     ("motion",),
-                    f"`{experiment.motion}` ({motion.method}) is not flow, which `modality: {experiment.modality}` "
-                    "sees.",
+                    f"`{experiment.motion}` ({motion.method}) is not optical flow, which `modality: "
+                    f"{experiment.modality}` needs.",
                 )
             elif self.objective.needs_flow:
                 yield (
                     ("motion",),
-                    f"`{experiment.motion}` ({motion.method}) is not flow, which `{self.objective.name}` learns.",
+                    f"`{experiment.motion}` ({motion.method}) is not optical flow, which `{self.objective.name}` "
+                    "needs.",
                 )
 
     def check_eval_motion(self) -> Iterator[Problem]:
@@ -366,8 +368,8 @@ class _ExperimentChecks:
         if is_evaluated and "flow" in eval_modalities(self.objective.task or "classification", experiment.modality):
             yield (
                 ("motion",),
-                f"`{experiment.motion}` is made of training videos only, and this experiment is evaluated by what it sees "
-                f"of it. Remove motions.{experiment.motion}.training_videos_only.",
+                f"`{experiment.motion}` is computed for training videos only, but this experiment needs it for "
+                f"evaluation. Remove motions.{experiment.motion}.training_videos_only.",
             )
 
     def check_dataset_fps_and_flow(self) -> Iterator[Problem]:
@@ -381,8 +383,8 @@ class _ExperimentChecks:
         if format.folders_of_frames and stored_fps is not None and native_fps is None:
             yield (
                 ("frame_format",),
-                f"`{experiment.frame_format}` has {stored_fps:g} frames a second; set "
-                f"datasets.{experiment.dataset}.fps, the rate of its images, or choose a frame format without a rate.",
+                f"`{experiment.frame_format}` resamples to {stored_fps:g} fps; set datasets.{experiment.dataset}.fps "
+                "to the frame rate of its images, or choose a frame format without `fps`.",
             )
         sampling = None if self.recipe is None else self.recipe.sampling
         if format.folders_of_frames and native_fps is None and sampling is not None and sampling.spacing == "stride":
@@ -390,8 +392,8 @@ class _ExperimentChecks:
             if stored_fps is None and sampling_fps is not None:
                 yield (
                     ("dataset",),
-                    f"the recipe counts the strides of its clips at {sampling_fps:g} frames a second; set "
-                    f"datasets.{experiment.dataset}.fps, the rate of its images.",
+                    f"the recipe defines its stride at {sampling_fps:g} fps; set datasets.{experiment.dataset}.fps to "
+                    "the frame rate of its images.",
                 )
         teacher = self.trained.get(experiment.teacher or "")
         motion = configuration.motions.get(experiment.motion or (teacher.motion if teacher else None) or "")
@@ -400,14 +402,14 @@ class _ExperimentChecks:
         if not format.folders_of_frames:
             yield (
                 ("motion",),
-                f"`{motion.method}` flow lies beside the frames of a dataset of folders (format `rawframes`); "
+                f"`{motion.method}` flow needs a dataset of frame folders (format `rawframes`), but "
                 f"{experiment.dataset} has the format `{dataset.format}`.",
             )
         elif stored_fps not in (None, native_fps):
             yield (
                 ("frame_format",),
-                f"`{experiment.frame_format}` takes {stored_fps:g} frames a second of {native_fps or 0:g}; "
-                f"`{motion.method}` flow belongs to the images as they are. Choose a frame format without a rate.",
+                f"`{experiment.frame_format}` resamples to {stored_fps:g} fps, but the images of {native_fps or 0:g} "
+                f"must match their `{motion.method}` flow. Choose a frame format without `fps`.",
             )
 
     def check_teacher_motion(self) -> Iterator[Problem]:
@@ -416,7 +418,8 @@ class _ExperimentChecks:
         if teacher is not None and uses_flow and experiment.motion not in (None, teacher.motion):
             yield (
                 ("motion",),
-                f"`{experiment.motion}` is not what the teacher {experiment.teacher} sees: `{teacher.motion}`.",
+                f"`{experiment.motion}` is not the input of the teacher {experiment.teacher}, which uses "
+                f"`{teacher.motion}`.",
             )
 
     def check_init_exists(self) -> Iterator[Problem]:

@@ -154,7 +154,7 @@ class EvalConfig(Section):
             raise ValueError(f"num_clips: {self.num_clips} is too small; give at least 1, or all_frames")
         for key in ("min_frames", "max_frames"):
             if getattr(self, key) is not None and self.num_clips != "all_frames":
-                raise ValueError(f"{key}: it bounds the clip of `num_clips: all_frames`; other clips have `num_frames`")
+                raise ValueError(f"{key}: applies only with `num_clips: all_frames`; otherwise use `num_frames`")
         if self.min_frames is not None and self.max_frames is not None and self.min_frames > self.max_frames:
             raise ValueError(f"min_frames: {self.min_frames} is more than max_frames, {self.max_frames}")
         return self

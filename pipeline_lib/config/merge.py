@@ -132,7 +132,7 @@ def _entries(folder: Path) -> Iterable[Path]:
 def _add_entry(sources: Sources, section: str, name: str, value: Any, path: Path) -> None:
     if name in sources.values.get(section, {}):
         first = sources.origin((section, name))
-        raise UserError(f"{path}: {section}.{name} exists already, in {first}. Choose another name.")
+        raise UserError(f"{path}: {section}.{name} is already defined in {first}. Choose another name.")
     if not isinstance(value, Mapping):
         raise UserError(f"{path}: {name} is {value!r:.60}; a mapping of keys to values is expected.")
     sources.merge({section: {name: value}}, str(path))

@@ -104,12 +104,12 @@ def _differences(
 def incompatibilities(own: Start, source: Start) -> list[str]:
     """Return the reasons why ``own`` cannot load the weights of ``source``; empty if they are compatible."""
     candidates = [(own.options, own.modality), *([] if own.options.trunk is None else [own.options.trunk])]
-    reasons = [f"{source.name} is of another family than {own.name}"]
+    reasons = [f"{source.name} is not in the same model family as {own.name}"]
     for options, modality in candidates:
         if type(options) is type(source.options):
             reasons = _differences(source.options, options, source.options.shapes, options.shapes)
             if source.modality != modality:
-                reasons.append(f"it sees {source.modality}, not {modality}")
+                reasons.append(f"its input is {source.modality}, not {modality}")
     return reasons
 
 
@@ -117,9 +117,7 @@ def inflation_incompatibilities(own: Start, source: Start) -> list[str]:
     """Return the reasons why ``own`` cannot be inflated from the 2D model ``source``; empty if it can."""
     shapes, source_shapes = own.options.image_shapes, source.options.image_shapes
     if shapes is None or source_shapes is None or shapes["image network"] != source_shapes["image network"]:
-        return [
-            f"{own.name} is no relative of an image network of the kind {(source_shapes or {}).get('image network')}"
-        ]
+        return [f"{own.name} cannot be inflated from a 2D model of type {(source_shapes or {}).get('image network')}"]
     return _differences(source.options, own.options, source_shapes, shapes)
 
 

@@ -140,7 +140,7 @@ class ObjectiveSettings(Section):
                 f"the objective `{self.name}` has no classifier to validate; set 0",
             )
         if recipe.precise_bn_batches and self.is_frozen:
-            yield "precise_bn_batches", "a frozen network keeps its batch-norm statistics; set 0"
+            yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
         for name, reason in self.unsuited.items():
             if name == "mixing" and recipe.mixing is not None:
                 yield "mixing", f"the objective `{self.name}` {reason}; leave it out"

@@ -41,9 +41,8 @@ class Classification(ObjectiveSettings):
         if self.normalize_features and 1 in (micro_batch_size, recipe.global_batch_size % micro_batch_size):
             yield (
                 "global_batch_size",
-                f"{recipe.global_batch_size} in groups of {micro_batch_size} leaves a clip alone, whose features have "
-                "no "
-                "deviation to divide by (`normalize_features`); set a multiple of a `micro_batch_size` above 1",
+                f"{recipe.global_batch_size} in micro-batches of {micro_batch_size} leaves a single clip, whose "
+                "features cannot be normalized (`normalize_features`); use a multiple of a `micro_batch_size` above 1",
             )
 
 
@@ -107,8 +106,8 @@ class FlowRegression(ObjectiveSettings):
     module: ClassVar[str] = "pipeline_lib.tasks.flow_probe.objective"
     needs_flow: ClassVar[bool] = True
     unsuited: ClassVar[dict[str, str]] = {
-        "random_erasing": "learns the flow of every pixel, and an erased one has none",
-        "mixing": "learns the flow of one clip, and a mixture has two",
+        "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",
+        "mixing": "predicts the flow of one clip, which is undefined for mixed clips",
     }
     endpoint: str = "MaxPool_3a_3x3"
     """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
@@ -211,7 +210,9 @@ class MotionDistillation(ObjectiveSettings):
     @model_validator(mode="after")
     def _check_threshold(self) -> "MotionDistillation":
         if self.threshold_of == "clip_fraction" and self.threshold >= 1.0:
-            raise ValueError(f"threshold: {self.threshold}; with threshold_of `clip_fraction` it is a share, below 1")
+            raise ValueError(
+                f"threshold: {self.threshold}; with threshold_of `clip_fraction` it must be a fraction below 1"
+            )
         return self
 
     @model_validator(mode="after")
@@ -264,8 +265,8 @@ class MotionDistillation(ObjectiveSettings):
         if not recipe.sync_bn:
             yield (
                 "sync_bn",
-                "false would let batch statistics of a few clips tell a query which key is its own (MoCo, section "
-                "3.3); the objective `modist` needs true",
+                "false would leak the positive key through BatchNorm statistics (MoCo, section 3.3); the objective "
+                "`modist` needs true",
             )
 
 

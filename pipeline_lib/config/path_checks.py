@@ -53,7 +53,7 @@ def check_data(wanted: str, names: Iterable[str], datasets: Mapping[str, Dataset
     if problems:
         lines = "\n".join(f"  {problem}" for problem in problems)
         raise UserError(
-            f"{wanted} needs data that do not exist:\n{lines}\n"
-            "Set these keys in config.yaml, or in a file of your own given after the target: --configfile my.yaml. "
-            f"{DOCUMENT} explains each, docs/manifests.md each format."
+            f"{wanted} needs data that is missing:\n{lines}\nSet these keys in config.yaml, or in your own file "
+            f"passed after the target: --configfile my.yaml. See {DOCUMENT} for the keys and docs/manifests.md for "
+            "the formats."
         )

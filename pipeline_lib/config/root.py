@@ -144,8 +144,8 @@ class Config(Section):
             if one.kind == "archives" and found.setdefault(normpath(one.destination), name) != name:
                 other = found[normpath(one.destination)]
                 raise ValueError(
-                    f"{other} and {name} have the same destination, {one.destination}, where one would take the "
-                    "other's archives for its own: name two folders, and both under the dataset's `videos`"
+                    f"{other} and {name} have the same destination, {one.destination}, so their archives could "
+                    "collide. Use two folders, and list both in the dataset's `videos`"
                 )
         return value
 

@@ -109,7 +109,7 @@ class Erasing(Section):
     def _ranges(self) -> "Erasing":
         for name, (low, high), limit in (("area", self.area, 1.0), ("aspect", self.aspect, inf)):
             if not 0 < low <= high <= limit or high == inf:
-                raise ValueError(f"{name}: {[low, high]} is no range of positive numbers, smaller one first")
+                raise ValueError(f"{name}: {[low, high]} is not a range of positive numbers in ascending order")
         return self
 
 
@@ -206,7 +206,7 @@ class SamplingConfig(Section):
         assert self.short_side is not None
         low, high = self.short_side
         if low > high:
-            raise ValueError(f"short_side: {[low, high]} runs from the larger value to the smaller")
+            raise ValueError(f"short_side: {[low, high]} must be in ascending order")
         if low < self.crop:
             raise ValueError(f"crop: {self.crop} does not fit into the smallest short_side, {low}")
         return self
@@ -215,21 +215,23 @@ class SamplingConfig(Section):
     def _check_augmentation_enabled(self) -> "SamplingConfig":
         for name in ("color_jitter", "rand_augment", "random_erasing"):
             if getattr(self, name) is not None and self.augmentation == "none":
-                raise ValueError(f"{name}: drawn at random, but augmentation is `none`; leave one of them out")
+                raise ValueError(f"{name}: needs random sampling, but augmentation is `none`; remove one of them")
         return self
 
     @model_validator(mode="after")
     def _check_area(self) -> "SamplingConfig":
         low, high = self.aspect
         if not 0 < low <= high < inf:
-            raise ValueError(f"aspect: {[low, high]} is no range of positive numbers, smaller one first")
+            raise ValueError(f"aspect: {[low, high]} is not a range of positive numbers in ascending order")
         if self.area is None:
             return self
         low, high = self.area
         if not 0 < low <= high <= 1:
-            raise ValueError(f"area: {[low, high]} is no range of shares of the frame, 0 < smaller ≤ larger ≤ 1")
+            raise ValueError(f"area: {[low, high]} is not a range of fractions with 0 < min ≤ max ≤ 1")
         if self.augmentation == "none":
-            raise ValueError("area: drawn at random, but augmentation `none` takes the center; leave one of them out")
+            raise ValueError(
+                "area: needs random crops, but augmentation `none` takes the center crop; remove one of them"
+            )
         return self
 
 

@@ -87,7 +87,7 @@ def _subset_problems(configuration: Config, given: Mapping[str, Any]) -> Iterato
         parent = dataset.subset_of
         if parent is None:
             if dataset.own_shards:
-                yield ("datasets", name, "own_shards"), "only a part of another dataset (subset_of) has a choice."
+                yield ("datasets", name, "own_shards"), "applies only to datasets with `subset_of`."
             continue
         parents = {candidate: entry for candidate, entry in configuration.datasets.items() if entry.subset_of is None}
         yield from unknown_name(("datasets", name, "subset_of"), "whole dataset", parent, parents)
@@ -95,8 +95,8 @@ def _subset_problems(configuration: Config, given: Mapping[str, Any]) -> Iterato
             if key not in SUBSET_KEYS:
                 yield (
                     ("datasets", name, key),
-                    f"{name} is a part of {parent}, where this is set. Remove the key here; or write `subset_of: null` "
-                    "and a format, for a dataset with lists and videos of its own.",
+                    f"{name} is a subset of {parent} and inherits this key. Remove it here, or set `subset_of: null` "
+                    "and a format to define an independent dataset.",
                 )
 
 
@@ -110,12 +110,13 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
         if dataset.format == "folder" and any(dataset.annotations.values()):
             yield (
                 ("datasets", name, "annotations"),
-                "`folder` reads no lists: its folders say classes and lists. Write `format: table` to read them.",
+                "the format `folder` takes classes and subsets from folder names and reads no annotations. Set "
+                "`format: table` to use them.",
             )
         if dataset.fps is not None and not FORMATS[dataset.format].folders_of_frames:
             yield (
                 ("datasets", name, "fps"),
-                f"videos of the format `{dataset.format}` are files, which say their own rate; remove it.",
+                f"videos of the format `{dataset.format}` have their own frame rate; remove this key.",
             )
     for name, protocol in configuration.protocols.items():
         if protocol.proposals is not None:
@@ -127,7 +128,7 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
             yield ("motions", name, "parameters", *key), text
     for name in configuration.experiments:
         if name in (RANDOM, IMAGENET):
-            yield ("experiments", name), "the name means a start. Choose another one."
+            yield ("experiments", name), "this name is reserved for `init_from`. Choose another one."
         yield from _of_entry(name, configuration, networks, ensemble_problems, experiment_problems)
     for section in ("targets", "tables"):
         for name in sorted(RULES & set(getattr(configuration, section))):
@@ -135,7 +136,7 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
     for section, names in (("targets", configuration.targets), ("tables", configuration.tables)):
         for name in names:
             if name == SELECTED:
-                yield (section, name), "commands call that which `select` names so. Choose another name."
+                yield (section, name), "this name is reserved for the current selection. Choose another one."
             if name in configuration.experiments or (section == "tables" and name in configuration.targets):
                 yield (section, name), "an experiment or a target has the same name. Choose another one."
     for name, table in configuration.tables.items():
@@ -156,7 +157,7 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
         yield from unknown_name(("select",), "experiment, target or table", name, valid)
     for cycle in _cycles(configuration):
         chain = " → ".join([*cycle, cycle[0]])
-        yield ("experiments", cycle[0]), f"experiments start from each other in a ring: {chain}."
+        yield ("experiments", cycle[0]), f"experiments depend on each other in a cycle: {chain}."
 
 
 def _of_entry(

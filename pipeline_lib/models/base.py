@@ -39,8 +39,8 @@ class ClipInput:
             )
         if shape[1] != self.channels:
             raise UserError(
-                f"the network was built for {self.channels} input channels and got a clip with {shape[1]}: "
-                "3 is RGB, 2 is flow; set the experiment's modality to what the network was built for"
+                f"the network was built for {self.channels} input channels and got a clip with {shape[1]}: 3 is RGB, "
+                "2 is flow; set the experiment's modality to match"
             )
         if self.num_frames is not None and shape[2] != self.num_frames:
             raise UserError(

@@ -21,7 +21,7 @@ INCEPTION_ENDPOINTS = (
 
 def _odd(kernel: int) -> int:
     if kernel < 1 or kernel % 2 == 0:
-        raise ValueError("a kernel is odd and positive")
+        raise ValueError("kernel sizes must be odd and positive")
     return kernel
 
 
@@ -384,11 +384,11 @@ class MViTOptions(NetworkOptions):
         if sum(self.depths) < 2:
             raise ValueError(f"depths: {list(self.depths)} has fewer than two blocks")
         if self.width % self.num_heads:
-            raise ValueError(f"width: {self.width} is no multiple of num_heads, {self.num_heads}")
+            raise ValueError(f"width: {self.width} is not a multiple of num_heads, {self.num_heads}")
         # Patches are 4×4 pixels and each later stage halves the resolution.
         output_stride = 4 * 2 ** (len(self.depths) - 1)
         if self.side % output_stride:
-            raise ValueError(f"side: {self.side} is no multiple of {output_stride}")
+            raise ValueError(f"side: {self.side} is not a multiple of {output_stride}")
         return self
 
     @property

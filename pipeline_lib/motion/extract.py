@@ -122,7 +122,7 @@ def _chunks(
         empty = np.empty((0, video.height, video.width), np.uint8)
         num_pairs = video.num_frames - reach
         if num_pairs < 1:
-            reason = f"{video.num_frames} frames; a gap of {frame_offset} needs {reach + 1}"
+            reason = f"{video.num_frames} frames; a frame offset of {frame_offset} needs {reach + 1}"
             yield _Chunk(video, empty, last=True, error=reason)
             continue
         size = method.pairs_per_call(video.height, video.width)
@@ -186,7 +186,7 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
     # This is outside the handler, because the exception's frames keep the failed call's tensors alive.
     torch.cuda.empty_cache()
     half = num_pairs // 2
-    logger.info(f"out of device memory with {num_pairs} pairs: going on with {half}")
+    logger.info(f"out of device memory with {num_pairs} pairs: retrying with {half}")
     halves = (
         motion_images(methods, frames[: half + abs(frame_offset)], frame_offset),
         motion_images(methods, frames[half:], frame_offset),
@@ -211,12 +211,12 @@ def _when_there_is_room(
             reason = str(error).split("\n")[0]
         torch.cuda.empty_cache()
         if seconds is not None:
-            logger.info(f"no room on the device for one pair: waiting {seconds} s")
+            logger.info(f"out of device memory with one pair: waiting {seconds} s")
             time.sleep(seconds)
     height, width = frames.shape[1:3]
     raise UserError(
-        f"{name}: the device has no room for one pair of {width}×{height} px ({reason}). Another process may "
-        "hold its memory (nvidia-smi shows which). The finished videos are kept, and the same command goes on."
+        f"{name}: out of device memory for one pair of {width}×{height} px ({reason}). Another process may be using "
+        "the GPU (see nvidia-smi). Finished videos are kept, and the same command resumes."
     )
 
 

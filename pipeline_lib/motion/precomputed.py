@@ -40,8 +40,8 @@ def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
     """Raise ``UserError``, since precomputed flow cannot be computed from frames."""
     del kind, device, num_threads
     raise UserError(
-        "The network sees flow that was read from files (motion method `precomputed`); no video gives it. "
-        "Train it on a motion kind such as `tvl1` to use it on videos, or use the student that it teaches."
+        "This model was trained on flow read from files (motion method `precomputed`), which cannot be computed for "
+        "a new video. Train it on a motion such as `tvl1`, or use its distilled student."
     )
 
 

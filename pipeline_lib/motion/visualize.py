@@ -62,7 +62,7 @@ def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.n
     offset = abs(frame_offset)
     num_pairs = len(frames) - offset
     if num_pairs < 1:
-        raise UserError(f"{len(frames)} frames; a gap of {frame_offset} needs {offset + 1}")
+        raise UserError(f"{len(frames)} frames; a frame offset of {frame_offset} needs {offset + 1}")
     source = frames if method.color else np.stack([cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames])
     chunk_size = method.pairs_per_call(*frames.shape[1:3])
     try:
@@ -75,8 +75,8 @@ def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.n
     except torch.OutOfMemoryError as error:
         height, width = frames.shape[1:3]
         raise UserError(
-            f"the GPU has no room for frames of {width}×{height} px. Another process may hold its memory (nvidia-smi "
-            "shows which); or use --device cpu, or a smaller --short-side."
+            f"the GPU is out of memory for frames of {width}×{height} px. Another process may be using it (see "
+            "nvidia-smi); or use --device cpu, or a smaller --short-side."
         ) from error
     return np.concatenate(chunks)
 

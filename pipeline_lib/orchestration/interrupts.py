@@ -41,7 +41,7 @@ def interrupt_after(minutes: float) -> None:
     main = threading.get_ident()
 
     def interrupt() -> None:
-        logger.info(f"The time is over (time_limit_minutes: {minutes:g}). The same command goes on from here.")
+        logger.info(f"Time limit reached (time_limit_minutes: {minutes:g}). Run the same command again to resume.")
         signal.pthread_kill(main, signal.SIGINT)
 
     timer = threading.Timer(60 * minutes, interrupt)

@@ -128,8 +128,8 @@ class Plan:
         """Expand ``select`` to experiment names. Raise ``UserError`` if it is empty."""
         if not self.configuration.select:
             raise UserError(
-                "`select` in the configuration is empty, so that the targets `report` and `evaluate` have nothing to "
-                "do. Name experiments or targets there, for example select: [demo]."
+                "`select` in the configuration is empty, so the targets `report` and `evaluate` have nothing to do. "
+                "List experiments or targets there, for example select: [demo]."
             )
         return self.experiments_of(*self.configuration.select)
 

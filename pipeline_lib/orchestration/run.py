@@ -136,8 +136,8 @@ class Run:
             split = source.splits[0]
         elif split not in source.splits:
             raise UserError(
-                f"experiments.{self.experiment}: it starts from {name}, which has no split {split} "
-                f"(experiments.{name}.splits: {source.splits}); the network of another split has seen its "
+                f"experiments.{self.experiment}: it depends on {name}, which has no split {split} "
+                f"(experiments.{name}.splits: {source.splits}); a model from another split was trained on its "
                 "validation videos."
             )
         seed = self.seed if self.seed in source.seeds else source.seeds[0]

@@ -39,4 +39,4 @@ def check_page(path: Path) -> None:
         content = path.read_bytes()
         offset = _place(content)
     if content[offset : offset + len(_EMPTY)] != _digest(content, offset):
-        raise CorruptFileError(path, "the page does not agree with its digest")
+        raise CorruptFileError(path, "the page does not match its digest")

@@ -163,7 +163,7 @@ def result_tables(report: Report) -> list[Table]:
                 mark = f"m{position}"
                 notes[mark] = (
                     f"Evaluated on another manifest ({manifests[position][:12]}) than the first row "
-                    f"({manifests[0][:12]}): these rows are evaluated on different videos."
+                    f"({manifests[0][:12]}), so the videos differ."
                 )
                 manifest_marks.append(mark)
             if result.splits != results[0].splits:

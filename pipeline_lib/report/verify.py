@@ -76,19 +76,18 @@ class Verification:
     def lines(self) -> list[str]:
         """Format the findings as text."""
         lines = []
-        for title, findings in (("damaged", self.damaged), ("missing", self.missing)):
+        for title, findings in (("corrupt", self.damaged), ("missing", self.missing)):
             if findings:
                 lines.append(f"{title}:")
                 lines += [f"  {one.path}: {one.what}" for one in findings]
         if self.unreadable:
-            lines += ["not read, because the disk did not answer:", *(f"  {text}" for text in self.unreadable)]
+            lines += ["not read because of I/O errors:", *(f"  {text}" for text in self.unreadable)]
         if self.damaged:
-            lines.append("delete the damaged files, then run your target again:")
+            lines.append("delete the corrupt files, then run your target again:")
             lines.append(f"  rm -- {shlex.join(str(finding.path) for finding in self.damaged)}")
         lines.append(
-            f"{self.num_files} files ({self.num_bytes / 1e9:.2f} GB) checked: "
-            f"{len(self.damaged)} damaged, {len(self.missing)} missing"
-            + (f", {len(self.unreadable)} not read" if self.unreadable else "")
+            f"{self.num_files} files ({self.num_bytes / 1000000000.0:.2f} GB) checked: {len(self.damaged)} corrupt, "
+            f"{len(self.missing)} missing" + (f", {len(self.unreadable)} not read" if self.unreadable else "")
         )
         if self.unknown:
             names = ", ".join(str(path) for path in self.unknown[:3]) + (" …" if len(self.unknown) > 3 else "")
@@ -129,14 +128,14 @@ def _check_checkpoint(path: Path) -> None:
     from pipeline_lib.training.checkpoints import Checkpoints
 
     if Checkpoints(path.parent, "", 1).read(path) is None:
-        raise CorruptFileError(path, "it does not agree with its checksum; a training goes on at the one before it")
+        raise CorruptFileError(path, "it does not match its checksum; training resumes from the previous checkpoint")
 
 
 def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] | None:
     """Verify one file, against the SHA-256 ``expected`` if that is known.
 
     Returns:
-        None if the file is intact. Otherwise ``damaged``, ``unreadable`` or ``unknown``, and the reason.
+        None if the file is intact. Otherwise ``corrupt``, ``unreadable`` or ``unknown``, and the reason.
     """
     checker = _checker(root, path)
     try:
@@ -147,12 +146,12 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] 
         if checker is not None:
             checker(path)
     except CorruptFileError as error:
-        return "damaged", error.what
+        return "corrupt", error.what
     except (UserError, OSError) as error:
         return "unreadable", str(error)
     if expected is None:
         return None
-    return "damaged", "its bytes are not those that were written (its sidecar has their digest)"
+    return "corrupt", "it does not match the SHA-256 in its sidecar"
 
 
 def _files(folder: Path) -> Iterator[Path]:
@@ -197,20 +196,20 @@ def verify(folder: Path, num_workers: int) -> Verification:
     root = root_of(folder)
     paths = [path for path in _files(folder) if _is_artifact(root, path)]
     if not paths:
-        # Of a wrong folder "0 damaged, 0 missing" would be no comfort.
-        raise UserError(f"{folder}: no artifact lies in it; give the output root, or a folder below it.")
+        # Of a wrong folder "0 corrupt, 0 missing" would mislead.
+        raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")
     digests, companions = _expected(paths)
     found = Verification()
     with Progress("verify", len(paths), "files") as progress:
         for path, result in _results(root, paths, digests, num_workers):
             progress.advance()
-            if result is None or result[0] == "damaged":
+            if result is None or result[0] == "corrupt":
                 found.num_files += 1
                 found.num_bytes += path.stat().st_size if path.exists() else 0
             if result is None:
                 continue
             kind, what = result
-            if kind == "damaged":
+            if kind == "corrupt":
                 found.damaged.append(Finding(path, what))
             elif kind == "unreadable":
                 found.unreadable.append(what)
@@ -257,5 +256,5 @@ def _results(
                 with ProcessPoolExecutor(1, mp_context=context) as pool:
                     result = pool.submit(check_file, root, path, digests.get(path)).result()
             except BrokenProcessPool:
-                result = "damaged", "a process that read it ended"
+                result = "corrupt", "the process that read it crashed"
             yield path, result

@@ -129,7 +129,7 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
             if all(name.endswith(".norm.weight") for name in incompatible):
                 norm_scale = "true" if incompatible[0] in tensors else "false"
                 hint = f"Only the scale of the normalizations differs: set the option norm_scale to {norm_scale}."
-        raise UserError(f"init_from: {path} holds another network: {preview} differ. {hint}")
+        raise UserError(f"init_from: {path} is for a different model: {preview} differ. {hint}")
     network.load_state_dict({name: tensor for name, tensor in tensors.items() if name not in mismatched}, strict=False)
     return sorted([*mismatched, *missing])
 

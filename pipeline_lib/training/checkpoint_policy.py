@@ -70,8 +70,9 @@ class CheckpointPolicy:
             self._best = previous_best
             last = self.checkpoints.last_path
             logger.warning(
-                f"no room on the disk for the checkpoint of step {step} ({error}); the last good one is "
-                f"{last.name if last else 'none'}. The training goes on: make room under {self.checkpoints.folder}."
+                f"no disk space for the checkpoint of step {step} ({error}); the last good one is "
+                f"{last.name if last else 'none'}. Training continues; free some space under "
+                f"{self.checkpoints.folder}."
             )
 
     def _check_finite(self, step: int, weights: Sequence[torch.Tensor]) -> None:

@@ -99,7 +99,7 @@ class Checkpoints:
             found = self.read(path)
             if found is not None:
                 return found
-            logger.warning(f"{path} is damaged; going back to the checkpoint before it")
+            logger.warning(f"{path} is corrupt; falling back to the previous checkpoint")
             # Another process of this training may have removed it already.
             path.unlink(missing_ok=True)
         return None

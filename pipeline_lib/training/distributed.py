@@ -96,9 +96,7 @@ class DistContext:
         # Local rank 0 must not exit before the other ranks have loaded its result.
         self.barrier()
         if any(failed for failed, _ in messages):
-            raise (
-                result if isinstance(result, UserError) else UserError("another machine says in its log why it stopped")
-            )
+            raise (result if isinstance(result, UserError) else UserError("another node failed; see its log"))
         return cast(Made, result)
 
     def broadcast_object(self, value: object) -> object:

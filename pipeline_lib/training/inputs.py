@@ -41,7 +41,7 @@ def open_train_index(
     """
     motion = specification.motion if "flow" in objective.modalities else None
     if "flow" in objective.modalities and motion is None:
-        raise UserError(f"experiment {specification.experiment} sees flow and names no motion kind (key motion)")
+        raise UserError(f"experiment {specification.experiment} takes flow as input but does not set `motion`")
     index = build_index(
         layout,
         specification.dataset,

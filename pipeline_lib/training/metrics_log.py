@@ -69,7 +69,7 @@ class MetricsLog:
                 for name, value in {**values, **timed}.items():
                     self._writer.add_scalar(tag(name), value, step)
         except OSError as error:
-            logger.warning(f"TensorBoard events cannot be written ({error}); the training goes on without them")
+            logger.warning(f"TensorBoard events cannot be written ({error}); training continues without them")
             self._writer = None
 
     def flush(self) -> bytes:

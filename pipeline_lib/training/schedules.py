@@ -23,7 +23,9 @@ def describe_lr(schedule: Schedule, global_batch_size: int) -> str:
     if schedule.base_batch_size is None:
         return f"rate {schedule.lr:g}"
     peak_lr = scaled(schedule, global_batch_size).lr
-    return f"rate {schedule.lr:g} per {schedule.base_batch_size} clips × {global_batch_size} clips = {peak_lr:g}"
+    return (
+        f"learning rate {schedule.lr:g} per {schedule.base_batch_size} clips × {global_batch_size} clips = {peak_lr:g}"
+    )
 
 
 def learning_rate(schedule: Schedule, step: int, num_steps: int) -> float:

@@ -114,7 +114,10 @@ def train(
         rate = describe_lr(recipe.schedule, recipe.global_batch_size)
         ranks.say(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
         if recipe.schedule.warmup_steps >= recipe.steps:
-            ranks.say(f"warning: the warm-up takes all {recipe.steps} steps, so the rate never reaches its base")
+            ranks.say(
+                f"warning: the warm-up takes all {recipe.steps} steps, so the learning rate never reaches its base "
+                "value"
+            )
 
         # What is trained, and what it learns from.
         network = first_network(specification, layout, index.classes, ranks)
@@ -176,7 +179,7 @@ def train(
             )
             trainer.resume()
             if trainer.step:
-                ranks.say(f"going on after step {trainer.step}")
+                ranks.say(f"resuming after step {trainer.step}")
             try:
                 has_ended = trainer.run()
             except UserError as error:
@@ -188,7 +191,7 @@ def train(
                 ranks.barrier()
                 is_saved = checkpoints.path(trainer.step).is_file()
                 goes_on = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
-                ranks.say(f"stopped after step {trainer.step}; the same command goes on from {goes_on}")
+                ranks.say(f"stopped after step {trainer.step}; the same command resumes from {goes_on}")
                 return EXIT_INTERRUPTED
             if ranks.is_main:
                 network = trainer.final_network()
@@ -203,18 +206,20 @@ def train(
 
 def memory_message(specification: TrainingSpec, plan: BatchPlan) -> str:
     """Return advice for a step that runs out of memory."""
-    remedies = ["Close what else runs on this GPU; the same command then goes on from the last checkpoint"]
+    remedies = ["Stop other processes on this GPU; the same command then resumes from the last checkpoint"]
     if specification.hardware.compile:
-        remedies.append("set hardware.compile: false, which lets the backward pass compute activations again")
+        remedies.append("set hardware.compile: false, which allows activation checkpointing")
     elif specification.hardware.activation_checkpointing == "never":
         remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
     if plan.synchronized or specification.recipe.micro_batch_size is None:
-        remedies.append("take more GPUs (hardware.gpus_per_training; on a cluster its profile)")
+        remedies.append("use more GPUs (hardware.gpus_per_training, or the cluster profile)")
     if not plan.synchronized:
-        remedies.append("set a smaller recipe.micro_batch_size, which begins the training anew and changes it a little")
+        remedies.append(
+            "set a smaller recipe.micro_batch_size, which restarts the training and changes the BatchNorm statistics"
+        )
     return (
-        f"experiment {specification.experiment}: the GPU has no memory for {plan.micro_batch} clips in one pass. "
-        f"{'; or '.join(remedies)}."
+        f"experiment {specification.experiment}: the GPU is out of memory with {plan.micro_batch} clips per forward "
+        f"pass. {'; or '.join(remedies)}."
     )
 
 
@@ -346,8 +351,8 @@ def keeps_activations(
     without_room = int(ranks.sum(torch.tensor(int(not fits_in_memory(module, total_loss, device)), device=device)))
     if without_room:
         ranks.say(
-            f"the GPU has no room for the activations of {batches.plan.micro_batch} clips: the backward pass computes "
-            "them again, which gives the same weights and takes about a third longer"
+            f"the activations of {batches.plan.micro_batch} clips do not fit in GPU memory: enabling activation "
+            "checkpointing (same weights, about a third slower)"
         )
     return not without_room
 
@@ -365,9 +370,9 @@ def load_teacher(
     network, config = load_network(path)
     if specification.objective.distills_logits and not same_classes(config.classes or (), classes):
         raise UserError(
-            f"experiment {specification.experiment}: the logits of its teacher {specification.teacher.experiment} are "
-            f"of the {config.num_classes} classes of {specification.teacher.dataset}, not of the {len(classes)} "
-            f"of {specification.dataset}. Set objective.endpoint to features, or name a teacher of the same classes."
+            f"experiment {specification.experiment}: its teacher {specification.teacher.experiment} predicts the "
+            f"{config.num_classes} classes of {specification.teacher.dataset}, not the {len(classes)} of "
+            f"{specification.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
         )
     return place(TrainModule(network), device).eval().requires_grad_(False)
 

@@ -192,11 +192,10 @@ class Trainer:
     def _not_finite(self, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
         return UserError(
-            f"the loss is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). "
-            f"Clips of the step are from {ids}. "
-            f"Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. "
-            "Lower recipe.schedule.lr, set recipe.optimizer.max_grad_norm, or look at those videos. With a "
-            "higher max_skipped_steps the training goes on from that checkpoint."
+            f"the loss is not finite at step {self.step} (recipe.max_skipped_steps: {self.skipped.allowed}). Clips of "
+            f"the step are from {ids}. Last good checkpoint: {self.saving.checkpoints.last_path or 'none'}. Lower "
+            "recipe.schedule.lr, set recipe.optimizer.max_grad_norm, or inspect those videos. With a higher "
+            "max_skipped_steps, training resumes from that checkpoint."
         )
 
     def _validate(self) -> bool:

@@ -45,8 +45,9 @@ def _unusable() -> str:
     if not reason:
         return ""
     return (
-        f"torch cannot use the GPU here ({reason}). Restart the machine if its driver was just updated; else install "
-        "a newer driver, or the torch that fits driver and GPU (docs/cluster.md, Software environments)"
+        f"torch cannot use the GPU here ({reason}). Restart the machine if its driver was just updated; otherwise "
+        "install a newer driver, or a torch build that matches the driver and GPU (docs/cluster.md, Software "
+        "environments)"
     )
 
 
@@ -73,7 +74,7 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
         raise UserError(f"hardware.device: cuda, but {unusable or 'torch sees no GPU here'}; use auto or cpu")
     if name == "cuda" or unusable:
         told = unusable or "hardware.device: cuda, but no CUDA device here"
-        logger.warning(f"warning: {told}: the CPU computes")
+        logger.warning(f"warning: {told}: running on the CPU")
     return torch.device("cpu")
 
 

@@ -6,9 +6,7 @@ import re
 
 SHAPES_NO_ARTIFACT = True
 
-_AGAIN = (
-    "run the same command again: what is finished stays, and a stage that can be interrupted goes on from where it was"
-)
+_AGAIN = "run the same command again: finished work is kept, and interrupted stages resume"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NOT_ALLOWED = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 NO_ANSWER = frozenset(
@@ -82,29 +80,29 @@ def machine_fault(error: BaseException) -> str | None:
     """Describe an error of the operating system or hardware and its fix; return None for other errors."""
     if gpu_is_full(error):
         asked = str(error).partition("\n")[0].partition(" GPU ")[0]
-        return f"the GPU has no memory left ({asked}). Close what else runs on it (nvidia-smi shows it) and {_AGAIN}."
+        return f"the GPU is out of memory ({asked}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
     number = error_number(error)
     path = file_of(error)
     why = os.strerror(number) if number is not None else ""
     if number in NO_ROOM:
         shared = path.startswith("/dev/shm")
         where = f" for {path}" if path else ""
-        room = "Give the container more (docker run --shm-size=8g)" if shared else "Make room"
-        return f"no room on the disk{where} ({why}). {room} and {_AGAIN}."
+        advice = "Increase the container's shared memory (docker run --shm-size=8g)" if shared else "Free some space"
+        return f"no space left on the disk{where} ({why}). {advice} and {_AGAIN}."
     if number == errno.EFBIG:
         return (
-            f"{path or 'a file'} may not become so large ({why}). Raise the limit (ulimit -f unlimited; some file "
-            f"systems have one of their own) and {_AGAIN}."
+            f"{path or 'a file'} exceeds the file size limit ({why}). Raise the limit (ulimit -f unlimited; some file "
+            f"systems have their own) and {_AGAIN}."
         )
     if number in _NOT_ALLOWED:
         return (
-            f"{path or 'a file'} cannot be read or written ({why}). Give this user the right, or name a folder that "
-            f"can be written (the configuration's key output), and {_AGAIN}."
+            f"{path or 'a file'} cannot be read or written ({why}). Fix the permissions, or set `output` in the "
+            f"configuration to a writable folder, and {_AGAIN}."
         )
     if number in NO_ANSWER:
-        return f"the disk of {path or 'a file'} does not answer ({why}). When it does, {_AGAIN}."
+        return f"the disk of {path or 'a file'} is not responding ({why}). When it is back, {_AGAIN}."
     if number == errno.ENOMEM:
-        return f"this machine has no memory left for {path or 'a file'} ({why}). End what else needs it and {_AGAIN}."
+        return f"this machine is out of memory for {path or 'a file'} ({why}). Stop other processes and {_AGAIN}."
     if number in _TOO_MANY:
         return f"too many files are open ({path or why}). Raise the limit (ulimit -n 65536) and {_AGAIN}."
     return None

@@ -67,8 +67,8 @@ def outdated_driver() -> str | None:
     if major >= needed:
         return None
     return (
-        f"torch sees no GPU here: it is built for CUDA {needed}, and the driver knows {major}.{minor} at most. "
-        f"Update the driver, or install a torch for CUDA {major}"
+        f"torch sees no GPU here: it is built for CUDA {needed}, but the driver supports at most {major}.{minor}. "
+        f"Update the driver, or install torch for CUDA {major}"
     )
 
 

@@ -54,7 +54,7 @@ def test_a_driver_that_is_too_old_for_torch_is_told_before_the_cpu_computes(mach
     machine.edit("pipeline_lib/utils/gpu.py", "driver.cuDriverGetVersion(ctypes.byref(known))", "known.value = 12040")
     training = "output/experiments/teacher_demo/1-0/weights.safetensors"
     text = machine.plan(training, options=("--printshellcmds",)).text
-    assert len(re.findall(r"built for CUDA \d+, and the driver knows 12\.4 at most\. Update the driver", text)) == 1
+    assert len(re.findall(r"built for CUDA \d+, but the driver supports at most 12\.4\. Update the driver", text)) == 1
     assert "pipeline_lib.utils.gpu" not in text
 
 

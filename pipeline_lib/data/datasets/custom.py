@@ -46,7 +46,7 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
         return ""
     if key.lower() not in SUBSET_ALIASES and any(other.lower() in SUBSET_ALIASES for other in keys):
         names = [name for name in SUBSET_ALIASES if name]
-        raise UserError(f"annotations.{key}: no list is called so. {nearest(key, names)}")
+        raise UserError(f"annotations.{key}: unknown subset. {nearest(key, names)}")
     return SUBSET_ALIASES.get(key.lower(), "")
 
 
@@ -113,9 +113,9 @@ def read_table(dataset: DatasetConfig) -> Listing:
                 subsets = (key_subset,) * dataset.num_splits
             elif present := [column for column in ("subset", "split", *columns) if column in row]:
                 raise UserError(
-                    f"{path}: the column {present[0]} does not give the lists of {dataset.num_splits} splits "
-                    f"(num_splits). Name {columns[0]} … {columns[-1]}, set num_splits: 1, or take the column away: "
-                    "then the videos are divided into folds."
+                    f"{path}: the column {present[0]} does not define {dataset.num_splits} splits (num_splits). Add "
+                    f"the columns {columns[0]} … {columns[-1]}, set num_splits: 1, or remove the column to split the "
+                    "videos into folds automatically."
                 )
             id, trim = split_suffix(row["path"])[0], start is not None
             group = row.get("group") or group_of(id, dataset.group_pattern)
@@ -172,8 +172,8 @@ def read_folder(dataset: DatasetConfig) -> Listing:
                 (videos if subset else unassigned).append(video)
     if not videos and not unassigned:
         raise UserError(
-            f"no class folder with a video lies in {', '.join(dataset.videos)}; looked for class/video with the "
-            f"endings {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
+            f"no class folder with videos was found in {', '.join(dataset.videos)}; looked for class/video with the "
+            f"extensions {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
         )
     included = {name for video in (*videos, *unassigned) for name in video.names}
     skipped = _skipped(dataset.videos, included)

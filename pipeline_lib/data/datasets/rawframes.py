@@ -36,7 +36,7 @@ def read(dataset: DatasetConfig) -> Listing:
     classes = class_list(dataset)
     if not paths and classes is not None:
         raise UserError(
-            "annotations.labels names the classes of lists; folders of classes have their own names. Remove it."
+            "annotations.labels applies only to annotation files; class folders have their own names. Remove it."
         )
     if not paths:
         return Listing(_class_folders(dataset), {})
@@ -83,7 +83,7 @@ def _class_folders(dataset: DatasetConfig) -> list[ListedVideo]:
                 (videos if subset else unassigned).append(video)
     if not videos and not unassigned:
         raise UserError(
-            f"no class folder with a folder of images lies in {', '.join(dataset.videos)}; looked for "
+            f"no class folder with frame folders was found in {', '.join(dataset.videos)}; looked for "
             f"class/video/img_00001.jpg. {DOCUMENT} shows the layout."
         )
     return videos + divide(unassigned, dataset.validation_fraction)

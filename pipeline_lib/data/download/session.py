@@ -112,11 +112,11 @@ class Session:
         disk, reserve = shutil.disk_usage(self.root), int(self.settings.min_free_gigabytes * 1e9)
         space_info = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
         if disk.free < reserve:
-            raise StoppedError(f"{self.root}: {space_info}. Make room")
+            raise StoppedError(f"{self.root}: {space_info}. Free some space")
         if num_bytes > disk.total - reserve:
             raise FailedError(f"it claims {num_bytes} bytes, more than the whole disk of {self.root} can hold")
         if num_bytes > disk.free - reserve:
-            raise DeferredError(f"{num_bytes / 1e9:.2f} GB are needed, {space_info}. Make room")
+            raise DeferredError(f"{num_bytes / 1000000000.0:.2f} GB are needed, {space_info}. Free some space")
 
     def place(self, path: PurePosixPath) -> Path:
         """Return the absolute path for an item or archive member, creating its parent directory.

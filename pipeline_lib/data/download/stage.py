@@ -85,7 +85,7 @@ def _process_item(
         status, details = error.status, {"cause": str(error)}
     except OSError as error:
         status = "failed" if error.errno in ITEM_ERRNOS else "stopped"
-        details = {"cause": f"{error}{'. Make room' if is_full(error) else ''}"}
+        details = {"cause": f"{error}{'. Free some space' if is_full(error) else ''}"}
     if status == "failed" and session.stop.is_set():
         # A process-group signal also kills ffmpeg, which does not mean the video is bad.
         status, details = "stopped", {"cause": "It was stopped"}
@@ -194,8 +194,8 @@ def run_download(
         num_done = sum(map(is_there, items))
         if deferred:
             raise UserError(
-                f"download {name}: {num_done} of {len(items)} items are there. {session.ended or deferred[0]}. "
-                "Run the same command again: it goes on from here."
+                f"download {name}: {num_done} of {len(items)} items are there. {session.ended or deferred[0]}. Run "
+                "the same command again to resume."
             )
         failures = [
             {"path": key, "url": item.url, "cause": outcomes[key]["cause"]}

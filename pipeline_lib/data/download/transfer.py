@@ -142,7 +142,7 @@ def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, have: 
         return  # already complete, but killed before the rename
     if (have and status == 416) or (status == 206 and not content_range.startswith(f"bytes {have}-")):
         part.discard()
-        raise _TransientError("the server does not go on where the file broke off")
+        raise _TransientError("the server does not support resuming the download")
     if status not in (200, 206):
         raise FailedError(f"HTTP {status}")
     if headers.get("Content-Type", "").startswith("text/html") and not item.path.name.endswith("html"):

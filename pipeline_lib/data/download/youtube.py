@@ -55,7 +55,7 @@ def trim(ffmpeg: str, source: Path, target: Path, start: float, end: float) -> N
     )
     if result.returncode != 0:
         if any(os.strerror(code) in result.stderr for code in NO_ROOM):
-            raise StoppedError(f"no room on the disk for {target}. Make room")
+            raise StoppedError(f"no space left on the disk for {target}. Free some space")
         raise FailedError(
             f"ffmpeg cannot cut {start}-{end} s: {(result.stderr.strip() or 'no message').splitlines()[-1]}"
         )
@@ -127,7 +127,7 @@ def fetch_clip(item: Item, target: Path, session: Session, ffmpeg: str) -> int:
         session.require_space()  # do not blame the video for a full disk
         if is_full(error):
             # An exceeded quota does not show up in the free space.
-            raise StoppedError(f"{message}. Make room") from error
+            raise StoppedError(f"{message}. Free some space") from error
         error_type: type[OutcomeError] = FailedError
         if UNANSWERED.search(message):
             error_type = UnreachableError

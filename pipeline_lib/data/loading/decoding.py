@@ -123,8 +123,8 @@ def _decoded(
             yield destinations, image, shape
     except ValueError as error:
         raise UserError(
-            f"{what}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again: "
-            "Snakemake makes it again."
+            f"{what}: a stored frame is not a valid JPEG ({error}). Delete the shard and run the same target again to "
+            "rebuild it."
         ) from error
 
 

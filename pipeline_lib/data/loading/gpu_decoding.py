@@ -62,8 +62,8 @@ class EncodedClips:
                 if id(jpeg) not in jpeg_indices:
                     if not simplejpeg.is_jpeg(jpeg):
                         raise UserError(
-                            f"{what}: a stored frame is not a JPEG. Delete the shard and run the same target again: "
-                            "Snakemake makes it again."
+                            f"{what}: a stored frame is not a JPEG. Delete the shard and run the same target again to "
+                            "rebuild it."
                         )
                     jpeg_indices[id(jpeg)] = len(self._jpegs)
                     self._jpegs.append(np.frombuffer(jpeg, dtype=np.uint8))
@@ -137,8 +137,8 @@ def _pixels(
             # The data is not corrupt, so let the caller report the OOM.
             raise torch.OutOfMemoryError(reason) from error
         raise UserError(
-            f"the GPU cannot decode a stored frame ({reason}). `flowdistill verify` "
-            "finds damaged shards; set hardware.decode_on_gpu: false if there is none."
+            f"the GPU cannot decode a stored frame ({reason}). `flowdistill verify` finds corrupt shards; set "
+            "hardware.decode_on_gpu: false if there are none."
         ) from error
     clips = []
     for jpeg_indices, (height, top, left, rows, columns, *resized, crop_top, crop_left, crop_h, crop_w) in zip(

@@ -265,9 +265,9 @@ def build_index(
     rows = _Rows.joined(parts)
     if not len(rows.listed):
         raise UserError(
-            f"{dataset} has no usable video in the {subset} list of split {split}: the manifest lists {len(listed)}, "
-            f"none of them is in the shards of {frame_format}{' and ' + motion if motion else ''}. "
-            f"{layout.summary(dataset)} counts what was rejected and why."
+            f"{dataset} has no usable video in the {subset} subset of split {split}: the manifest lists "
+            f"{len(listed)}, but none is in the shards of {frame_format}{' and ' + motion if motion else ''}. See "
+            f"{layout.summary(dataset)} for the rejection reasons."
         )
     chosen = listed.iloc[rows.listed]
     ids, labels = chosen["id"].tolist(), []

@@ -75,9 +75,8 @@ def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
         return float(stride)
     if not video.fps > 0:
         raise UserError(
-            f"video {video.id or video.row}: nothing says how many frames a second it has, and the recipe's "
-            f"`sampling.fps: {fps:g}` counts its stride in seconds. Set it to null, or, "
-            "for a dataset of images, set its `fps`."
+            f"video {video.id or video.row}: its frame rate is unknown, but the recipe's `sampling.fps: {fps:g}` "
+            "needs it. Set that to null or, for a dataset of images, set the dataset's `fps`."
         )
     return stride * video.fps / fps
 

@@ -40,8 +40,8 @@ def shared(batch: Any) -> Any:
     except RuntimeError as error:
         if not _said:
             logger.warning(
-                f"{SHARED_MEMORY} has no room for a batch ({error}), so batches go through pipes, which is slower. "
-                "Give the container more (docker run --shm-size=8g), or use fewer --loader-workers."
+                f"{SHARED_MEMORY} has no space for a batch ({error}), so batches go through pipes, which is slower. "
+                "Increase the container's shared memory (docker run --shm-size=8g), or use fewer --loader-workers."
             )
             _said = True
         return {name: tensor.numpy() for name, tensor in batch.items()}
@@ -90,9 +90,8 @@ class ReceivedBatches:
                         raise
                     reason = str(error).splitlines()[0]
                     raise UserError(
-                        f"a decoding process has ended ({reason}); most likely the memory ran out. Use fewer of them "
-                        "(--loader-workers) or ask for more memory, and run the same command again: what is finished "
-                        "stays."
+                        f"a data loader worker died ({reason}), most likely because it ran out of memory. Use fewer "
+                        "workers (--loader-workers) or request more memory, and run the same command again to resume."
                     ) from error
                 if batch is None:
                     return

@@ -62,7 +62,8 @@ def leakage_warnings(divided: Mapping[str, Sequence[str]], limit: int) -> list[s
         phrase, more = "group has" if len(groups) == 1 else "groups have", " …" if len(groups) > limit else ""
         names = ", ".join(groups[:limit])
         lines.append(
-            f"{split}: {len(groups)} {phrase} videos on both lists, which flatters every result: {names}{more}"
+            f"{split}: {len(groups)} {phrase} videos in both the training and the validation subset, which inflates "
+            f"the metrics: {names}{more}"
         )
     return lines
 
@@ -85,8 +86,9 @@ def _check_lists(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]
             by_subset.setdefault(subset, set()).add(status)
         for subset in sorted(subset for subset, statuses in by_subset.items() if subset and statuses == {MISSING}):
             raise UserError(
-                f"{name}: no video of the list `{subset}` was found in {', '.join(dataset.videos) or 'no folder'}. Is "
-                f"its folder missing, or its disk not mounted? To do without: datasets.{name}.max_reject_fraction: 1."
+                f"{name}: no video of the subset `{subset}` was found in {', '.join(dataset.videos) or 'no folder'}. "
+                "Is its folder missing, or its disk not mounted? To continue without it, set "
+                f"datasets.{name}.max_reject_fraction: 1."
             )
 
 

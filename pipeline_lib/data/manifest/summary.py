@@ -35,7 +35,9 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}")
         )
         if nested:
-            raise UserError(f"{folder} is no manifest's folder, but there are manifests below it: {', '.join(nested)}.")
+            raise UserError(
+                f"{folder} is not a manifest folder, but there are manifests below it: {', '.join(nested)}."
+            )
     summary = read_summary(folder / SUMMARY)
     table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
     unusable = table.filter(pc.not_equal(table["reason"], "")).to_pylist()

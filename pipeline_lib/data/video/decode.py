@@ -336,8 +336,8 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
         status = process.wait()
         if status == -signal.SIGKILL:
             raise UserError(
-                f"ffmpeg was killed while it decoded {path}; if memory ran out, use fewer threads. What is done "
-                "stays: run the same command again."
+                f"ffmpeg was killed while decoding {path}; if memory ran out, use fewer threads. Run the same command "
+                "again to resume."
             )
         if not header:
             raise FFmpegFailedError("undecodable: ffmpeg gives no frame")

@@ -308,7 +308,7 @@ def extract_frames(
                         odd = odd_length(by_id[id], result, specification.frames.fps)
                         num_odd += bool(odd)
                         if odd:
-                            logger.info(f"{id}: {odd}; keyframes behind the end are left out")
+                            logger.info(f"{id}: {odd}; keyframes past the end are skipped")
                         part.append(id, result.frames, result.height, result.width, result.fps)
                     else:
                         part.reject(id, str(result))

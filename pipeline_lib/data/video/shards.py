@@ -145,8 +145,9 @@ class ShardPart(Part):
         self.journal.forget(lambda entry: "reason" in entry.item)
         raise UserError(
             f"{self.final}: {len(rejected)} of {num_listed} videos cannot be used ({len(rejected) / num_listed:.0%}; "
-            f"{key} allows {max_fraction:.0%}), e.g.\n" + "\n".join(examples) + "\nNothing that was done is lost: "
-            "the same command tries those videos again. Raise the share if they are to be left out."
+            f"{key} allows {max_fraction:.0%}), e.g.\n"
+            + "\n".join(examples)
+            + "\nFinished work is kept, and the same command retries those videos. Raise the fraction to skip them."
         )
 
     def finish(self, record: Record, order: Sequence[str]) -> None:
@@ -293,7 +294,7 @@ class Shard:
             rejects = list(zip(rejected["id"].asstr()[:], rejected["reason"].asstr()[:], strict=True))
             rows = [ShardVideo(*row) for row in zip(ids, *columns, strict=True)]
         if _content(ids, digests, columns, rejects, provenance) != provenance.get("content"):
-            raise CorruptFileError(self.path, "its tables do not agree with the digest of its content")
+            raise CorruptFileError(self.path, "its tables do not match their digest")
         return _Tables(rows, digests, dict(rejects))
 
     @property
@@ -359,7 +360,7 @@ class Shard:
         for position in positions:
             frame = buffer[offsets[position - first] : offsets[position - first + 1]]
             if checksum([frame]) != expected[position - first]:
-                raise self._damaged(position, "its bytes do not agree with their checksum")
+                raise self._damaged(position, "its bytes do not match their checksum")
             frames.append(frame)
         return frames
 
@@ -397,7 +398,7 @@ class Shard:
                 for frame in self.read_frames(range(start, stop)):
                     hasher.update(frame)
             if hasher.hexdigest() != expected:
-                raise CorruptFileError(self.path, f"video {video.id}: its bytes do not agree with their digest")
+                raise CorruptFileError(self.path, f"video {video.id}: its bytes do not match their digest")
 
     def close(self) -> None:
         """Close the file. The next read reopens it."""

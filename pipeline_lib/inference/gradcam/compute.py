@@ -100,7 +100,7 @@ def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side
     """Return the layers to try in order: ``wanted`` if given and valid, otherwise the deepest first."""
     spatial = spatial_layers(network, num_frames, side)
     if not spatial:
-        raise UserError(f"no endpoint of this network has an extent in space for clips of {side}×{side} pixels.")
+        raise UserError(f"no endpoint of this network has a spatial extent for clips of {side}×{side} pixels.")
     if wanted is None:
         deepest_first = list(spatial)[::-1]
         return [name for name in deepest_first if min(spatial[name]) >= MIN_MAP_SIZE] or deepest_first
@@ -108,8 +108,8 @@ def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side
     if wanted not in spatial:
         reason = "is one number per class" if wanted == LOGITS else "has one position"
         raise UserError(
-            f"endpoint {wanted} {reason} for clips of {side}×{side} pixels, so that it cannot say where the network "
-            f"looks; take one of {', '.join(spatial)}."
+            f"endpoint {wanted} {reason} for clips of {side}×{side} pixels, so Grad-CAM cannot localize anything; use "
+            f"one of {', '.join(spatial)}."
         )
     return [wanted]
 
@@ -119,7 +119,7 @@ def _label(trained: TrainedNetwork, class_name: str | None, probabilities: np.nd
     if class_name is None:
         return int(np.argmax(probabilities))
     if class_name not in trained.classes:
-        raise UserError(f"{trained.name} knows no class `{class_name}`. {nearest(class_name, trained.classes)}")
+        raise UserError(f"{trained.name} has no class `{class_name}`. {nearest(class_name, trained.classes)}")
     return trained.classes.index(class_name)
 
 
@@ -150,13 +150,13 @@ def grad_cam(
     """
     if trained.config.task != TASK.name:
         raise UserError(
-            f"{trained.name} was not trained to tell classes, "
-            "so that there is no class to explain: take an experiment that fine-tunes it or trains a classifier on it."
+            f"{trained.name} has no trained classifier, which Grad-CAM needs. Use an experiment that fine-tunes it or "
+            "trains a linear probe on it."
         )
     network = trained.network
     if isinstance(network, TwoStreams):
         raise UserError(
-            f"{trained.name} is two networks that look at different things: take the experiments that it starts from."
+            f"{trained.name} is a two-stream model. Run Grad-CAM on the experiments that initialize its streams."
         )
     modality = trained.config.modality
     # One clip per pass: activations saved for backward need much more memory than plain evaluation.

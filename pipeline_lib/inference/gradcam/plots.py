@@ -77,7 +77,7 @@ def color_bar(figure: Figure, axes: Sequence[Axes]) -> None:
     colors[:, :3] = OPACITY * colors[:, :3] + (1 - OPACITY) * 0.5
     mappable = ScalarMappable(mpl.colors.Normalize(0, 1), mpl.colors.ListedColormap(colors))
     bar = figure.colorbar(mappable, ax=list(axes), fraction=0.03, pad=0.015, aspect=24, ticks=[0, 0.5, 1])
-    bar.set_label("speaks for the class\n(largest value = 1)")
+    bar.set_label("Grad-CAM\n(maximum = 1)")
     bar.outline.set_linewidth(0.5)
 
 
@@ -132,7 +132,7 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
     plots = []
     for video in per_model[0]:
         cams = [video.cam, *(videos[video.id] for videos in others if video.id in videos)]
-        caption = f"{video.id}, {', '.join(video.labels)}. At each line the class that the network takes it for."
+        caption = f"{video.id}, {', '.join(video.labels)}. Each row is labeled with the predicted class."
         plots.append(RenderedPlot(make_figure(cams), f"Grad-CAM of {video.id}", caption))
     return plots
 

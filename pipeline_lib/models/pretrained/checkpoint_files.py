@@ -71,7 +71,7 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
                 "alone where that code is: torch.save(network.state_dict(), FILE)"
             ) from error
         reason = str(error).splitlines()[0] if str(error) else "unreadable pickle"
-        raise UserError(f"{path} is refused: it carries code or is damaged ({reason})") from error
+        raise UserError(f"{path} is refused: it contains code or is corrupt ({reason})") from error
     except (
         OSError,
         EOFError,

@@ -32,7 +32,7 @@ class DownloadProblem:
 
     def with_workarounds(self, own: str, other: str) -> str:
         """Format the reason with three workarounds: a manual download, ``own`` and ``other``."""
-        return f"{self.reason}. There are three ways out: {self.fetch}; {own}; or {other}."
+        return f"{self.reason}. You have three options: {self.fetch}; {own}; or {other}."
 
 
 def download_path(source: Source, layout: Layout) -> Path | None:
@@ -63,7 +63,8 @@ def unfetchable(name: str, source: Source, layout: Layout) -> DownloadProblem | 
     if failure is None:
         return None
     return DownloadProblem(
-        f"{host} cannot be reached ({failure})", f"fetch {file} where there is a network, and run `{import_command}`"
+        f"{host} cannot be reached ({failure})",
+        f"download {file} on a machine with internet access, and run `{import_command}`",
     )
 
 

@@ -50,8 +50,8 @@ def import_checkpoint(
     bad_keys = [key for key, tensor in state.items() if not bool(tensor.isfinite().all())]
     if bad_keys:
         raise UserError(
-            f"{file}: {len(bad_keys)} of {len(state)} tensors have numbers that are not finite ({bad_keys[0]}), so the "
-            "network predicts nothing. Half precision has none beyond 65,504: if the file is in it, save it in float32."
+            f"{file}: {len(bad_keys)} of {len(state)} tensors have values that are not finite ({bad_keys[0]}). "
+            "float16 overflows above 65,504: if the file uses it, save it in float32."
         )
     class_names = classes(source)
     config = InferenceConfig(

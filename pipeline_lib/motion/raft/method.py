@@ -101,7 +101,7 @@ class RAFT:
         self._autocast = getattr(torch, parameters.autocast if device.type == "cuda" else parameters.autocast_cpu)
         cpu_bf16 = device.type == "cpu" and self._autocast == torch.bfloat16
         if cpu_bf16 and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
-            message = "this processor does not compute in bfloat16; `autocast_cpu: float32` is some eight times as fast"
+            message = "this CPU has no native bfloat16; `autocast_cpu: float32` is about eight times as fast"
             logger.warning(f"warning: {message}")
         self._num_hidden = int(model.update_block.hidden_state_size)
         self._encode, self._context = self.network.feature_encoder, self.network.context_encoder

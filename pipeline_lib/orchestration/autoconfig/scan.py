@@ -126,8 +126,8 @@ def _names_videos(path: Path, folder: Path) -> bool:
     missing = [row for row in rows if not files.find(row)]
     if belongs and rows and len(missing) == len(rows):
         raise UserError(
-            f"{path} lists videos that do not lie in {folder}, such as {missing[0]}. Correct its paths, which count "
-            "from this folder, or move the list elsewhere: then each folder is a class."
+            f"{path} lists videos that are not in {folder}, such as {missing[0]}. Correct its paths, which are "
+            "relative to this folder, or move the file elsewhere to use one folder per class."
         )
     return (1 if belongs else 2) * len(missing) < len(rows)
 
@@ -158,8 +158,8 @@ def _lists_of(folder: Path) -> dict[str, str]:
             if len(by_subset) < len(matches):
                 names = ", ".join(str(path) for path in matches)
                 raise UserError(
-                    f"{folder}: several CSVs list its videos ({names}). Call them train.csv and validation.csv, or say "
-                    "which one counts: --list FILE."
+                    f"{folder}: several CSVs list its videos ({names}). Name them train.csv and validation.csv, or "
+                    "choose one with --list FILE."
                 )
             return by_subset
     return {}
@@ -183,8 +183,8 @@ def _whole_listing(folder: Path, lists: dict[str, str]) -> tuple[DatasetConfig, 
         table = next(iter(sorted(folder.glob("*.csv"))), None)
         hint = f" {table.name} does not list them; --list {shlex.quote(str(table))} says why." if table else ""
         raise UserError(
-            f"{folder}: {len(files)} videos lie in it, but in no folder per class. Put each into a folder that is "
-            f"called like its class (walk/one.mp4), or write a CSV with the columns path,label into the folder.{hint}"
+            f"{folder}: it has {len(files)} videos, but no class folders. Put each video in a folder named after its "
+            f"class (walk/one.mp4), or add a CSV with the columns path,label.{hint}"
         )
     raise UserError(
         f"{folder}: there is no video in it. Looked for files that end in {' '.join(sorted(VIDEO_SUFFIXES))}, in a "
@@ -218,8 +218,8 @@ def look(folder: Path, chosen: Path | None = None) -> DatasetScan:
     labels = {label for video in videos for label in video.labels}
     if len(labels) < 2:
         raise UserError(
-            f"{folder}: all {len(videos)} videos are of one class ({', '.join(sorted(labels)) or 'no name'}). A "
-            "network learns to tell classes apart: give at least two."
+            f"{folder}: all {len(videos)} videos are of one class ({', '.join(sorted(labels)) or 'no name'}). "
+            "Classification needs at least two."
         )
     # With the fraction set to 0, any validation video must come from the user's own split.
     presplit = read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos
@@ -237,8 +237,8 @@ def look(folder: Path, chosen: Path | None = None) -> DatasetScan:
         if not scan.count(subset):
             where = ", ".join(csvs.values()) or str(folder)
             raise UserError(
-                f"{where}: no video is for {subset}. Where videos are divided by hand, both lists need some; without a "
-                "column `subset`, or with one folder per class, they are divided here. A class needs two sources."
+                f"{where}: no video is for {subset}. A manual split needs videos in both subsets. Without a `subset` "
+                "column, or with one folder per class, the split is automatic and each class needs two source videos."
             )
     return scan
 

@@ -127,12 +127,12 @@ class PaperTable(Section):
         for name, column in self.columns.items():
             if column.metric not in METRICS:
                 raise ValueError(
-                    f"columns: {name}: there is no figure {column.metric!r}; known are {', '.join(METRICS)}"
+                    f"columns: {name}: there is no metric {column.metric!r}; known are {', '.join(METRICS)}"
                 )
         for row in self.rows:
             if row.metric not in (None, *METRICS):
                 raise ValueError(
-                    f"rows: {row.label}: there is no figure {row.metric!r}; known are {', '.join(METRICS)}"
+                    f"rows: {row.label}: there is no metric {row.metric!r}; known are {', '.join(METRICS)}"
                 )
             unknown = sorted({*row.reported, *row.experiments} - set(self.columns))
             if unknown:

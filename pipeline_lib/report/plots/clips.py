@@ -114,12 +114,12 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Render
 def clip_length(material: PlotInputs) -> list[RenderedPlot]:
     """Plot accuracy against clip length, one line per model."""
     lines = by_length(material.report)
-    return _draw(lines, "frames of a clip, in training and evaluation", "Accuracy over the length of clips", False)
+    return _draw(lines, "frames per clip (training and evaluation)", "Accuracy vs. clip length", False)
 
 
 def num_clips(material: PlotInputs) -> list[RenderedPlot]:
     """Plot accuracy against the number of test clips, one line per experiment."""
-    return _draw(by_number(material.report), "clips of a video", "Accuracy over the number of clips", True)
+    return _draw(by_number(material.report), "clips of a video", "Accuracy vs. number of clips", True)
 
 
 PLOTS: tuple[Plot[PlotInputs], ...] = (

@@ -131,8 +131,8 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
         }
         figure.legend([handles[name] for name in names], names, loc="outside lower center", ncols=min(4, len(names)))
     caption = (
-        "A line joins the networks of a family; the number at a point takes the place of * in its name. Bars: standard "
-        "deviation over training runs, where there are several."
+        "Lines connect models of one family; the number at a point replaces * in the name. Error bars: standard "
+        "deviation over training runs."
     )
     return [RenderedPlot(figure, "Accuracy vs. MACs", caption)]
 

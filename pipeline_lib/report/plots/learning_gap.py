@@ -72,9 +72,9 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
         for axes in grid.flat[len(panels) :]:
             axes.set_visible(False)
     caption = (
-        "How many more of the validation videos the first recognizes on the way. A lead that shrinks to nothing means "
-        "that it learns sooner and ends no higher. The band is each step's 95 % interval over the training runs alone, "
-        "paired by split and seed."
+        "Difference in validation accuracy during training (first − second). A gap that shrinks to zero means faster "
+        "convergence to the same accuracy. The band is the 95 % confidence interval over training runs, paired by "
+        "split and seed."
     )
     return [RenderedPlot(figure, "Differences over the steps", caption)]
 

@@ -88,7 +88,7 @@ def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
             )
         )
     if not layers:
-        raise UserError("this network has no convolution over time: no kernel is longer than one frame.")
+        raise UserError("this network has no temporal convolution: no kernel is longer than one frame.")
     return layers
 
 
@@ -102,7 +102,7 @@ def chosen(layers: Sequence[LayerWeights], names: Sequence[str] | None) -> list[
     by_name = {entry.layer: entry for entry in layers}
     for name in names:
         if name not in by_name:
-            raise UserError(f"there is no convolution over time called `{name}`. {nearest(name, by_name)}")
+            raise UserError(f"there is no temporal convolution called `{name}`. {nearest(name, by_name)}")
     return [by_name[name] for name in names]
 
 
@@ -176,10 +176,10 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
     if not networks:
         return []
     caption = (
-        "How the weights of some convolutions spread at each offset in time: boxes from the 25th to the 75th "
-        "percentile, whiskers from the 2.5th to the 97.5th."
+        "Distribution of convolution weights by temporal offset. Boxes span the 25th to 75th percentile, whiskers "
+        "the 2.5th to 97.5th."
     )
-    return [RenderedPlot(make_figure(networks), "Weights at each offset in time", caption)]
+    return [RenderedPlot(make_figure(networks), "Weights by temporal offset", caption)]
 
 
 PLOT = Plot("temporal-weights", "inside", "a network with a convolution over time", draw)

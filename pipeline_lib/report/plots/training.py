@@ -120,9 +120,9 @@ def losses(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
             if len(terms) > 1:
                 axes.legend(loc="upper center", ncols=min(3, len(terms)), handlelength=1.2, columnspacing=1.2)
     has_validation = any(VALIDATION in terms for terms in panels.values())
-    dots = " Dots: the loss on the validation list, without a teacher's part." if has_validation else ""
-    title = "Training loss over the steps, a panel per experiment"
-    return [RenderedPlot(figure, title, f"The loss and its parts as logged, and their moving mean.{dots}")]
+    dots = " Dots: validation loss, without the distillation term." if has_validation else ""
+    title = "Training loss by experiment"
+    return [RenderedPlot(figure, title, f"The logged loss and its terms, with their moving averages.{dots}")]
 
 
 def _over_steps(
@@ -170,13 +170,13 @@ def errors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
     if figure is None:
         return []
     caption = (
-        "Share of the training clips, and of the videos of the validation list, that are taken for another class; of "
-        "detectors the share of people. The validation runs during training, on one central clip of each video or of a "
-        "fixed part of them, so that it is only near the results above."
+        "Top-1 error on training clips and validation videos (per person for detectors). Validation during training "
+        "uses one center clip per video, possibly on a fixed sample of videos, so it only approximates the results "
+        "above."
     )
     if any(len(runs) >= MIN_BAND_RUNS for runs in curves.values()):
-        caption += f" Of {MIN_BAND_RUNS} runs and more: their mean, and the range from the lowest to the highest."
-    return [RenderedPlot(figure, "Training and validation error over the steps", caption)]
+        caption += f" With {MIN_BAND_RUNS} or more runs: the mean and the min–max range."
+    return [RenderedPlot(figure, "Training and validation error", caption)]
 
 
 def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
@@ -185,10 +185,10 @@ def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
     if figure is None:
         return []
     caption = (
-        "Pre-training without labels, watched from outside: the share of training clips whose class the most similar "
-        "clips of other videos in the memory bank vote for."
+        "k-NN monitor for self-supervised pretraining: accuracy on training clips, by a vote of the most similar "
+        "clips from other videos in the memory bank."
     )
-    return [RenderedPlot(figure, "k-NN accuracy on training clips over the steps", caption)]
+    return [RenderedPlot(figure, "k-NN accuracy on training clips", caption)]
 
 
 PLOTS: tuple[Plot[PlotInputs], ...] = (

@@ -119,8 +119,8 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
                 handles, labels, loc="outside lower center", ncols=min(len(groups), 2 * columns), markerscale=1.5
             )
         caption = (
-            f"Videos of {dataset} by the pooled features of an endpoint (t-SNE). Videos that lie together have similar "
-            "features; axes and long distances have no meaning."
+            f"t-SNE of pooled features on {dataset}. Nearby videos have similar features; axes and long distances "
+            "have no meaning."
         )
         plots.append(RenderedPlot(figure, f"t-SNE of features on {dataset}", caption))
     return plots

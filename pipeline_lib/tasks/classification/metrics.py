@@ -164,7 +164,7 @@ class Evaluation:
     def __init__(self, scores: Scores) -> None:
         self.scores, self.labels = scores, label_indices(scores)
         if not scores.videos:
-            raise UserError("a score file without videos has no figures: no video of the subset was usable.")
+            raise UserError("cannot compute metrics: no video of the subset was usable.")
         unlabeled = [video.id for video, labels in zip(scores.videos, self.labels, strict=True) if not labels]
         if unlabeled:
             raise UserError(f"{len(unlabeled)} evaluated videos have no label, the first of them {unlabeled[0]}.")

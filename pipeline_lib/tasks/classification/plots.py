@@ -71,7 +71,7 @@ def _name_classes(axes: Axes, names: Sequence[str]) -> None:
     axes.set_ylim(max(len(names), 1) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)
     axes.set_xlim(-3, 103)
-    axes.set_xlabel("videos of the class recognized, %")
+    axes.set_xlabel("per-class accuracy, %")
 
 
 def _ends(num_rows: int, what: tuple[str, str]) -> str:
@@ -104,7 +104,7 @@ def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
             RenderedPlot(
                 figure,
                 f"Accuracy per class: {result.name}",
-                f"{result.name}, accuracy per class{note} (number of its videos in brackets).",
+                f"{result.name}, accuracy per class{note} (number of videos in parentheses).",
             )
         )
     return plots
@@ -161,8 +161,8 @@ def class_differences(shown: TaskResults) -> list[RenderedPlot]:
             figure,
             f"Accuracy per class: {first.name} − {second.name}",
             f"{first.name} − {second.name}: {better} classes better, {equal} equal (±{100 * EQUAL:.1f} points), "
-            f"{worse} worse.{_ends(len(rows), ('gain', 'lose'))} In brackets the number of a class's videos"
-            f"{'; accuracies are means over training runs' if multi_run else ''}.",
+            f"{worse} worse.{_ends(len(rows), ('gain', 'lose'))} In parentheses: videos per "
+            f"class{'; accuracies are means over training runs' if multi_run else ''}.",
         )
     return list(plots.values())
 

@@ -49,10 +49,9 @@ class ClassificationPresentation:
         labels = " and ".join(column.label for column in columns if column.name in ("video_top1", "video_top5"))
         verb = "average" if " and " in labels else "averages"
         return (
-            f"Per cent. {labels} {verb} the softmax over a video's clips; below Video@1 stands the 95 % interval of "
-            "a share of that many videos (Wilson), or the standard deviation over several runs, of all splits and "
-            "seeds. The calibration error is the gap between confidence and accuracy (15 bins). ★ marks the highest "
-            "Video@1."
+            f"In percent. {labels} {verb} the softmax over a video's clips. Below Video@1 is its 95 % Wilson interval "
+            "or, with several runs, the standard deviation over all splits and seeds. The calibration error is the "
+            "ECE with 15 bins. ★ marks the highest Video@1."
         )
 
     def describe(self, metrics: Mapping[str, Any]) -> str:

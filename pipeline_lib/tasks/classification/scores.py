@@ -173,7 +173,7 @@ class ScoreFile:
         if np.any(np.diff(rows) < 0) or self.record.get("tables") != _tables_digest(
             self.videos, self.classes, self.counts.tolist(), self._checksums
         ):
-            raise CorruptFileError(path, "its tables do not agree with their digest")
+            raise CorruptFileError(path, "its tables do not match their digest")
 
     def read(self, first: int, last: int) -> Clips:
         """Read clips ``[first, last)``. Raise ``CorruptFileError`` on a checksum mismatch."""
@@ -186,7 +186,7 @@ class ScoreFile:
             rows = slice(position - begin, position - begin + CLIPS_PER_CHECKSUM)
             actual = _clips_checksum(starts[rows], crops[rows], logits[rows])
             if actual != self._checksums[position // CLIPS_PER_CHECKSUM]:
-                raise CorruptFileError(self.path, f"the clips from {position} on do not agree with their checksum")
+                raise CorruptFileError(self.path, f"the clips from {position} on do not match their checksum")
         span = slice(first - begin, last - begin)
         return Clips(video[span], starts[span], crops[span], logits[span])
 

@@ -52,8 +52,8 @@ def _check_normalized(boxes: Iterable[DetectedBox], path: Path) -> Iterator[Dete
     for box in boxes:
         if not all(-0.5 <= corner <= 1.5 for corner in box[2:6]):
             raise UserError(
-                f"{path}: {box.id}, {box.time:g}: the corners {', '.join(f'{corner:g}' for corner in box[2:6])} are no "
-                f"shares of the frame's width and height: divide pixels by these; see {DOCUMENT}."
+                f"{path}: {box.id}, {box.time:g}: the corners {', '.join(f'{corner:g}' for corner in box[2:6])} "
+                f"must be fractions of the frame's width and height, not pixels; see {DOCUMENT}."
             )
         yield box
 

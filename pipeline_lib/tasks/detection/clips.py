@@ -88,7 +88,7 @@ class TrainingKeyframes(TrainingClips):
             has_box |= self._has_proposal(keyframes, first, last)
         self._trained = first + np.flatnonzero(has_box)
         if not len(self._trained):
-            raise UserError("no keyframe of the training list has a box, so that there is nothing to learn")
+            raise UserError("no keyframe in the training subset has a box, so there is nothing to learn")
         self.orders = EpochOrders(seed, len(self._trained))
         self._people_of_step = lru_cache(maxsize=4)(self._count_people)
 

@@ -41,8 +41,8 @@ def _compared(paths: Sequence[Path], names: tuple[str, str]) -> tuple[list[Compa
         rules = [run.protocol.evaluator for run in (first, other)]
         if rules[0] != rules[1]:
             raise UserError(
-                f"{pair} are evaluated by the rules of different evaluators, `{rules[0]}` and `{rules[1]}`, which alone "
-                "move a frame-mAP by points: use one protocol."
+                f"{pair} use different evaluators, `{rules[0]}` and `{rules[1]}`, which alone can change frame-mAP by "
+                "several points: use one protocol."
             )
     times = [{video.id: video.times.tolist() for video in run.file.videos} for run in evaluations]
     common = sorted(set.intersection(*map(set, times)))

@@ -180,8 +180,8 @@ def read_keyframes(
     seconds = table["seconds"].to_numpy(np.float64)
     if np.isnan(seconds).any():
         raise UserError(
-            f"{layout.keyframes(dataset)}: nobody knows how many frames a second the videos have, so that the place of "
-            f"a keyframe is unknown. Set datasets.{dataset}.probe to `headers` or `decode`."
+            f"{layout.keyframes(dataset)}: the videos' frame rate is unknown, so keyframes cannot be located. Set "
+            f"datasets.{dataset}.probe to `headers` or `decode`."
         )
     rows = table["row"].to_numpy()
     table["frame"] = frame_of(seconds, fps[rows])

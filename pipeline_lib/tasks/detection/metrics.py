@@ -45,7 +45,7 @@ class Evaluation:
         """Load a detection file with its stored protocol. Raise ``UserError`` if it is unreadable or empty."""
         file = DetectionFile(path)
         if not file.videos:
-            raise UserError(f"{path}: no video of the list was usable, so that there are no figures.")
+            raise UserError(f"{path}: cannot compute metrics, because no video of the subset was usable.")
         return cls(file, EvalConfig.model_validate(file.record["parameters"]["protocol"], strict=False))
 
     @cached_property

@@ -56,9 +56,9 @@ def action_differences(shown: TaskResults) -> Sequence[RenderedPlot]:
             axes.set_yticks(range(len(rows)), [f"{row.name} ({row.num_boxes})" for row in rows])
             axes.set_ylim(len(rows) - 0.5, -0.5)
             axes.tick_params(axis="y", length=0)
-            axes.set_xlabel("difference of the average precision, points")
+            axes.set_xlabel("difference in average precision, points")
         label = f"{first.name} − {second.name}"
-        caption = f"{label}, average precision per class; in brackets the number of its boxes."
+        caption = f"{label}, average precision per class (number of boxes in parentheses)."
         plots.append(RenderedPlot(figure, f"Average precision per class: {label}", caption))
     return plots
 

@@ -38,17 +38,14 @@ class DetectionPresentation:
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
         sentences = {
-            "frame_map": "Frame-mAP is the mean over classes of the average precision at an overlap (IoU) of one half; "
-            "below it stands the 95 % interval by a bootstrap over videos, or the deviation over several runs, of all "
-            "splits and seeds.",
-            "video_map": "Video-mAP is the same of tubes, the boxes of one action linked from frame to frame.",
-            "proposal_recall": "The recall of boxes is the share of the people whom an evaluated box covers: no network "
-            "finds the others.",
-            "class_fraction": "“Guess” is the mean share of the people who do what a class says: where every box is "
-            "somebody's, a guess reaches it.",
+            "frame_map": "Frame-mAP is the mean average precision at IoU 0.5. Below it is the 95 % interval from a "
+            "bootstrap over videos or, with several runs, the standard deviation over all splits and seeds.",
+            "video_map": "Video-mAP is the same metric for action tubes (boxes linked across frames).",
+            "proposal_recall": "Box recall is the fraction of people covered by a box; the others cannot be detected.",
+            "class_fraction": "“Guess” is the mean class frequency, which is the chance level with ground-truth boxes.",
         }
         text = " ".join(sentences[column.name] for column in columns)
-        return f"Per cent. {text} ★ marks the highest Frame-mAP."
+        return f"In percent. {text} ★ marks the highest Frame-mAP."
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
         """Format the metrics of one evaluation as a log line."""

@@ -101,8 +101,8 @@ def _detected(detector: Detector, shard: Shard, keyframes: pd.DataFrame) -> pd.D
     """Run the detector on all keyframes that are not excluded."""
     if keyframes["seconds"].isna().any():
         raise UserError(
-            "proposals: nobody knows how many frames a second the videos have, so that the place of a keyframe is "
-            "unknown. Set the dataset's `probe` to `headers` or `decode`."
+            "proposals: the videos' frame rate is unknown, so keyframes cannot be located. Set the dataset's `probe` "
+            "to `headers` or `decode`."
         )
     rows: list[tuple[Any, ...]] = []
     included = keyframes[keyframes["status"] != EXCLUDED]

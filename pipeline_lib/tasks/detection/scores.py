@@ -124,7 +124,7 @@ class DetectionFile:
                 for row, (id, subset) in enumerate(zip(ids, subsets, strict=True))
             )
         if self.record.get("tables") != _tables_digest(self.videos, self.classes, self.counts, self._checksums):
-            raise CorruptFileError(path, "its tables do not agree with their digest")
+            raise CorruptFileError(path, "its tables do not match their digest")
 
     @property
     def first_keyframes(self) -> np.ndarray:
@@ -138,7 +138,7 @@ class DetectionFile:
         with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
             boxes = Scored(*(file["boxes"][name][span] for name in (*(name for name, _, _ in _COLUMNS), "scores")))
         if checksum(boxes.to_bytes()) != self._checksums[row]:
-            raise CorruptFileError(self.path, f"the boxes of {self.videos[row].id} do not agree with their checksum")
+            raise CorruptFileError(self.path, f"the boxes of {self.videos[row].id} do not match their checksum")
         return boxes
 
 

@@ -59,7 +59,7 @@ def figures(predictions: Path) -> dict[str, Any]:
     """
     scores = FlowScores(predictions)
     if not scores.ids:
-        raise UserError("a file of flow errors without videos has no figures: no video of the subset was usable.")
+        raise UserError("cannot compute flow metrics: no video of the subset was usable.")
     metrics = {metric: float(scores.of_videos(name).mean()) for name, metric in EPE_METRICS.items()}
     # A CI needs at least two videos.
     if len(scores.ids) > 1:

@@ -98,7 +98,7 @@ def make_figure(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequ
                 label=line.name + (", fine-tuned" if line.tuned else ", frozen"),
             )
         axes.set_xticks(range(len(endpoints)), [short_name(name) for name in endpoints])
-        axes.set_xlabel("layer whose features the decoder reads, from the pixels up")
+        axes.set_xlabel("probed layer, from input to output")
         axes.set_ylabel("end-point error, pixels")
         axes.set_ylim(bottom=0)
         axes.legend(loc="center left", bbox_to_anchor=(1.0, 0.5))
@@ -115,8 +115,8 @@ def draw(shown: TaskResults) -> list[RenderedPlot]:
         endpoints, lines = layer_curves(group)
         if lines:
             caption = (
-                f"{dataset}, {protocol}: how well a decoder reads the flow from the features of each layer. Intervals "
-                "(95 %) are over the videos and, where there are several, over the training runs."
+                f"{dataset}, {protocol}: error of the flow decoded from each layer's features. The 95 % intervals are "
+                "over videos and, if there are several, over training runs."
             )
             zeros = {
                 result.experiment.objective.endpoint: result.mean("end_point_error_zeros")
@@ -124,7 +124,7 @@ def draw(shown: TaskResults) -> list[RenderedPlot]:
                 if isinstance(result.experiment.objective, FlowRegression)
             }
             figure = make_figure(endpoints, lines, [zeros[name] for name in endpoints])
-            plots.append(RenderedPlot(figure, "End-point error of the flow that is read from each layer", caption))
+            plots.append(RenderedPlot(figure, "End-point error by probed layer", caption))
     return plots
 
 

@@ -47,14 +47,14 @@ class FlowPresentation:
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
         text = (
-            "Pixels of the stored frames; less is better. EPE is the end-point error: the mean distance of the "
-            "predicted flow from the stored one on the decoder's grid. Below it stands its 95 % interval over "
-            "the videos, or the standard deviation over several runs, of all splits and seeds. “No motion” is the "
-            "error of predicting none, “mean flow” that of knowing each clip's mean flow. “Unit direction” first "
-            "brings the predicted sine and cosine to length 1."
+            "In pixels of the stored frames; lower is better. EPE is the end-point error: the mean distance between "
+            "predicted and stored flow on the decoder's grid. Below it is its 95 % interval over videos or, with "
+            "several runs, the standard deviation over all splits and seeds. “No motion” is the error of predicting "
+            "zero flow, and “mean flow” that of predicting each clip's mean flow. “Unit direction” first normalizes "
+            "the predicted sine and cosine."
         )
         if any(column.name.startswith("true_") for column in columns):
-            text += " The true flow is the one that generated videos were drawn with."
+            text += " The true flow is the ground truth of the synthetic videos."
         return text + " ★ marks the lowest EPE."
 
     def describe(self, metrics: Mapping[str, Any]) -> str:

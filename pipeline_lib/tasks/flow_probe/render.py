@@ -58,7 +58,7 @@ def write_predicted_flow(path: Path, flows: Sequence[PredictedFlow], count: int 
     """
     methods = list(dict.fromkeys(flow.method for flow in flows))
     if len(methods) > 1:
-        raise UserError(f"the decoders learned from different flow ({', '.join(methods)}): draw them apart.")
+        raise UserError(f"the decoders were trained on different flow ({', '.join(methods)}): plot them separately.")
     if path.suffix.lower() == ".mp4":
         steps = np.diff(flows[0].seconds)
         steps = steps[steps > 0]

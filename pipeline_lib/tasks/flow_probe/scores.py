@@ -94,7 +94,7 @@ class FlowScores:
             self._samples_digest = str(file["samples"].attrs["digest"])
         content = _content(self.ids, self.clips, self.sums, self._samples_digest)
         if names != list(Sums._fields) or self.record.get("content") != content:
-            raise CorruptFileError(path, "its tables do not agree with their digest")
+            raise CorruptFileError(path, "its tables do not match their digest")
 
     def samples(self) -> dict[str, FlowSample]:
         """Load the visualization samples by video id. Raise ``CorruptFileError`` on a digest mismatch."""
@@ -105,7 +105,7 @@ class FlowScores:
                 for group in groups
             }
         if _samples_digest(samples) != self._samples_digest:
-            raise CorruptFileError(self.path, "its samples do not agree with their digest")
+            raise CorruptFileError(self.path, "its samples do not match their digest")
         return samples
 
     def of(self, name: str) -> np.ndarray:

@@ -47,15 +47,15 @@ def files_of_at_most(num_bytes: int) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("number", "words"),
     [
-        (errno.ENOSPC, "no room on the disk for {} .*Make room and run the same command again"),
-        (errno.EDQUOT, "no room on the disk for {}"),
-        (errno.EFBIG, "{} may not become so large .*ulimit -f"),
-        (errno.EROFS, "{} cannot be read or written .*the configuration's key output"),
+        (errno.ENOSPC, "no space left on the disk for {} .*Free some space and run the same command again"),
+        (errno.EDQUOT, "no space left on the disk for {}"),
+        (errno.EFBIG, "{} exceeds the file size limit .*ulimit -f"),
+        (errno.EROFS, "{} cannot be read or written .*`output`"),
         (errno.EACCES, "{} cannot be read or written"),
-        (errno.EIO, "the disk of {} does not answer"),
-        (errno.ESTALE, "the disk of {} does not answer"),
-        (errno.ESHUTDOWN, "the disk of {} does not answer"),
-        (errno.ENOMEM, "no memory left for {}"),
+        (errno.EIO, "the disk of {} is not responding"),
+        (errno.ESTALE, "the disk of {} is not responding"),
+        (errno.ESHUTDOWN, "the disk of {} is not responding"),
+        (errno.ENOMEM, "out of memory for {}"),
         (errno.EMFILE, "too many files are open .*ulimit -n"),
     ],
 )
@@ -74,15 +74,15 @@ def test_other_errors_stay_errors() -> None:
 def test_a_full_gpu_is_one_message() -> None:
     # As torch writes it.
     error = torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has a total capacity of …")
-    assert "memory left (CUDA out of memory. Tried to allocate 2.00 GiB.). Close what" in str(machine_fault(error))
+    assert "out of memory (CUDA out of memory. Tried to allocate 2.00 GiB.). Stop other" in str(machine_fault(error))
     # A GPU that was full before: the first call of a job.
     first = torch.AcceleratorError("CUDA error: out of memory\nSearch for `cudaErrorMemoryAllocation' in …")
-    assert "memory left (CUDA error: out of memory). Close what" in str(machine_fault(first))
+    assert "out of memory (CUDA error: out of memory). Stop other" in str(machine_fault(first))
     for text in (
         "CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`",
         "NCCL error in: …, unhandled cuda error\nLast error:\nCuda failure 2 'out of memory'",
     ):
-        assert "the GPU has no memory left" in str(machine_fault(RuntimeError(text)))
+        assert "the GPU is out of memory" in str(machine_fault(RuntimeError(text)))
     # The second is the machine's own memory, which a loader locks for its batches.
     for text in ("CUDA error: an illegal memory access", "Caught … in pin memory thread\nCUDA error: out of memory"):
         assert machine_fault(RuntimeError(text)) is None
@@ -174,7 +174,7 @@ def test_without_record_locks_this_machine_is_guarded_all_the_same(
     monkeypatch.setattr(fcntl, "lockf", refuse)
     with artifact_lock(artifact, 0.0):
         said = capsys.readouterr().err
-        assert f"{artifact.parent}: this file system has no locks" in said and "this machine alone" in said
+        assert f"{artifact.parent}: this file system has no locks" in said and "only protects this machine" in said
         (stands_for_it,) = (tmp_path / "tmp").iterdir()
         # Another process of this machine finds it held.
         script = "import fcntl, sys; fcntl.lockf(open(sys.argv[1], 'a'), fcntl.LOCK_EX | fcntl.LOCK_NB)"
@@ -193,7 +193,7 @@ def test_where_nothing_has_locks_the_work_is_done_all_the_same(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(fcntl, "lockf", refuse)
     with artifact_lock(tmp_path / "output" / "x.h5", 0.0):
-        assert "does not run twice at a time" in capsys.readouterr().err
+        assert "twice at the same time" in capsys.readouterr().err
 
 
 def test_a_lock_that_cannot_be_named_holds(tmp_path: Path) -> None:

@@ -19,5 +19,5 @@ def test_what_is_missing_or_damaged_names_the_target_that_makes_it(tmp_path: Pat
     path.parent.mkdir(parents=True)
     if content is not None:
         path.write_text(content)
-    with pytest.raises(UserError, match=r"summary.json is (missing|damaged): .*snakemake --cores all .*summary.json"):
+    with pytest.raises(UserError, match=r"summary.json is (missing|corrupt): .*snakemake --cores all .*summary.json"):
         read_summary(path)

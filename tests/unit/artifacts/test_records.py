@@ -100,7 +100,7 @@ def test_every_kind_of_artifact_gives_its_record_back(tmp_path: Path, name: str)
     assert found | {"content": "c"} == record
     (tmp_path / name).write_bytes((tmp_path / name).read_bytes()[:20])
     assert read_record(tmp_path / name) is None
-    with pytest.raises(CorruptFileError, match=f"{name} is damaged: it cannot be read"):
+    with pytest.raises(CorruptFileError, match=f"{name} is corrupt: it cannot be read"):
         content_digest(tmp_path / name)
     (tmp_path / name).unlink()
     assert read_record(tmp_path / name) is None
@@ -112,7 +112,7 @@ def test_every_kind_of_artifact_gives_its_record_back(tmp_path: Path, name: str)
 def test_an_artifact_that_the_disk_does_not_give_is_not_taken_for_damaged(tmp_path: Path, name: str) -> None:
     # A process without memory at address 0: reading there is an input/output error.
     (tmp_path / name).symlink_to("/proc/self/mem")
-    with pytest.raises(UserError, match=f"the disk of .*{name} does not answer .*run the same command") as caught:
+    with pytest.raises(UserError, match=f"the disk of .*{name} is not responding .*run the same command") as caught:
         read_record(tmp_path / name)
     assert not isinstance(caught.value, CorruptFileError)
 
@@ -183,5 +183,5 @@ def test_a_table_that_is_written_in_pieces_is_the_same_table_and_shows_a_changed
     with pq.ParquetWriter(parts, table.schema) as writer:
         writer.write_table(changed)
         writer.add_key_value_metadata(pq.read_metadata(whole).metadata)
-    with pytest.raises(CorruptFileError, match="the column x does not agree"):
+    with pytest.raises(CorruptFileError, match="the column x does not match"):
         check_table(parts)

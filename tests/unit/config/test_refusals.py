@@ -461,7 +461,7 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
 
 
 @pytest.mark.parametrize(
-    ("init_from", "ring"),
+    ("init_from", "cycle"),
     [
         ("d3d_demo_transfer", "d3d_demo → teacher_demo → d3d_demo_transfer → d3d_demo"),
         ("teacher_demo", "teacher_demo → teacher_demo"),

@@ -212,7 +212,7 @@ def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path, capsys: 
         format="table", annotations={"all": str(tmp_path / "list.csv")}, videos=[str(tmp_path / "videos")], num_shards=1
     )
     _rows(dataset, tmp_path / "manifest")
-    line = "subset_1: 1 group has videos on both lists, which flatters every result: a"
+    line = "subset_1: 1 group has videos in both the training and the validation subset, which inflates the metrics: a"
     assert f"few: {line}" in capsys.readouterr().err and line in check_table(tmp_path / "manifest").splitlines()
 
 

@@ -69,9 +69,9 @@ def test_the_clips_of_a_part_lie_in_the_shards_of_the_whole(tmp_path: Path) -> N
 PROBLEMS: list[tuple[dict[str, Any], str]] = [
     ({"subset_of": "kinetics40"}, r"there is no whole dataset `kinetics40`. Did you mean `kinetics400`\?"),
     ({"subset_of": "mini_kinetics200"}, "there is no whole dataset `mini_kinetics200`"),
-    ({"subset_of": "kinetics400", "videos": ["a"]}, "mine.videos: mine is a part of kinetics400, where this is set"),
-    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: only a part of another dataset"),
-    ({"videos": ["a"]}, "mine.format: this key is required, and missing"),
+    ({"subset_of": "kinetics400", "videos": ["a"]}, "mine.videos: mine is a subset of kinetics400"),
+    ({"format": "kinetics", "own_shards": True}, "mine.own_shards: applies only to datasets with `subset_of`"),
+    ({"videos": ["a"]}, "mine.format: this required key is missing"),
 ]
 
 

@@ -173,7 +173,7 @@ def test_images_and_videos_show_two_networks(
         write_gradcam(tmp_path / name, cams, 3)
     assert (tmp_path / "cam.png").read_bytes() == (tmp_path / "again.png").read_bytes()
     text = (tmp_path / "cam.svg").read_text(encoding="utf-8")
-    for words in ("student, Mixed_3c", "teacher, Mixed_3c", "air drumming", "speaks for the class"):
+    for words in ("student, Mixed_3c", "teacher, Mixed_3c", "air drumming", "Grad-CAM"):
         assert words in text
     # Three moments of the frames and of two networks.
     assert len(re.findall(r"<image", text)) == 9 + 1
@@ -209,7 +209,7 @@ def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: 
     for objective in (MotionDistillation(), Distillation(endpoint="Mixed_4f", ce_weight=0.0)):
         config = student.trained.config.model_copy(update={"task": objective.task})
         pretrained = Predictor(replace(student.trained, config=config))
-        with pytest.raises(UserError, match="student was not trained to tell classes"):
+        with pytest.raises(UserError, match="student has no trained classifier"):
             pretrained.gradcam(video)
 
 

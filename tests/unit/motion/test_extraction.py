@@ -76,7 +76,7 @@ def test_unusable_videos_are_rejected_with_their_reason(tmp_path: Path) -> None:
     extract_motion(specification(method="tvl1"), frames, tmp_path / "motion.h5", 1, max_failed_fraction=0.5)
     shard = Shard(tmp_path / "motion.h5")
     assert [video.id for video in shard.videos] == ["good", "last"]
-    assert "gap of 1 needs 2" in shard.rejected["single"]
+    assert "offset of 1 needs 2" in shard.rejected["single"]
     assert "40×12" in shard.rejected["tiny"]
 
 

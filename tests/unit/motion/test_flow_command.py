@@ -92,7 +92,7 @@ def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pyt
         (["flow", clip, "--parameters", '{"lamda": 1}', "--out", str(tmp_path / "a.mp4"), *SMALL], "`lambda`"),
         (["flow", "compare", clip, "--methods", "tvl1,trl1"], "--methods"),
         (["flow", "compare", "none.mp4", "--out", str(tmp_path / "a.jpg")], ".png"),
-        (["flow", clip, "--gap", "9", "--out", str(tmp_path / "a.mp4"), *SMALL], "gap of 9 needs 10"),
+        (["flow", clip, "--gap", "9", "--out", str(tmp_path / "a.mp4"), *SMALL], "offset of 9 needs 10"),
         (["flow", clip, "--short-side", "0", "--out", str(tmp_path / "a.mp4")], "--short-side is 0"),
         (["flow", clip, "--threads", "-2", "--out", str(tmp_path / "a.mp4")], "--threads is -2"),
         (["flow", "compare", clip, "--parameters", '{"iterations": 20}', *SMALL], "by method"),

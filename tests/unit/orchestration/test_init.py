@@ -296,7 +296,7 @@ def tree(folder: Path, *names: str) -> Path:
     ("names", "more", "told"),
     [
         ((), (), "there is no video in it"),
-        (("one.mp4", "two.mp4"), (), "in no folder per class"),
+        (("one.mp4", "two.mp4"), (), "no class folders"),
         (("walk/one.mp4", "walk/two.mp4"), (), "all 2 videos are of one class (walk)"),
         (
             ("walk/one.mp4", "walk/two.mp4", "run/three.mp4", "run/four.mp4"),
@@ -372,7 +372,7 @@ def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -
         assert look(folder).classes == ["run", "walk"]
     for text, told in (
         (f"path,label\n{rows}".replace("run", "run, fast"), "more cells than columns"),
-        (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that do not lie in"),
+        (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that are not in"),
     ):
         table.write_text(text)
         with pytest.raises(UserError, match=told):

@@ -78,7 +78,7 @@ def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(
 
 def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
     changes = {"protocols": {"backwards": {"num_clips": "all_frames", "reverse": True}}}
-    with pytest.raises(UserError, match="`backwards` sets `reverse`, and a detector is evaluated on whole frames"):
+    with pytest.raises(UserError, match="`backwards` sets `reverse`, but detectors are evaluated on whole frames"):
         planned(changes | {"experiments": {"d3d_demo_boxes": {"protocols": ["backwards"]}}})
 
 

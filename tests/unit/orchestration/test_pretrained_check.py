@@ -51,9 +51,9 @@ def test_a_public_source_is_compared_with_the_network_before_it_is_fetched(plann
         planned(starting(GOOGLENET, model=full())).datasets_behind("baseline_demo")
     with pytest.raises(UserError, match=r"depth_multiplier is 1\.0 there and 0\.25 here"):
         planned(starting("imagenet")).datasets_behind("baseline_demo")
-    with pytest.raises(UserError, match="no relative of an image network of the kind ResNet"):
+    with pytest.raises(UserError, match="cannot be inflated from a 2D model of type ResNet"):
         planned(starting("torchvision/resnet50", model=full())).datasets_behind("baseline_demo")
-    with pytest.raises(UserError, match="modist_r50 is of another family than s3dg_slim"):
+    with pytest.raises(UserError, match="modist_r50 is not in the same model family as s3dg_slim"):
         planned(starting("maclr/slow_r50", model=full())).datasets_behind("baseline_demo")
     planned(starting(GOOGLENET, model=full(norm_scale=True))).datasets_behind("baseline_demo")
     planned(starting("imagenet", model=full())).datasets_behind("baseline_demo")
@@ -76,7 +76,7 @@ def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path:
     for model, words in (
         ({"name": "i2d", "options": {"norm_scale": True}}, "norm_scale is True there and False here"),
         ({"name": "i2d", "options": {"depth_multiplier": 0.5}}, "depth_multiplier is 0.5 there and 1.0 here"),
-        ({"name": "resnet_50", "options": {}}, "no relative of an image network of the kind ResNet"),
+        ({"name": "resnet_50", "options": {}}, "cannot be inflated from a 2D model of type ResNet"),
         ({"name": "s3dg_old", "options": {}}, r"mine\.safetensors.*s3dg_old"),
     ):
         imported(plan, "mine", model=model, **image)
@@ -85,12 +85,12 @@ def test_a_file_that_is_there_is_evaluated_by_its_header(planned: Any, tmp_path:
     imported(plan, "mine", model={"name": "i2d", "options": {}}, **image)
     plan.datasets_behind("baseline_demo")
     imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="flow")
-    with pytest.raises(UserError, match="it sees flow, not rgb"):
+    with pytest.raises(UserError, match="its input is flow, not rgb"):
         plan.datasets_behind("baseline_demo")
     path = imported(plan, "mine", model={"name": "s3dg_slim", "options": {}}, modality="rgb")
     plan.datasets_behind("baseline_demo")
     path.write_bytes(path.read_bytes()[:20])
-    with pytest.raises(UserError, match=r"mine\.safetensors is damaged"):
+    with pytest.raises(UserError, match=r"mine\.safetensors is corrupt"):
         plan.datasets_behind("baseline_demo")
 
 
@@ -160,7 +160,7 @@ def test_one_message_names_all_that_read_an_absent_file(planned: Any, tmp_path: 
     with pytest.raises(UserError) as caught:
         check_fetchable(plan, "rgb_flow_demo", is_dry=False)
     assert "experiments.baseline_demo.init_from, experiments.teacher_demo.init_from: the weights" in str(caught.value)
-    assert str(caught.value).count("three ways out") == 1
+    assert str(caught.value).count("three options") == 1
 
 
 def test_a_file_of_an_older_version_is_to_be_imported_again(planned: Any, tmp_path: Path) -> None:

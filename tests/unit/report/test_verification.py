@@ -167,7 +167,7 @@ def test_a_whole_project_is_sound_and_every_kind_is_checked(
         path.is_file() and path.name[0] != "." and "tensorboard" not in path.parts and ".cost" not in path.suffixes
         for path in project.layout.root.rglob("*")
     )
-    assert f"{num_files} files" in text and "0 damaged, 0 missing" in text and "no checksum" not in text
+    assert f"{num_files} files" in text and "0 corrupt, 0 missing" in text and "no checksum" not in text
     # Without sidecars the artifacts' own checksums are checked.
     monkeypatch.setattr(verification, "_expected", lambda paths: ({}, {}))
     found = verify(project.layout.root, 1)
@@ -190,14 +190,14 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
             return
         path.write_bytes(changed)
         found = check_file(root, path, digests.get(path))
-        assert found is not None and found[0] == "damaged" and "\n" not in found[1]
+        assert found is not None and found[0] == "corrupt" and "\n" not in found[1]
         if read is None:
             return
         try:
             again = read(project, path)
         except CorruptFileError as error:
             text = str(error)
-            assert str(path) in text and "damaged" in text and "Traceback" not in text and "\n" not in text
+            assert str(path) in text and "corrupt" in text and "Traceback" not in text and "\n" not in text
         else:
             # A byte that nobody reads.
             assert repr(again) == repr(whole)
@@ -225,7 +225,7 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
     with pytest.raises(CorruptFileError) as raised:
         extract_motion(plan.motion(*PLACE[:3]), frames, motion, 1, max_failed_fraction=1.0)
     message = str(raised.value)
-    assert message.startswith(f"{frames} is damaged: video {video.id}, frame 2: ")
+    assert message.startswith(f"{frames} is corrupt: video {video.id}, frame 2: ")
     assert raised.value.path == frames
     assert not motion.exists()
     # Training reads it in another process; the message is the same, without that process's traceback.
@@ -237,14 +237,14 @@ def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_count
         with pytest.raises(UserError) as told:
             train(run.training, root, tmp_path / f"run{num_workers}", num_workers)
         assert isinstance(told.value.__cause__ or told.value, CorruptFileError)
-        assert f"{motion} is damaged: video " in str(told.value) and "Traceback" not in str(told.value)
+        assert f"{motion} is corrupt: video " in str(told.value) and "Traceback" not in str(told.value)
     # verify tells both, and what it takes to make them again.
     frames_path = os.fspath(frames)
     assert main(["verify", str(root), "--threads", "2"]) == 1
     text = capsys.readouterr().out
     assert f"{frames_path}: video {video.id}, frame 2" in text and f"{motion}: video " in text
     assert f"rm -- {frames} {motion}" in text
-    assert "2 damaged, 0 missing" in text
+    assert "2 corrupt, 0 missing" in text
 
 
 def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Project, tmp_path: Path) -> None:
@@ -279,4 +279,4 @@ def test_a_folder_that_is_not_there_is_refused(tmp_path: Path, capsys: pytest.Ca
     assert "there is no such folder" in capsys.readouterr().err
     (tmp_path / "notes.txt").write_text("nothing of ours")
     assert main(["verify", str(tmp_path)]) == 2
-    assert "no artifact lies in it" in capsys.readouterr().err
+    assert "contains no artifacts" in capsys.readouterr().err

@@ -171,4 +171,4 @@ def test_a_full_gpu_is_one_message_with_remedies(
         hardware = plain.hardware.model_copy(update={"activation_checkpointing": "never"})
         train(plain.model_copy(update={"hardware": hardware}), packed.root, tmp_path / "run", 0)
     # A pass of a fixed size stays as large on any number of GPUs.
-    assert ("take more GPUs" in str(refused.value)) == (micro_batch_size is None)
+    assert ("use more GPUs" in str(refused.value)) == (micro_batch_size is None)

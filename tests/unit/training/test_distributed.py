@@ -137,7 +137,7 @@ def test_a_training_goes_on_with_another_number_of_processes(packed, alone, tmp_
     specification = uneven(packed, PLANS["7 groups"])
     assert train(specification, packed.root, tmp_path / "run", 0) == EXIT_INTERRUPTED
     printed = train_in_processes(specification, packed, tmp_path / "run", 3)
-    assert "going on after step 2" in printed
+    assert "resuming after step 2" in printed
     assert "1 × 3, 2 × 2" in printed
     assert losses(tmp_path / "run") == pytest.approx(alone["7 groups"][0], rel=1e-4)
 
@@ -210,7 +210,7 @@ def test_a_job_of_four_nodes_survives_the_loss_of_one(packed, tmp_path):
         assert not (killed / "weights.safetensors").exists()
         nodes = start_nodes(specification, packed, killed, 4)
         assert [node.wait(300) for node in nodes] == [0] * 4, (tmp_path / "killed-0.log").read_text()
-        assert "going on after step" in (tmp_path / "killed-0.log").read_text()
+        assert "resuming after step" in (tmp_path / "killed-0.log").read_text()
     finally:
         end(nodes)
     for name in ("weights.safetensors", "metrics.jsonl"):

@@ -151,7 +151,7 @@ def test_a_killed_run_ends_with_the_same_bytes(packed, undisturbed, tmp_path, nu
     again = start(specification, packed, killed)
     error = end_of(again, killed)
     assert again.exitcode == 0, error
-    step = int(error.split("going on after step ")[1].split()[0])
+    step = int(error.split("resuming after step ")[1].split()[0])
     assert 0 < step < STEPS
     assert contents(killed) == contents(whole)
 
@@ -168,7 +168,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
         error = end_of(process, stopped)
         assert process.exitcode == EXIT_INTERRUPTED, error
         assert "Traceback" not in error
-        assert (f"going on after step {step}\n" in error) == (step > 0)
+        assert (f"resuming after step {step}\n" in error) == (step > 0)
         earlier, step = step, int(error.split("stopped after step ")[1].split(";")[0])
         # It saved the very step that it finished.
         assert earlier < step == last_step(stopped) < STEPS
@@ -176,7 +176,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
     process = start(specification, packed, stopped)
     error = end_of(process, stopped)
     assert process.exitcode == 0, error
-    assert f"going on after step {step}\n" in error
+    assert f"resuming after step {step}\n" in error
     assert contents(stopped) == contents(whole)
 
 
@@ -281,7 +281,7 @@ def test_logits_of_other_classes_teach_nobody(packed, teacher, tmp_path):
     path.parent.mkdir(parents=True)
     # As many classes, so that the shapes tell nothing.
     save_weights(path, tensors, metadata | {"config": metadata["config"] | {"classes": ["jump", "run", "sit", "walk"]}})
-    with pytest.raises(UserError, match="logits of its teacher flow_other are of the 4 classes of squares"):
+    with pytest.raises(UserError, match="its teacher flow_other predicts the 4 classes of squares"):
         train(student(packed, other), packed.root, tmp_path / "wrong", 0)
 
 

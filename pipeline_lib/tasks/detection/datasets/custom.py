@@ -118,7 +118,8 @@ def _corners(row: Mapping[str, str], path: Path, line: int) -> tuple[float, floa
         x1, y1, x2, y2 = x1 / width, y1 / height, x2 / width, y2 / height
     if not (0 <= x1 < x2 <= 1 and 0 <= y1 < y2 <= 1):
         raise UserError(
-            f"{path}:{line}: the box {x1:g}, {y1:g}, {x2:g}, {y2:g} is empty or does not lie in the frame. Corners are "
-            "shares of the frame's width and height; for pixels add the columns width and height, the frame's size."
+            f"{path}:{line}: the box {x1:g}, {y1:g}, {x2:g}, {y2:g} is empty or outside the frame. Corners are "
+            "fractions of the frame's width and height; to use pixels, add the frame size in the columns width and "
+            "height."
         )
     return x1, y1, x2, y2
