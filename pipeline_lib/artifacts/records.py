@@ -133,8 +133,8 @@ def check_weights_file(path: Path) -> None:
     with corruption_named(path, "the target that makes it has not run"), open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
         seal = parse_json(parse_json(file.read(length))["__metadata__"][SEAL]) if is_ours else {}
-        found = hashlib.file_digest(file, "sha256").hexdigest()
-    if found != seal.get("data"):
+        actual_digest = hashlib.file_digest(file, "sha256").hexdigest()
+    if actual_digest != seal.get("data"):
         raise CorruptFileError(path, "its tensors do not match their checksum" if is_ours else "it has no checksums")
 
 
@@ -169,8 +169,8 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
         )
     seal = texts.pop(SEAL, None)
     if seal is not None:
-        told = parse_json(seal)
-        if digest([{**header, "__metadata__": texts}, told["data"]]) != told["header"]:
+        checksums = parse_json(seal)
+        if digest([{**header, "__metadata__": texts}, checksums["data"]]) != checksums["header"]:
             raise CorruptFileError(path, "its header does not match its checksum")
     elif "provenance" in texts:
         raise CorruptFileError(path, "its header has no checksum")
@@ -211,10 +211,10 @@ def _from_json(path: Path) -> Any:
 
 
 def _from_page(path: Path) -> Any:
-    found = re.search(r'<script type="application/json" id="provenance">(.*?)</script>', path.read_text("utf-8"), re.S)
-    if found is None:
+    match = re.search(r'<script type="application/json" id="provenance">(.*?)</script>', path.read_text("utf-8"), re.S)
+    if match is None:
         raise ValueError("it holds no record")
-    return sealed(parse_json(found[1]))
+    return sealed(parse_json(match[1]))
 
 
 def _from_weights(path: Path) -> Any:

@@ -76,11 +76,11 @@ def is_sealed(value: Any) -> bool:
     if not isinstance(value, dict) or CHECKSUM not in value:
         return False
     try:
-        found = digest({key: value[key] for key in value if key != CHECKSUM})
+        actual_digest = digest({key: value[key] for key in value if key != CHECKSUM})
     except (UnicodeEncodeError, RecursionError):
         # Halves of characters and endless nesting: nothing that was ever written.
         return False
-    return bool(found == value[CHECKSUM])
+    return bool(actual_digest == value[CHECKSUM])
 
 
 def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any]:

@@ -63,12 +63,12 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
                 _count(piece, digests)
                 writer.write_table(piece)
                 num_rows += piece.num_rows
-            each = {name: one.hexdigest() for name, one in digests.items()}
+            each = {name: hasher.hexdigest() for name, hasher in digests.items()}
             content = digest([num_rows, each])
-            told = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
+            checksum_metadata = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
             if record is not None:
-                told["provenance"] = json.dumps(sealed({**record, "content": content}))
-            writer.add_key_value_metadata(told)
+                checksum_metadata["provenance"] = json.dumps(sealed({**record, "content": content}))
+            writer.add_key_value_metadata(checksum_metadata)
     return content
 
 
@@ -100,18 +100,18 @@ def read_table(
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker), pq.ParquetFile(path) as file:
-        told: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
-        if told is None:
+        stored: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
+        if stored is None:
             raise CorruptFileError(path, "its columns have no checksums")
-        rows, expected = told["rows"], told["columns"]
-        if told["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
+        rows, expected = stored["rows"], stored["columns"]
+        if stored["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
             raise CorruptFileError(path, "its columns are not those that were written")
         table = file.read(None if columns is None else [name for name in columns if name in expected])
         if table.num_rows != rows:
             raise CorruptFileError(path, f"it has {table.num_rows} rows, {rows} were written")
         digests = {name: hashlib.sha256() for name in table.column_names}
         _count(table, digests)
-        for name, found in digests.items():
-            if found.hexdigest() != expected[name]:
+        for name, hasher in digests.items():
+            if hasher.hexdigest() != expected[name]:
                 raise CorruptFileError(path, f"the column {name} does not match its checksum")
     return table

@@ -225,7 +225,7 @@ class _ExperimentChecks:
         if teacher is not None and objective.distills_logits and teacher.objective.task != "classification":
             yield (
                 ("teacher",),
-                f"`{experiment.teacher}` is not a trained video classifier, so its logits cannot be distilled. Set "
+                f"`{experiment.teacher}` was not trained on video classes, so its logits cannot be distilled. Set "
                 "`objective.endpoint` to features, or choose another teacher.",
             )
         if experiment.teacher is not None and not objective.needs_teacher:

@@ -256,6 +256,6 @@ class ReportSpec(Section):
     @property
     def explained(self) -> list[str]:
         """The experiments whose Grad-CAM is shown: the first compared pair that has it, or else the first."""
-        able = [one.name for one in self.experiments if one.gradcam is not None]
+        able = [experiment.name for experiment in self.experiments if experiment.gradcam is not None]
         pair = next((pair for pair in self.pairs if set(pair) <= set(able)), None)
         return able[:1] if pair is None else list(pair)

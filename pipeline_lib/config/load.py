@@ -43,10 +43,10 @@ def load(
     Raises:
         UserError: If the configuration is invalid. The message gives the file, key, value and closest valid name.
     """
-    plain, own = command_line.of_snakemake(changes)
+    plain, snakemake_settings = command_line.of_snakemake(changes)
     sources = read_sources(base, overlays, plain)
     command_line.retype(sources, Config)
-    command_line.apply(sources, [*own, *settings], Config)
+    command_line.apply(sources, [*snakemake_settings, *settings], Config)
     try:
         # JSON's rules fit: a list may become a tuple and 1 a float, but "3" is not a number.
         text = json.dumps(sources.values, default=str)

@@ -108,43 +108,46 @@ class Config(Section):
 
     def named(self) -> dict[str, Target]:
         """Return the targets by name with their tables' experiments added, and each table that has experiments."""
-        found: dict[str, Target] = {}
+        by_name: dict[str, Target] = {}
         for name, target in self.targets.items():
             tables = [self.tables[table] for table in target.tables]
-            own = [*target.experiments, *(one for table in tables for one in table.experiments)]
+            experiment_names = [
+                *target.experiments,
+                *(experiment for table in tables for experiment in table.experiments),
+            ]
             pairs = [*target.compare, *(pair for table in tables for pair in table.compare)]
-            changes = {"experiments": list(dict.fromkeys(own)), "compare": pairs}
-            found[name] = target.model_copy(update=changes)
+            changes = {"experiments": list(dict.fromkeys(experiment_names)), "compare": pairs}
+            by_name[name] = target.model_copy(update=changes)
         for name, table in self.tables.items():
             if table.experiments:
-                found[name] = Target(
+                by_name[name] = Target(
                     description=f"{table.source}: {table.description}",
                     experiments=table.experiments,
                     tables=[name],
                     compare=table.compare,
                     notes=table.notes,
                 )
-        return found
+        return by_name
 
     @field_validator("datasets")
     @classmethod
     def _with_whole_subsets(cls, value: dict[str, DatasetConfig]) -> dict[str, DatasetConfig]:
         """Fill in ``subset_of`` datasets from their parents. Unknown names are reported later."""
         return {
-            name: one.inherit_from(value[one.subset_of]) if one.subset_of in value else one
-            for name, one in value.items()
+            name: dataset.inherit_from(value[dataset.subset_of]) if dataset.subset_of in value else dataset
+            for name, dataset in value.items()
         }
 
     @field_validator("downloads")
     @classmethod
     def _archives_apart(cls, value: dict[str, Download]) -> dict[str, Download]:
         """Keep downloads apart, since archive names repeat (``part_0.tar.gz`` in CVDF's train and val)."""
-        found: dict[str, str] = {}
-        for name, one in value.items():
-            if one.kind == "archives" and found.setdefault(normpath(one.destination), name) != name:
-                other = found[normpath(one.destination)]
+        by_destination: dict[str, str] = {}
+        for name, download in value.items():
+            if download.kind == "archives" and by_destination.setdefault(normpath(download.destination), name) != name:
+                other = by_destination[normpath(download.destination)]
                 raise ValueError(
-                    f"{other} and {name} have the same destination, {one.destination}, so their archives could "
+                    f"{other} and {name} have the same destination, {download.destination}, so their archives could "
                     "collide. Use two folders, and list both in the dataset's `videos`"
                 )
         return value

@@ -106,10 +106,10 @@ class Evaluator:
 
     def inputs(self, *indices: ClipIndex) -> dict[Path | str, str]:
         """Return the provenance inputs: the manifest, the weights and the shards."""
-        found: dict[Path | str, str] = {path: content_digest(path) for path in (self.summary, self.weights)}
+        digests: dict[Path | str, str] = {path: content_digest(path) for path in (self.summary, self.weights)}
         for index in indices:
-            found |= index.inputs
-        return found
+            digests |= index.inputs
+        return digests
 
     def versions(self) -> dict[str, str]:
         """Return the versions of the libraries that affect predictions."""
@@ -184,8 +184,8 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
             resumed = part.resumed
             forward = run.task.forward(run.trained.network, training.modality)
             with Progress(f"evaluate {training.experiment}", len(index), "videos", initial=resumed) as progress:
-                for found in run.outputs(index, forward, part.done):
-                    part.append(index.ids[found.row], found)
+                for video_outputs in run.outputs(index, forward, part.done):
+                    part.append(index.ids[video_outputs.row], video_outputs)
                     progress.advance()
             part.finish(index, subset, stage.record)
         counts = subset_counts(run.layout, training.dataset, training.split, subset, len(index))

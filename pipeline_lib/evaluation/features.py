@@ -57,8 +57,8 @@ def tsne(features: np.ndarray) -> np.ndarray:
     components = np.pad(components, ((0, 0), (0, max(0, 2 - components.shape[1]))))
     # Fewer neighbors than the perplexity cannot be: a third of the videos, as van der Maaten's own code has it.
     perplexity = min(PERPLEXITY, (len(values) - 1) / 3)
-    found: np.ndarray = TSNE(2, perplexity=perplexity, init="pca", random_state=0).fit_transform(components)
-    return found.astype(np.float32)
+    embedding: np.ndarray = TSNE(2, perplexity=perplexity, init="pca", random_state=0).fit_transform(components)
+    return embedding.astype(np.float32)
 
 
 def _vectors(values: np.ndarray) -> pa.Array:
@@ -127,10 +127,10 @@ def store_features(
             done = {entry.item["id"] for entry in journal.entries}
             name = f"features {training.experiment}"
             with Progress(name, len(index), "videos", initial=journal.num_resumed) as progress:
-                for found in run.outputs(index, forward, done):
+                for video_outputs in run.outputs(index, forward, done):
                     # The clips are added one by one: the sum must not depend on how they are divided into batches.
-                    mean = functools.reduce(torch.add, found.outputs) / len(found.outputs)
-                    journal.append({"id": index.ids[found.row]}, [mean.numpy().astype("<f4").tobytes()])
+                    mean = functools.reduce(torch.add, video_outputs.outputs) / len(video_outputs.outputs)
+                    journal.append({"id": index.ids[video_outputs.row]}, [mean.numpy().astype("<f4").tobytes()])
                     progress.advance()
             stored = _Stored(journal, index, widths)
             write_table(output, _rows(index, stored, _maps(stored, len(index))), stage.record)

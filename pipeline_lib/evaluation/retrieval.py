@@ -38,10 +38,12 @@ def _add_features(run: Evaluator, index: ClipIndex, subset: str, journal: Journa
     forward = pooled_features(run.trained.network, training.modality)
     done = {entry.item["id"] for entry in journal.entries if entry.item["subset"] == subset}
     with Progress(f"{subset} features {training.experiment}", len(index), "videos", initial=len(done)) as progress:
-        for found in run.outputs(index, forward, done):
+        for video_outputs in run.outputs(index, forward, done):
             # The clips are added one by one, because the sum must not depend on how they are divided into batches.
-            unit = F.normalize(functools.reduce(torch.add, found.outputs), dim=0)
-            journal.append({"subset": subset, "id": index.ids[found.row]}, [unit.numpy().astype("<f4").tobytes()])
+            unit = F.normalize(functools.reduce(torch.add, video_outputs.outputs), dim=0)
+            journal.append(
+                {"subset": subset, "id": index.ids[video_outputs.row]}, [unit.numpy().astype("<f4").tobytes()]
+            )
             progress.advance()
 
 
@@ -75,24 +77,24 @@ def neighbor_figures(
     marks = np.zeros((len(gallery), num_classes), dtype=np.float64)
     for row, labels in enumerate(gallery_labels):
         marks[row, list(labels)] = 1.0
-    own = np.zeros((len(queries), num_classes), dtype=bool)
+    is_query_class = np.zeros((len(queries), num_classes), dtype=bool)
     for row, labels in enumerate(query_labels):
-        own[row, list(labels)] = True
-    found = dict.fromkeys(RANKS, 0)
+        is_query_class[row, list(labels)] = True
+    num_hits = dict.fromkeys(RANKS, 0)
     right = 0
     depth = min(max(*RANKS, NUM_NEIGHBORS), len(gallery))
     for first in range(0, len(queries), QUERIES_AT_ONCE):
         chunk = slice(first, first + QUERIES_AT_ONCE)
         similarity = queries[chunk] @ gallery.T
         nearest = np.argsort(-similarity, axis=1, kind="stable")[:, :depth]
-        hits: np.ndarray = (marks[nearest] * own[chunk, None, :]).sum(axis=2) > 0.0
+        hits: np.ndarray = (marks[nearest] * is_query_class[chunk, None, :]).sum(axis=2) > 0.0
         for rank in RANKS:
-            found[rank] += int(hits[:, :rank].any(axis=1).sum())
+            num_hits[rank] += int(hits[:, :rank].any(axis=1).sum())
         voters = nearest[:, :NUM_NEIGHBORS]
         weights = np.exp((np.take_along_axis(similarity, voters, axis=1).astype(np.float64) - 1.0) / VOTE_TEMPERATURE)
         votes = (weights[:, :, None] * marks[voters]).sum(axis=1)
-        right += int(np.take_along_axis(own[chunk], votes.argmax(axis=1)[:, None], axis=1).sum())
-    figures = {f"recall_at_{rank}": found[rank] / len(queries) for rank in RANKS}
+        right += int(np.take_along_axis(is_query_class[chunk], votes.argmax(axis=1)[:, None], axis=1).sum())
+    figures = {f"recall_at_{rank}": num_hits[rank] / len(queries) for rank in RANKS}
     return {**figures, "knn_top1": right / len(queries)}
 
 

@@ -223,16 +223,16 @@ def _when_there_is_room(
 def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) -> None:
     """Store a video, with its boundary rows repeated, or reject it."""
     video = pending.video
-    for one, futures in zip(made, pending.rows, strict=True):
-        rows, frame_offset = [row.result() for row in futures], one.kind.frame_offset
-        if video.id in one.done:
+    for target, futures in zip(made, pending.rows, strict=True):
+        rows, frame_offset = [row.result() for row in futures], target.kind.frame_offset
+        if video.id in target.done:
             continue
         if pending.error is not None:
-            one.part.reject(video.id, pending.error)
+            target.part.reject(video.id, pending.error)
         else:
             repeated = [rows[-1] if frame_offset > 0 else rows[0]] * abs(frame_offset)
             rows = rows + repeated if frame_offset > 0 else repeated + rows
-            one.part.append(video.id, rows, video.height, video.width, video.fps)
+            target.part.append(video.id, rows, video.height, video.width, video.fps)
     progress.advance()
 
 
@@ -337,15 +337,17 @@ def extract_motion(
                 its = Stage("extract_motion", motion_modules(other.motion_kind), place)
                 record = its.describe(*_described(its, other.motion_kind, same, frames, device, left_out))
                 # Until it is finished it lies within the job's own, so that nobody waits for a lock.
-                found = parts.enter_context(ShardPart(part.journal.folder / other.motion, record["digest"]))
-                made.append(_Made(other.motion_kind, same, found, found.done | _unwanted(other.motion_kind, left_out)))
+                other_part = parts.enter_context(ShardPart(part.journal.folder / other.motion, record["digest"]))
+                made.append(
+                    _Made(other.motion_kind, same, other_part, other_part.done | _unwanted(other.motion_kind, left_out))
+                )
             figures = _run(shard, made, specification, device, num_threads)
             figures["videos_resumed"] = part.resumed
             part.check_rejects(
                 len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
             )
-            for one, place in zip(made[1:], places, strict=True):
-                _hand_over(one.part, place)
+            for target, place in zip(made[1:], places, strict=True):
+                _hand_over(target.part, place)
             part.finish(stage.record, [video.id for video in shard.videos])
         stage.finish(figures)
         return figures
@@ -361,8 +363,10 @@ def _run(
     """Compute and store the remaining videos. The first motion in ``made`` is the job's own."""
     kind, method, part = made[0].kind, made[0].method, made[0].part
     frame_offset = kind.frame_offset
-    methods = [one.method for one in made]
-    positions = [index for index, video in enumerate(shard.videos) if any(video.id not in one.done for one in made)]
+    methods = [target.method for target in made]
+    positions = [
+        index for index, video in enumerate(shard.videos) if any(video.id not in target.done for target in made)
+    ]
     total_pairs = sum(max(shard.videos[index].num_frames - abs(frame_offset), 0) for index in positions)
     figures = StageFigures()
     waiting: deque[_Pending] = deque()
@@ -391,8 +395,8 @@ def _run(
                         first = figures.pairs == 0
                         figures.pairs += len(images[0])
                         figures.device += time.perf_counter() - now
-                        for rows, one, row_images in zip(current.rows, made, images, strict=True):
-                            rows += [encoders.submit(encode_image, row, one.kind.jpeg_quality) for row in row_images]
+                        for rows, target, row_images in zip(current.rows, made, images, strict=True):
+                            rows += [encoders.submit(encode_image, row, target.kind.jpeg_quality) for row in row_images]
                         if first and device.type == "cpu" and kind.uses_gpu:
                             _estimate(figures, total_pairs, specification.device, kind.method)
                 if chunk.last:

@@ -51,29 +51,29 @@ def interrupt_after(minutes: float) -> None:
 
 def jobs_of_this_process() -> list[psutil.Process]:
     """Return the descendant processes that run this package's commands, and their descendants."""
-    found: dict[int, psutil.Process] = {}
+    processes: dict[int, psutil.Process] = {}
     for child in psutil.Process().children(recursive=True):
         try:
             # A cluster's own commands (scancel) have to finish.
             if "pipeline_lib" in child.cmdline():
-                found |= {process.pid: process for process in (child, *child.children(recursive=True))}
+                processes |= {process.pid: process for process in (child, *child.children(recursive=True))}
         except psutil.Error:
             continue
-    return list(found.values())
+    return list(processes.values())
 
 
 def _end_jobs() -> None:
     start = time.monotonic()
     time.sleep(PATIENCE_SECONDS)
-    asked: set[int] = set()
+    signaled: set[int] = set()
     while True:
         is_late = time.monotonic() - start > LIMIT_SECONDS
         for process in jobs_of_this_process():
             try:
                 if is_late:
                     process.kill()
-                elif process.pid not in asked:
-                    asked.add(process.pid)
+                elif process.pid not in signaled:
+                    signaled.add(process.pid)
                     process.terminate()
             except psutil.Error:
                 continue

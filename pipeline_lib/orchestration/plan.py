@@ -114,15 +114,15 @@ class Plan:
 
     def experiments_of(self, *names: str) -> list[str]:
         """Expand experiment names, target names and ``selected`` to unique experiment names, in order."""
-        found: dict[str, None] = {}
+        experiment_names: dict[str, None] = {}
         for name in names:
             if name in self.configuration.experiments:
-                found[name] = None
+                experiment_names[name] = None
             elif name == SELECTED or (name == self.selected and name not in self.targets):
-                found |= dict.fromkeys(self._selected_experiments())
+                experiment_names |= dict.fromkeys(self._selected_experiments())
             else:
-                found |= dict.fromkeys(self._target(name).experiments)
-        return list(found)
+                experiment_names |= dict.fromkeys(self._target(name).experiments)
+        return list(experiment_names)
 
     def _selected_experiments(self) -> list[str]:
         """Expand ``select`` to experiment names. Raise ``UserError`` if it is empty."""
@@ -330,9 +330,9 @@ class Plan:
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
         """Collect the papers' reported results for an experiment, those from the tables in ``first`` first."""
-        found: list[PrintedNumbers] = []
+        paper_rows: list[PrintedNumbers] = []
         tables = self.configuration.tables
-        for table in dict.fromkeys([*(one for one in first if one in tables), *tables]):
+        for table in dict.fromkeys([*(table_name for table_name in first if table_name in tables), *tables]):
             rows: dict[tuple[int, str], PrintedNumbers] = {}
             # A row of another figure than its columns', as that of no motion, stands behind the experiment's own.
             for cell in sorted(tables[table].cells, key=lambda cell: cell.row.metric is not None):
@@ -346,8 +346,8 @@ class Plan:
                     ),
                 )
                 place.figures.setdefault(cell.row.metric or tables[table].columns[cell.column].metric, cell.reported)
-            found += rows.values()
-        return found
+            paper_rows += rows.values()
+        return paper_rows
 
     def reported(self, name: str, first: Sequence[str] = ()) -> ReportedExperiment:
         """Describe an experiment or ensemble for the report. Results from the tables in ``first`` come first."""
@@ -368,8 +368,8 @@ class Plan:
             modality = "+".join(member.modality for member in members)
             frame_format = members[0].frame_format
             return ReportedExperiment(**common, modality=modality, frame_format=frame_format, members=entry.members)
-        own = ("modality", "frame_format", "teacher", "flow_init_from", "retrieval", "objective")
-        common |= {key: getattr(entry, key) for key in own} | {"init_from": run.start_in_words}
+        training_keys = ("modality", "frame_format", "teacher", "flow_init_from", "retrieval", "objective")
+        common |= {key: getattr(entry, key) for key in training_keys} | {"init_from": run.start_in_words}
         common |= {
             "features": entry.visualization_protocol if entry.features else None,
             "gradcam": None if run.gradcam is None else entry.protocols[0],
@@ -385,8 +385,8 @@ class Plan:
         described = target or self.configuration.experiments.get(name)
         is_described = name in self.targets or name in self.configuration.experiments
         names = [name] if is_described else self.configuration.select
-        asked = [self.targets[one] for one in names if one in self.targets]
-        tables = {one: self.configuration.tables[one] for named in asked for one in named.tables}
+        requested_targets = [self.targets[one] for one in names if one in self.targets]
+        tables = {one: self.configuration.tables[one] for named in requested_targets for one in named.tables}
         experiments = [self.reported(experiment, list(tables)) for experiment in self.experiments_of(name)]
         protocols = dict.fromkeys(protocol for one in experiments for protocol in one.protocols)
         return ReportSpec(

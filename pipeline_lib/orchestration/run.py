@@ -100,15 +100,15 @@ class Run:
     def retrievals(self) -> list[Path]:
         """The retrieval metrics files; empty unless the experiment enables retrieval."""
         entry = self.entry
-        asked = entry.retrieval if isinstance(entry, Experiment) else None
-        return [] if asked is None else [self.layout.retrieval(*self.place, asked)]
+        protocol = entry.retrieval if isinstance(entry, Experiment) else None
+        return [] if protocol is None else [self.layout.retrieval(*self.place, protocol)]
 
     @property
     def features(self) -> Path | None:
         """The pooled features file; None unless the experiment enables it."""
         entry = self.entry
-        asked = entry.visualization_protocol if isinstance(entry, Experiment) and entry.features else None
-        return None if asked is None else self.layout.features(*self.place, asked)
+        protocol = entry.visualization_protocol if isinstance(entry, Experiment) and entry.features else None
+        return None if protocol is None else self.layout.features(*self.place, protocol)
 
     @property
     def gradcam(self) -> Path | None:
@@ -131,7 +131,10 @@ class Run:
         """
         source = Run(name, self.split, self.seed, self.configuration).trained
         split = self.split
-        wholes = {self.configuration.datasets[one.dataset].subset_of or one.dataset for one in (source, self.trained)}
+        wholes = {
+            self.configuration.datasets[experiment.dataset].subset_of or experiment.dataset
+            for experiment in (source, self.trained)
+        }
         if len(wholes) > 1:
             split = source.splits[0]
         elif split not in source.splits:
@@ -191,8 +194,12 @@ class Run:
     @property
     def named_model(self) -> ModelConfig:
         """The model's name and its non-default options, including those required by the initial weights."""
-        own = self.trained.model
-        return own if self.imagenet is None else ModelConfig(name=own.name, options=self.imagenet.options | own.options)
+        configured = self.trained.model
+        return (
+            configured
+            if self.imagenet is None
+            else ModelConfig(name=configured.name, options=self.imagenet.options | configured.options)
+        )
 
     @property
     def model(self) -> ModelConfig:
@@ -226,8 +233,8 @@ class Run:
         """The imported weights that the training reads directly, as ``imported/NAME``."""
         if isinstance(self.entry, Ensemble):
             return []
-        own = [self.first_weights] if self.first_weights.startswith(IMPORTED) else []
-        return own + list(self.objective.first_weights.values())
+        initial = [self.first_weights] if self.first_weights.startswith(IMPORTED) else []
+        return initial + list(self.objective.first_weights.values())
 
     @cached_property
     def objective(self) -> Objective:
@@ -382,13 +389,13 @@ class Run:
         Raises:
             UserError: If no layer is given or configured.
         """
-        wanted = endpoints or self.trained.features
-        if not wanted:
+        layers = endpoints or self.trained.features
+        if not layers:
             raise UserError(
                 f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoints logits … "
                 "(the message about one that does not exist lists them all)."
             )
-        return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=wanted)
+        return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=layers)
 
     def ensemble(self, protocol: str) -> EnsembleSpec:
         """Return the spec of an ensemble job."""
@@ -407,20 +414,20 @@ class Run:
 
 def with_sources(runs: Iterable[Run]) -> list[Run]:
     """Return the runs and their transitive dependencies without duplicates, nearest first."""
-    found: dict[Run, None] = {}
+    visited: dict[Run, None] = {}
     waiting = list(runs)
     while waiting:
         run = waiting.pop(0)
-        if run not in found:
-            found[run] = None
+        if run not in visited:
+            visited[run] = None
             waiting += run.sources
-    return list(found)
+    return list(visited)
 
 
 def sources_first(runs: Iterable[Run]) -> list[Run]:
     """Return the runs and their transitive dependencies in topological order."""
-    found: dict[Run, None] = {}
+    ordered: dict[Run, None] = {}
     for run in runs:
-        found |= dict.fromkeys(sources_first(run.sources))
-        found[run] = None
-    return list(found)
+        ordered |= dict.fromkeys(sources_first(run.sources))
+        ordered[run] = None
+    return list(ordered)

@@ -70,8 +70,8 @@ class Link:
 
     def problems(self) -> list[str]:
         """Describe every missing or changed input."""
-        own = [f"{self.name}: {self.state}"] if self.state else []
-        return own + [problem for link in self.inputs for problem in link.problems()]
+        own_problems = [f"{self.name}: {self.state}"] if self.state else []
+        return own_problems + [problem for link in self.inputs for problem in link.problems()]
 
 
 def _versions(record: Record) -> str:
@@ -145,8 +145,8 @@ class Chain:
             except (UserError, OSError, ValueError) as error:
                 what = error.what if isinstance(error, CorruptFileError) else error
                 self._links[key] = Link(name, state=f"damaged ({what})")
-        found = self._links[key]
-        return replace(found, state=state or found.state)
+        cached_link = self._links[key]
+        return replace(cached_link, state=state or cached_link.state)
 
     def _built(self, name: str, paths: Sequence[Path]) -> Link:
         records = [self._record(path) for path in paths]
@@ -160,8 +160,8 @@ class Chain:
             facts.insert(0, f"content {digest}" if "content" in record else f"sha256 {digest}")
         if carrier is not None:
             follows = [self._input({self._name(carrier): ""}, {})]
-            told = self._record(carrier).get("digest")
-            other = "digest" in record and told is not None and record["digest"] != told
+            carrier_digest = self._record(carrier).get("digest")
+            other = "digest" in record and carrier_digest is not None and record["digest"] != carrier_digest
             return Link(name, facts, f"not of this {carrier.name}" if other else "", follows, record)
         facts += _made(first, record)
         kinds = Counter((code_label(one), _versions(one)) for one in records)
@@ -192,15 +192,17 @@ class Chain:
             outside: Key → path of inputs outside the output root, which may be on another machine.
         """
         files = {key: _matching(self.layout.root / outside.get(key, key)) for key in expected}
-        there = sorted(path for found in files.values() for path in found)
+        there = sorted(path for matches in files.values() for path in matches)
         key, value = next(iter(expected.items()))
         name, several = outside.get(key, key), len(expected) > 1
         if several:
             name = Path(name).with_name(f"*{Path(name).suffix}").as_posix()
         if not there and not self.layout.owns(key):
             return Link(name, [f"sha256 {value}", "not on this machine"])
-        changed = [key for key, found in files.items() if found and expected[key] not in ("", self._digest(key, found))]
-        missing = [key for key, found in files.items() if not found]
+        changed = [
+            key for key, matches in files.items() if matches and expected[key] not in ("", self._digest(key, matches))
+        ]
+        missing = [key for key, matches in files.items() if not matches]
         if several:
             states = [
                 f"{word}: {_names(keys)}" for word, keys in (("changed since", changed), ("missing", missing)) if keys

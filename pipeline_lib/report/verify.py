@@ -199,29 +199,29 @@ def verify(folder: Path, num_workers: int) -> Verification:
         # Of a wrong folder "0 corrupt, 0 missing" would mislead.
         raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")
     digests, companions = _expected(paths)
-    found = Verification()
+    verification = Verification()
     with Progress("verify", len(paths), "files") as progress:
         for path, result in _results(root, paths, digests, num_workers):
             progress.advance()
             if result is None or result[0] == "corrupt":
-                found.num_files += 1
-                found.num_bytes += path.stat().st_size if path.exists() else 0
+                verification.num_files += 1
+                verification.num_bytes += path.stat().st_size if path.exists() else 0
             if result is None:
                 continue
             kind, what = result
             if kind == "corrupt":
-                found.damaged.append(Finding(path, what))
+                verification.damaged.append(Finding(path, what))
             elif kind == "unreadable":
-                found.unreadable.append(what)
+                verification.unreadable.append(what)
             else:
-                found.unknown.append(path)
+                verification.unknown.append(path)
     for path, what in companions.items():
         if not path.exists():
-            found.missing.append(Finding(path, what))
-    for findings in (found.damaged, found.missing):
+            verification.missing.append(Finding(path, what))
+    for findings in (verification.damaged, verification.missing):
         findings.sort(key=lambda one: one.path)
-    found.unknown.sort()
-    return found
+    verification.unknown.sort()
+    return verification
 
 
 def _is_artifact(root: Path, path: Path) -> bool:

@@ -96,9 +96,9 @@ class Checkpoints:
     def latest(self) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of the latest valid checkpoint, or None. Corrupt ones are logged and deleted."""
         for path in reversed(self.paths()):
-            found = self.read(path)
-            if found is not None:
-                return found
+            checkpoint = self.read(path)
+            if checkpoint is not None:
+                return checkpoint
             logger.warning(f"{path} is corrupt; falling back to the previous checkpoint")
             # Another process of this training may have removed it already.
             path.unlink(missing_ok=True)

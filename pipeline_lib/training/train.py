@@ -195,9 +195,9 @@ def train(
                 return EXIT_INTERRUPTED
             if ranks.is_main:
                 network = trainer.final_network()
-                found = {} if starts is None else {"motion_starts": starts._asdict()}
-                write_artifacts(output, network, metrics.log, specification, index, stage, found)
-                stage.finish(figures(trainer) | found, [output / TRAINING_LOG, output / SPECIFICATION])
+                clip_metadata = {} if starts is None else {"motion_starts": starts._asdict()}
+                write_artifacts(output, network, metrics.log, specification, index, stage, clip_metadata)
+                stage.finish(figures(trainer) | clip_metadata, [output / TRAINING_LOG, output / SPECIFICATION])
                 ranks.say(f"time in this run: {shares(trainer.times.summary())}")
                 checkpoints.remove()
         ranks.barrier()

@@ -37,11 +37,11 @@ def _unusable() -> str:
         try:
             torch.cuda.init()  # type: ignore[no-untyped-call]
         except (RuntimeError, AssertionError) as error:
-            told = str(error)
-            if not told.startswith(_WITHOUT_GPU) or visible_gpus():
+            message = str(error)
+            if not message.startswith(_WITHOUT_GPU) or visible_gpus():
                 # The driver's own error stands at the end: "… cudaGetDeviceCount(). … Error 803: …".
-                at = told.find("Error ")
-                reason = told[at:] if at > 0 else told.partition(". ")[0]
+                at = message.find("Error ")
+                reason = message[at:] if at > 0 else message.partition(". ")[0]
     if not reason:
         return ""
     return (
@@ -73,8 +73,8 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
     if name == "cuda" and without_gpu == "refuse":
         raise UserError(f"hardware.device: cuda, but {unusable or 'torch sees no GPU here'}; use auto or cpu")
     if name == "cuda" or unusable:
-        told = unusable or "hardware.device: cuda, but no CUDA device here"
-        logger.warning(f"warning: {told}: running on the CPU")
+        problem = unusable or "hardware.device: cuda, but no CUDA device here"
+        logger.warning(f"warning: {problem}: running on the CPU")
     return torch.device("cpu")
 
 

@@ -54,8 +54,8 @@ def error_number(error: BaseException) -> int | None:
         return number
     if isinstance(error, UserError):
         return None
-    found = _NUMBER.search(str(error))
-    return int(found[1]) if found else None
+    match = _NUMBER.search(str(error))
+    return int(match[1]) if match else None
 
 
 def is_full(error: BaseException) -> bool:
@@ -79,8 +79,8 @@ def file_of(error: BaseException) -> str:
 def machine_fault(error: BaseException) -> str | None:
     """Describe an error of the operating system or hardware and its fix; return None for other errors."""
     if gpu_is_full(error):
-        asked = str(error).partition("\n")[0].partition(" GPU ")[0]
-        return f"the GPU is out of memory ({asked}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
+        summary = str(error).partition("\n")[0].partition(" GPU ")[0]
+        return f"the GPU is out of memory ({summary}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
     number = error_number(error)
     path = file_of(error)
     why = os.strerror(number) if number is not None else ""

@@ -104,7 +104,7 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
             f"a job needs {count} GPUs, but {len(of)} can be used here ({', '.join(of) or 'none'}): "
             "lower hardware.gpus_per_training"
         )
-    began, told = time.monotonic(), False
+    began, has_logged = time.monotonic(), False
     while True:
         held: dict[str, int] = {}
         for gpu, uuid in of.items():
@@ -117,8 +117,8 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
         # All or none: two jobs that hold a part of what they need would wait for each other for ever.
         for descriptor in held.values():
             os.close(descriptor)
-        if not told and time.monotonic() - began > 10:
-            told = True
+        if not has_logged and time.monotonic() - began > 10:
+            has_logged = True
             print(f"waiting for {count} of the GPUs {', '.join(of)}: other jobs use them", file=sys.stderr, flush=True)
         time.sleep(poll_seconds)
 

@@ -185,8 +185,8 @@ def kept_fraction(ids: Sequence[str], labels: Sequence[tuple[int, ...]], share: 
     same for every run, seed and machine.
     """
     classes: dict[tuple[int, ...], list[str]] = {}
-    for id, own in zip(ids, labels, strict=True):
-        classes.setdefault(own[:1], []).append(id)
+    for id, video_labels in zip(ids, labels, strict=True):
+        classes.setdefault(video_labels[:1], []).append(id)
     kept: set[str] = set()
     for members in classes.values():
         ranked = sorted(members, key=lambda name: hashlib.sha256(name.encode()).digest())
@@ -271,11 +271,11 @@ def build_index(
         )
     chosen = listed.iloc[rows.listed]
     ids, labels = chosen["id"].tolist(), []
-    for id, own in zip(ids, chosen["labels"], strict=True):
-        unknown = [label for label in own if label not in class_index]
+    for id, video_labels in zip(ids, chosen["labels"], strict=True):
+        unknown = [label for label in video_labels if label not in class_index]
         if unknown:
             raise UserError(f"{layout.manifest(dataset)}: video {id} has the class {unknown[0]!r}, not in summary.json")
-        labels.append(tuple(class_index[label] for label in own))
+        labels.append(tuple(class_index[label] for label in video_labels))
     if share < 1.0:
         kept = kept_fraction(ids, labels, share)
         places = np.array([place for place, id in enumerate(ids) if id in kept])
@@ -366,14 +366,14 @@ def _digest(
     classes: Sequence[str], ids: Sequence[str], labels: Sequence[Sequence[int]], rows: _Rows, origins: Sequence[str]
 ) -> str:
     """Compute ``digest([classes, [[id, labels, frames, height, width], …], origins])`` incrementally."""
-    told = hashlib.sha256(f"[{canonical_json(list(classes))},[".encode())
+    hasher = hashlib.sha256(f"[{canonical_json(list(classes))},[".encode())
     for begin in range(0, len(ids), _DIGEST_ROWS):
         block = slice(begin, begin + _DIGEST_ROWS)
         columns = (rows.num_frames[block].tolist(), rows.height[block].tolist(), rows.width[block].tolist())
         text = canonical_json([list(row) for row in zip(ids[block], labels[block], *columns, strict=True)])
-        told.update(f"{',' if begin else ''}{text[1:-1]}".encode())
-    told.update(f"],{canonical_json(list(origins))}]".encode())
-    return told.hexdigest()
+        hasher.update(f"{',' if begin else ''}{text[1:-1]}".encode())
+    hasher.update(f"],{canonical_json(list(origins))}]".encode())
+    return hasher.hexdigest()
 
 
 def _described(layout: Layout, paths: Sequence[Path]) -> dict[Path | str, str]:

@@ -273,15 +273,15 @@ def _mean_seconds(
     videos: Sequence[ListedVideo], columns: dict[str, list[Any]], probes: dict[str, Probe]
 ) -> float | None:
     """Return the mean stored duration of the accepted videos, or None if it is unknown."""
-    found = []
+    checked = []
     for video, path, status in zip(videos, columns["path"], columns["status"], strict=True):
         seconds = probes[path].seconds if path in probes else None
         if status == ACCEPTED and seconds is not None:
             if video.trim and video.start is not None and video.end is not None:
                 # Not counted from the start: a copy may have been cut to this part already.
                 seconds = min(seconds, video.end - video.start)
-            found.append(seconds)
-    return round(math.fsum(found) / len(found), 3) if found else None
+            checked.append(seconds)
+    return round(math.fsum(checked) / len(checked), 3) if checked else None
 
 
 def _shard_lists(
@@ -387,13 +387,15 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         probes: dict[str, Probe] = {}
         num_cached = 0
         if dataset.probe != "none":
-            wanted = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
-            probes, num_cached = _probe_all(dataset, wanted, output / ".probes.sqlite", num_workers)
-        found = [probes.get(path) for path in paths]
+            paths_to_probe = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
+            probes, num_cached = _probe_all(dataset, paths_to_probe, output / ".probes.sqlite", num_workers)
+        video_probes = [probes.get(path) for path in paths]
         # Several videos may be parts of one source, but only one can be a file that was cut already.
-        videos = _reject_same_files([_part_of_source(*row) for row in zip(videos, paths, found, strict=True)], paths)
+        videos = _reject_same_files(
+            [_part_of_source(*row) for row in zip(videos, paths, video_probes, strict=True)], paths
+        )
         if dataset.max_seconds is not None:
-            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, found, strict=True)]
+            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, video_probes, strict=True)]
         columns = _columns(videos, paths, probes, dataset)
         check_fraction(name, dataset, columns, there)
         identity = filter_identity(dataset.filter)
@@ -412,7 +414,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
             distribution_versions(["av", "pyarrow"]) | {"libavcodec": _libavcodec()},
         )
         stage.begin()
-        late = {id: probe.late for id, probe in zip(columns["id"], found, strict=True) if probe is not None}
+        late = {id: probe.late for id, probe in zip(columns["id"], video_probes, strict=True) if probe is not None}
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))

@@ -69,9 +69,9 @@ class ProbeCache:
         # SQLite would let nobody else write it, whatever the umask says; a group shares an output.
         self._path.touch()
         self._connection = sqlite3.connect(f"file:{quote(str(self._path.absolute()))}?nolock=1", uri=True)
-        found = self._connection.execute("PRAGMA quick_check").fetchone()
-        if found != ("ok",):
-            raise sqlite3.DatabaseError(found)
+        integrity = self._connection.execute("PRAGMA quick_check").fetchone()
+        if integrity != ("ok",):
+            raise sqlite3.DatabaseError(integrity)
         self._connection.execute("CREATE TABLE IF NOT EXISTS origin (value TEXT)")
         self._connection.execute(
             "CREATE TABLE IF NOT EXISTS probes (path TEXT PRIMARY KEY, size INTEGER, mtime_ns INTEGER, probe TEXT)"
@@ -85,7 +85,7 @@ class ProbeCache:
 
     def load(self) -> dict[str, tuple[int, int, Probe]]:
         """Return path → (size, ctime in ns, probe) for all entries; empty if the database is corrupt."""
-        found = {}
+        probes = {}
         with self._named_faults():
             try:
                 for path, size, mtime_ns, text in self._connection.execute(
@@ -96,11 +96,11 @@ class ProbeCache:
                         value = parse_json(text)
                         if is_sealed(value) and value.pop("file") == [path, size, mtime_ns]:
                             del value[CHECKSUM]
-                            found[path] = (size, mtime_ns, Probe(**value))
+                            probes[path] = (size, mtime_ns, Probe(**value))
             except sqlite3.DatabaseError as error:
                 self._begin_anew(error)
                 return {}
-        return found
+        return probes
 
     def store(self, path: str, size: int, mtime_ns: int, probe: Probe) -> None:
         """Add a probe. Entries are committed every two seconds, so a killed process loses few."""

@@ -53,7 +53,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
     assert dataset.subset_of is not None
     whole = output.parent / dataset.subset_of
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
-        told = read_summary(whole / SUMMARY)
+        parent_summary = read_summary(whole / SUMMARY)
         listed = read_table(whole / MANIFEST)
         table = _with_ids(listed, pa.array(_kept_ids(listed, specification), type=pa.string()))
         columns: dict[str, list[Any]] = table.to_pydict()
@@ -69,7 +69,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
         annotated: dict[Path, str] = {}
         keyframes: Counter[str] = Counter()
         num_boxes = 0
-        if told.keyframes:
+        if parent_summary.keyframes:
             shown, boxes = (_with_ids(read_table(whole / file), usable) for file in (KEYFRAMES, BOXES))
             keyframes.update(shown["status"].to_pylist())
             num_boxes = len(boxes)
@@ -79,7 +79,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
         status = dict(sorted(Counter(columns["status"]).items()))
         summary = {
             "dataset": name,
-            "format": told.format,
+            "format": parent_summary.format,
             "digest": content,
             "subset_of": dataset.subset_of,
             "shard_owner": dataset.shard_owner(name),
@@ -92,9 +92,9 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             "filter": identity,
             "one_sided_classes": one_sided(columns, dataset.num_splits),
             "leaking_groups": leaking_groups(columns, dataset.num_splits),
-            "keyframes": {status: keyframes[status] for status in told.keyframes},
+            "keyframes": {status: keyframes[status] for status in parent_summary.keyframes},
             "num_boxes": num_boxes,
-            "mean_seconds": told.mean_seconds,
+            "mean_seconds": parent_summary.mean_seconds,
             "provenance": record | {"content": content, "counts": status},
         }
         made = [output / MANIFEST, *annotated]

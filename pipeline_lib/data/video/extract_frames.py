@@ -82,7 +82,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
     )
     path = Path(video["path"])
     try:
-        found = _identity(path)
+        identity = _identity(path)
         unusual = not_regular(path)
         if unusual:
             raise DecodingError(unusual)
@@ -100,7 +100,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
                 # The file server may have stalled or failed, and not the video: it is read, and decoded once more.
                 read_through(path)
                 encoded = _decoded(video, options, specification)
-        if _identity(path) != found:
+        if _identity(path) != identity:
             raise DecodingError("changed: the file was written while it was decoded; build the manifest again")
     except FileNotFoundError as error:
         if not Path(os.fsdecode(error.filename or "")).is_relative_to(path):

@@ -51,15 +51,15 @@ def explain(
         middle = specification.protocol.model_copy(
             update={"num_clips": 1, "num_crops": 1, "min_frames": None, "max_frames": None}
         )
-        found = []
+        cam_videos = []
         rows = one_of_each_class(index, NUM_VIDEOS)
         with Progress(f"explain {training.experiment}", len(rows), "videos") as progress:
             for row in rows:
                 cam = grad_cam(run.trained, index, middle, row=row).only(NUM_MOMENTS)
                 labels = tuple(index.classes[label] for label in index.labels[row])
-                found.append(GradCamVideo(index.ids[row], labels, cam))
+                cam_videos.append(GradCamVideo(index.ids[row], labels, cam))
                 progress.advance()
         record = run.names() | {"manifest": content_digest(run.summary), "provenance": stage.record}
-        write_gradcams(output, found, record)
-        stage.finish({"videos": len(found)})
-    return found
+        write_gradcams(output, cam_videos, record)
+        stage.finish({"videos": len(cam_videos)})
+    return cam_videos

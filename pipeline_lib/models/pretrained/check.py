@@ -26,10 +26,10 @@ logger = logging.getLogger(__name__)
 def check_starts(runs: Iterable[Run]) -> None:
     """Raise one ``UserError`` that lists every run whose imported weights do not fit its model."""
     problems = [
-        f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(found)}. Set `model` and its "
+        f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and its "
         "options to what the file holds, or start from other weights (docs/models.md)."
         for run in _first_of_each(runs)
-        if _starts_imported(run) and (found := _incompatibilities(run))
+        if _starts_imported(run) and (reasons := _incompatibilities(run))
     ]
     if problems:
         raise combine_errors(problems)
@@ -127,8 +127,8 @@ def _unfetchable(name: str, run: Run) -> str | None:
         settings = ", ".join(f"{key}: {value}" for key, value in run.objective.random_start.items())
         return problem.with_workarounds(f"put a file of your own at {path}", f"set `{settings}` in the objective")
     if run.trained.init_from == IMAGENET:
-        own, random = "--config init_from=imported/NAME", "--config init_from=random"
+        imported, random = "--config init_from=imported/NAME", "--config init_from=random"
     else:
-        own, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
+        imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
     other = f"start from random weights, {random}" if run.recipe.steps else "leave out the experiment"
-    return problem.with_workarounds(f"name a file of your own, {own}", other)
+    return problem.with_workarounds(f"name a file of your own, {imported}", other)

@@ -41,8 +41,8 @@ def fetch(model: str) -> Path:
     if folder.is_dir():
         return folder
     try:
-        if found := cached(model):
-            return found
+        if cached_folder := cached(model):
+            return cached_folder
         logger.info(f"fetching {model}")
         return Path(huggingface_hub.snapshot_download(model, allow_patterns=["*.json", WEIGHTS]))
     # The package's own errors are of these kinds: no connection, no such model, no valid name.
