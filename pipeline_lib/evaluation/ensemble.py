@@ -1,4 +1,4 @@
-"""The ensemble stage: combines the predictions of some runs from their files, without a network."""
+"""Combine the stored predictions of several runs, without loading their models."""
 
 from pathlib import Path
 from typing import Any
@@ -13,18 +13,10 @@ from pipeline_lib.tasks.files import combine, metrics_of
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
-    """Make ``scores.h5`` and ``metrics.json`` of an ensemble from its members' score files.
-
-    Args:
-        specification: the members' runs (``{experiment}/{split}-{seed}``) and the protocol.
-        root: output root.
-        output: folder of the two files.
-
-    Returns:
-        The content of ``metrics.json``.
+    """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics.
 
     Raises:
-        UserError: a member's score file is missing, or the members have other classes or no video in common.
+        UserError: If a member's scores are missing, or the members have different classes or no video in common.
     """
     layout, task = Layout(root), specification.task
     scores, metrics = output / SCORES, output / METRICS
@@ -34,7 +26,7 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
             experiment, _, run = member.partition("/")
             split, _, seed = run.partition("-")
             members[member] = layout.scores(experiment, split, seed, specification.protocol_name)
-        # The members judge the same list of one manifest.
+        # The members evaluate the same list of one manifest.
         counted = read_metrics(members[specification.members[-1]].with_name(METRICS))
         named = read_record(members[specification.members[0]]) or {}
         if stage.reuse(
@@ -49,7 +41,7 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
             },
             {path: content_digest(path) for path in members.values()},
             distribution_versions(["numpy", "h5py"]),
-            # A comparison needs the manifest to know that two files judge the same videos.
+            # A comparison needs the manifest to know that two files evaluate the same videos.
             {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")},
         ):
             return read_metrics(metrics)

@@ -1,7 +1,7 @@
-"""Checks that everything below an output root is as it was written.
+"""Verify the integrity of all artifacts below an output root.
 
-Two ways lead to that. A stage writes the SHA-256 of its files to its sidecar, which covers every byte. Without a
-sidecar (a copy may have left it out) an artifact's own checksums cover all that a later stage reads of it.
+Each stage writes the SHA-256 of its files to a sidecar, which covers every byte. If the sidecar is missing, the
+artifact's embedded checksums still cover everything that later stages read.
 """
 
 import os
@@ -37,7 +37,7 @@ from pipeline_lib.utils.errors import UserError
 
 _SIDECAR = ".run.json"
 _MADE_TOGETHER = {SUMMARY: [MANIFEST], SCORES: [METRICS], WEIGHTS: [TRAINING_LOG, SPECIFICATION]}
-"""What belongs beside an artifact that has no sidecar to tell it, by the artifact's name."""
+"""Expected companion files by artifact name, used when the sidecar is missing."""
 
 
 @dataclass(frozen=True)
@@ -50,15 +50,15 @@ class Finding:
 
 @dataclass
 class Verification:
-    """What was found.
+    """The result of ``verify``.
 
     Attributes:
-        num_files: checked.
-        num_bytes: in these.
-        damaged: those that are not as they were written.
-        missing: those that other artifacts say should be there.
-        unreadable: those that the disk did not give, with its message.
-        unknown: files that nothing says anything about.
+        num_files: Number of files checked.
+        num_bytes: Their total size.
+        damaged: Corrupt files.
+        missing: Files that other artifacts refer to but that do not exist.
+        unreadable: Files with I/O errors.
+        unknown: Files without any checksum.
     """
 
     num_files: int = 0
@@ -70,25 +70,24 @@ class Verification:
 
     @property
     def is_sound(self) -> bool:
-        """Whether nothing is damaged, missing or unreadable."""
+        """Whether no file is corrupt, missing or unreadable."""
         return not (self.damaged or self.missing or self.unreadable)
 
     def lines(self) -> list[str]:
-        """The findings as text."""
+        """Format the findings as text."""
         lines = []
-        for title, findings in (("damaged", self.damaged), ("missing", self.missing)):
+        for title, findings in (("corrupt", self.damaged), ("missing", self.missing)):
             if findings:
                 lines.append(f"{title}:")
                 lines += [f"  {one.path}: {one.what}" for one in findings]
         if self.unreadable:
-            lines += ["not read, because the disk did not answer:", *(f"  {text}" for text in self.unreadable)]
+            lines += ["not read because of I/O errors:", *(f"  {text}" for text in self.unreadable)]
         if self.damaged:
-            lines.append("delete the damaged files, then run your target again:")
+            lines.append("delete the corrupt files, then run your target again:")
             lines.append(f"  rm -- {shlex.join(str(finding.path) for finding in self.damaged)}")
         lines.append(
-            f"{self.num_files} files ({self.num_bytes / 1e9:.2f} GB) checked: "
-            f"{len(self.damaged)} damaged, {len(self.missing)} missing"
-            + (f", {len(self.unreadable)} not read" if self.unreadable else "")
+            f"{self.num_files} files ({self.num_bytes / 1000000000.0:.2f} GB) checked: {len(self.damaged)} corrupt, "
+            f"{len(self.missing)} missing" + (f", {len(self.unreadable)} not read" if self.unreadable else "")
         )
         if self.unknown:
             names = ", ".join(str(path) for path in self.unknown[:3]) + (" …" if len(self.unknown) > 3 else "")
@@ -97,7 +96,7 @@ class Verification:
 
 
 def root_of(folder: Path) -> Path:
-    """The output root that a folder is or lies below."""
+    """Return the output root that is or contains ``folder``."""
     parts = folder.absolute().parts
     inside = [position for position, name in enumerate(parts) if name in Layout.rooms() and position]
     return (
@@ -108,7 +107,7 @@ def root_of(folder: Path) -> Path:
 
 
 def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
-    """What reads a file as later stages do; None if nothing of it can be checked without a sidecar."""
+    """Return the function that verifies a file's embedded checksums, or None if it has none."""
     parts = path.absolute().relative_to(root.absolute()).parts
     room, name = parts[0], path.name
     if name.endswith(_SIDECAR):
@@ -129,19 +128,14 @@ def _check_checkpoint(path: Path) -> None:
     from pipeline_lib.training.checkpoints import Checkpoints
 
     if Checkpoints(path.parent, "", 1).read(path) is None:
-        raise CorruptFileError(path, "it does not agree with its checksum; a training goes on at the one before it")
+        raise CorruptFileError(path, "it does not match its checksum; training resumes from the previous checkpoint")
 
 
 def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] | None:
-    """Check one file.
-
-    Args:
-        root: of the output.
-        path: the file.
-        expected: SHA-256 of the file as it was written, if it is known.
+    """Verify one file, against the SHA-256 ``expected`` if that is known.
 
     Returns:
-        None if it is as it was written; else ``damaged``, ``unreadable`` or ``unknown``, and the reason.
+        None if the file is intact. Otherwise ``corrupt``, ``unreadable`` or ``unknown``, and the reason.
     """
     checker = _checker(root, path)
     try:
@@ -152,16 +146,16 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] 
         if checker is not None:
             checker(path)
     except CorruptFileError as error:
-        return "damaged", error.what
+        return "corrupt", error.what
     except (UserError, OSError) as error:
         return "unreadable", str(error)
     if expected is None:
         return None
-    return "damaged", "its bytes are not those that were written (its sidecar has their digest)"
+    return "corrupt", "it does not match the SHA-256 in its sidecar"
 
 
 def _files(folder: Path) -> Iterator[Path]:
-    """The files below a folder, sorted; no logs, events or costs, nothing hidden (locks, unfinished parts)."""
+    """Yield a folder's files in sorted order, skipping logs, events, costs and hidden files."""
     for place, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in ("logs", "tensorboard"))
         # A page of costs is for people and from the sidecars; no artifact.
@@ -169,7 +163,7 @@ def _files(folder: Path) -> Iterator[Path]:
 
 
 def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
-    """SHA-256 by path, as sidecars and generated datasets tell it; and what else should be there, with the reason."""
+    """Return the recorded SHA-256 by path, and the other files that should exist with the reason for each."""
     digests: dict[Path, str] = {}
     companions: dict[Path, str] = {}
     for path in paths:
@@ -192,50 +186,46 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
 
 
 def verify(folder: Path, num_workers: int) -> Verification:
-    """Check all artifacts below a folder, several files at a time; the memory does not grow with their number or size.
-
-    Args:
-        folder: an output root, or a folder below one.
-        num_workers: processes.
+    """Verify all artifacts in an output root or one of its subfolders, in parallel and in bounded memory.
 
     Raises:
-        UserError: there is no such folder, or no artifact below it.
+        UserError: If the folder does not exist or contains no artifacts.
     """
     if not folder.is_dir():
         raise UserError(f"{folder}: there is no such folder; give the output root, or a folder below it.")
     root = root_of(folder)
     paths = [path for path in _files(folder) if _is_artifact(root, path)]
     if not paths:
-        # Of a wrong folder "0 damaged, 0 missing" would be no comfort.
-        raise UserError(f"{folder}: no artifact lies in it; give the output root, or a folder below it.")
+        # Of a wrong folder "0 corrupt, 0 missing" would mislead.
+        raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")
     digests, companions = _expected(paths)
-    found = Verification()
+    verification = Verification()
     with Progress("verify", len(paths), "files") as progress:
         for path, result in _results(root, paths, digests, num_workers):
             progress.advance()
-            if result is None or result[0] == "damaged":
-                found.num_files += 1
-                found.num_bytes += path.stat().st_size if path.exists() else 0
+            if result is None or result[0] == "corrupt":
+                verification.num_files += 1
+                verification.num_bytes += path.stat().st_size if path.exists() else 0
             if result is None:
                 continue
             kind, what = result
-            if kind == "damaged":
-                found.damaged.append(Finding(path, what))
+            if kind == "corrupt":
+                verification.damaged.append(Finding(path, what))
             elif kind == "unreadable":
-                found.unreadable.append(what)
+                verification.unreadable.append(what)
             else:
-                found.unknown.append(path)
+                verification.unknown.append(path)
     for path, what in companions.items():
         if not path.exists():
-            found.missing.append(Finding(path, what))
-    for findings in (found.damaged, found.missing):
+            verification.missing.append(Finding(path, what))
+    for findings in (verification.damaged, verification.missing):
         findings.sort(key=lambda one: one.path)
-    found.unknown.sort()
-    return found
+    verification.unknown.sort()
+    return verification
 
 
 def _is_artifact(root: Path, path: Path) -> bool:
-    """Whether a file is of the kinds that stages write, and not, say, a public checkpoint as its publisher wrote it."""
+    """Return whether a file is of a type that stages write, unlike, say, a downloaded checkpoint."""
     parts = path.absolute().relative_to(root.absolute()).parts
     if parts[0] not in (*Layout.rooms(), "exports") or parts[:2] == ("imported", "downloads"):
         return False
@@ -246,7 +236,7 @@ def _is_artifact(root: Path, path: Path) -> bool:
 def _results(
     root: Path, paths: Sequence[Path], digests: Mapping[Path, str], num_workers: int
 ) -> Iterator[tuple[Path, tuple[str, str] | None]]:
-    """Check files in processes of their own: a library that reads damaged bytes may end its process."""
+    """Check files in worker processes, because a library may crash on corrupt data."""
     # The largest first, so that the last process does not begin with a file of gigabytes.
     waiting = sorted(paths, key=lambda path: (-path.stat().st_size, path))
     context = get_context("forkserver")
@@ -266,5 +256,5 @@ def _results(
                 with ProcessPoolExecutor(1, mp_context=context) as pool:
                     result = pool.submit(check_file, root, path, digests.get(path)).result()
             except BrokenProcessPool:
-                result = "damaged", "a process that read it ended"
+                result = "corrupt", "the process that read it crashed"
             yield path, result

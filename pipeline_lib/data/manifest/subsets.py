@@ -1,4 +1,4 @@
-"""The manifest of a part of another dataset: the rows of the whole that the filter leaves; nothing is probed again."""
+"""Build the manifest of a ``subset_of`` dataset by filtering its parent's rows, without probing again."""
 
 from collections import Counter
 from pathlib import Path
@@ -30,7 +30,7 @@ from pipeline_lib.data.manifest.stage_modules import manifest_modules
 
 
 def _kept_ids(table: pa.Table, specification: ManifestSpec) -> list[str]:
-    """The ids that the filter leaves, of all that the whole lists, whether usable or not."""
+    """Return the parent's ids that pass the filter, including unusable videos."""
     subsets = subset_columns(specification.dataset.num_splits)
     columns = (table[name].to_pylist() for name in ("id", "labels", *subsets))
     videos = [ListedVideo(id, tuple(labels), tuple(own), (id,)) for id, labels, *own in zip(*columns, strict=True)]
@@ -42,23 +42,18 @@ def _with_ids(table: pa.Table, ids: pa.Array) -> pa.Table:
 
 
 def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
-    """Make the same files as ``build_manifest``, of a part of another dataset.
+    """Write the same files as ``build_manifest`` for a subset of another dataset, and return the summary.
 
-    Args:
-        specification: ``dataset`` names the whole and the filter.
-        output: folder ``manifests/{dataset}``; that of the whole lies beside it.
-
-    Returns:
-        The summary.
+    ``output`` is ``manifests/{dataset}``, and the parent's manifest must be in a sibling folder.
 
     Raises:
-        UserError: the whole has no manifest, the filter leaves nothing, or too much of it is unusable.
+        UserError: If the parent has no manifest, the filter leaves nothing, or too many videos are unusable.
     """
     name, dataset = specification.name, specification.dataset
     assert dataset.subset_of is not None
     whole = output.parent / dataset.subset_of
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
-        told = read_summary(whole / SUMMARY)
+        parent_summary = read_summary(whole / SUMMARY)
         listed = read_table(whole / MANIFEST)
         table = _with_ids(listed, pa.array(_kept_ids(listed, specification), type=pa.string()))
         columns: dict[str, list[Any]] = table.to_pydict()
@@ -74,7 +69,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
         annotated: dict[Path, str] = {}
         keyframes: Counter[str] = Counter()
         num_boxes = 0
-        if told.keyframes:
+        if parent_summary.keyframes:
             shown, boxes = (_with_ids(read_table(whole / file), usable) for file in (KEYFRAMES, BOXES))
             keyframes.update(shown["status"].to_pylist())
             num_boxes = len(boxes)
@@ -84,7 +79,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
         status = dict(sorted(Counter(columns["status"]).items()))
         summary = {
             "dataset": name,
-            "format": told.format,
+            "format": parent_summary.format,
             "digest": content,
             "subset_of": dataset.subset_of,
             "shard_owner": dataset.shard_owner(name),
@@ -97,9 +92,9 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             "filter": identity,
             "one_sided_classes": one_sided(columns, dataset.num_splits),
             "leaking_groups": leaking_groups(columns, dataset.num_splits),
-            "keyframes": {status: keyframes[status] for status in told.keyframes},
+            "keyframes": {status: keyframes[status] for status in parent_summary.keyframes},
             "num_boxes": num_boxes,
-            "mean_seconds": told.mean_seconds,
+            "mean_seconds": parent_summary.mean_seconds,
             "provenance": record | {"content": content, "counts": status},
         }
         made = [output / MANIFEST, *annotated]

@@ -14,7 +14,7 @@ METRICS: dict[str, tuple[str, str]] = {
     "video_top5": ("%", "top-5 over videos"),
     "clip_top1": ("%", "top-1 over clips"),
     "parameters_m": ("M", "parameters"),
-    "gmacs": ("G", "multiply-adds of one clip"),
+    "gmacs": ("G", "MACs per clip"),
     "training_hours": ("h", "hours of training"),
     "end_point_error": ("px", "end-point error of flow"),
     "end_point_error_zeros": ("px", "end-point error of no motion"),
@@ -127,12 +127,12 @@ class PaperTable(Section):
         for name, column in self.columns.items():
             if column.metric not in METRICS:
                 raise ValueError(
-                    f"columns: {name}: there is no figure {column.metric!r}; known are {', '.join(METRICS)}"
+                    f"columns: {name}: there is no metric {column.metric!r}; known are {', '.join(METRICS)}"
                 )
         for row in self.rows:
             if row.metric not in (None, *METRICS):
                 raise ValueError(
-                    f"rows: {row.label}: there is no figure {row.metric!r}; known are {', '.join(METRICS)}"
+                    f"rows: {row.label}: there is no metric {row.metric!r}; known are {', '.join(METRICS)}"
                 )
             unknown = sorted({*row.reported, *row.experiments} - set(self.columns))
             if unknown:

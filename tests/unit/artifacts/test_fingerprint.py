@@ -13,12 +13,12 @@ SOURCES = {
     "__init__": "",
     "stage": '"""Stage."""\nfrom pipeline_lib.helper import f\n\ndef run():\n    """Run."""\n    return f()\n',
     "helper": "import pipeline_lib.deep\n\ndef f():\n    return pipeline_lib.deep.value  # a comment\n",
-    "deep": "import pipeline_lib.utils.errors\nvalue = 1\n",
+    "deep": "import pipeline_lib.errors\nvalue = 1\n",
     "other": "value = 2\n",
     "errors": "SHAPES_NO_ARTIFACT = True\nclass UserError(Exception): ...\n",
     "reader": "from pipeline_lib.config.sections import Frames\n",
-    "configuration/__init__": "",
-    "configuration/sections": '''
+    "config/__init__": "",
+    "config/sections": '''
 from pipeline_lib.deep import value
 from pipeline_lib.other import value as other
 
@@ -41,7 +41,7 @@ class Objective(Base):
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     folder = tmp_path / "pipeline_lib"
-    (folder / "configuration").mkdir(parents=True)
+    (folder / "config").mkdir(parents=True)
     for name, text in SOURCES.items():
         (folder / f"{name}.py").write_text(text)
     monkeypatch.setattr(fingerprint, "PACKAGE", folder)
@@ -94,15 +94,15 @@ def test_only_code_changes_the_fingerprint(package: Path, name: str, old: str, n
 @pytest.mark.parametrize(
     ("name", "old", "new", "changes"),
     [
-        ("configuration/sections", "JPEG quality.", "From 1 to 100.", False),
-        ("configuration/sections", '    """JPEG quality."""\n', "", False),
-        ("configuration/sections", "1.0", "2.0", False),
-        ("configuration/sections", "class Objective", "class New: ...\nclass Objective", False),
+        ("config/sections", "JPEG quality.", "From 1 to 100.", False),
+        ("config/sections", '    """JPEG quality."""\n', "", False),
+        ("config/sections", "1.0", "2.0", False),
+        ("config/sections", "class Objective", "class New: ...\nclass Objective", False),
         ("other", "2", "3", False),
-        ("configuration/sections", "quality: int", "quality: float", True),
-        ("configuration/sections", "90", "80", True),
-        ("configuration/sections", "frozen = True", "frozen = False", True),
-        ("configuration/sections", "assert True", "assert 1", True),
+        ("config/sections", "quality: int", "quality: float", True),
+        ("config/sections", "90", "80", True),
+        ("config/sections", "frozen = True", "frozen = False", True),
+        ("config/sections", "assert True", "assert 1", True),
         ("deep", "1", "2", True),
     ],
 )
@@ -204,7 +204,7 @@ def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() ->
     # Commands, `load`; importers, sources of proposals, methods, networks, tasks, objectives: their modules are roots
     # of their stages; the count of a network in a report, which is made again with the network's weights.
     known = {"__main__.py", "__init__.py"}
-    known |= {"manifests", "detection", "flow", "models", "tasks", "training", "reporting"}
+    known |= {"data", "motion", "models", "tasks", "training", "report"}
     assert dynamic <= known
 
 

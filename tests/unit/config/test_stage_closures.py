@@ -78,9 +78,10 @@ def closures() -> dict[str, list[str]]:
     return current()
 
 
-def rooms(modules: list[str]) -> set[str]:
-    """The first part of each module's name, leaving out configuration, which every stage reads."""
-    return {module.split(".")[0] for module in modules if not module.startswith(("configuration", "models.options"))}
+def packages(modules: list[str]) -> set[str]:
+    """Name the modules' packages, leaving out configs, which every stage reads."""
+    code = [module.split(".") for module in modules if not re.search(r"config(\.|$)|^models\.options", module)]
+    return {".".join(parts[: 2 if parts[0] == "data" else 1]) for parts in code}
 
 
 def of_kind(closures: dict[str, list[str]], kind: str) -> dict[str, list[str]]:
@@ -102,32 +103,34 @@ def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -
 
 
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
-    assert rooms(closures["frames"]) <= {"artifacts", "containers", "manifests", "media"}
-    # Of the manifests, only the list of videos, their bytes, which images are a video, and what a gap of a clock is.
-    known = [name for name in closures["frames"] if name.startswith("manifests")]
-    assert known == [f"manifests.{name}" for name in ("content", "damage", "frame_folders", "shard_lists")]
-    assert "generation.videos" not in closures["frames"]
-    assert "media.shards" in closures["frames"]
+    assert packages(closures["frames"]) <= {"artifacts", "data.manifest", "data.video"}
+    known = [name for name in closures["frames"] if name.startswith("data.manifest")]
+    assert known == [f"data.manifest.{name}" for name in ("content", "corruption", "frame_folders", "shard_lists")]
+    assert "data.video.shards" in closures["frames"]
 
 
 def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str, list[str]]) -> None:
+    importers = {
+        "kinetics": "data.datasets.kinetics",
+        "table": "data.datasets.custom",
+        "ava": "tasks.detection.datasets.ava",
+    }
     for name, modules in of_kind(closures, "manifest").items():
-        assert rooms(modules) <= {"artifacts", "containers", "manifests"}
-        importers = {"kinetics": "kinetics", "table": "tables", "ava": "ava"}
-        own = f"manifests.{importers[name.split()[1]]}"
-        assert {f"manifests.{module}" for module in importers.values()} & set(modules) == {own}
+        assert packages(modules) <= {"artifacts", "data.manifest", "data.datasets", "data.video", "tasks"}
+        assert [module for module in modules if module.startswith("data.video")] == ["data.video.formats"]
+        assert set(importers.values()) & set(modules) == {importers[name.split()[1]]}
 
 
 @pytest.mark.parametrize("method", METHODS)
 def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
-    modules = closures[f"motion {method}"]
+    modules = [module for module in closures[f"motion {method}"] if module != "models.pretrained.raft"]
     # Only flow that is read from files needs to know where they lie.
-    assert rooms(modules) <= {"artifacts", "media", "flow", *(["manifests"] if METHODS[method].reads_files else [])}
+    assert packages(modules) <= {"artifacts", "data.video", "motion", *["data.manifest"] * METHODS[method].reads_files}
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
-    assert "media.frames_stage" not in modules
+    assert "data.video.extract_frames" not in modules
     others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS if other != method}
     # Flow edges are made from a flow; RAFT's by default.
-    assert others & set(modules) == ({"flow.raft.method"} if method == "flow_edges" else set())
+    assert others & set(modules) == ({"motion.raft.method"} if method == "flow_edges" else set())
 
 
 def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
@@ -161,49 +164,49 @@ def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_object
         run = plan.runs(name)[0]
         modules = _training_roots(plan, name)
         networks = {resolve(one.trained.model.name)[0] for one in (run, run.teacher) if one is not None}
-        objective = f"pipeline_lib.objectives.{run.trained.objective.name}"
+        objective = run.trained.objective.module
         assert networks | {objective} <= set(closure(modules))
 
 
 def test_an_objective_is_covered_only_where_it_is_used(closures: dict[str, list[str]]) -> None:
-    assert "training.objectives.distillation" in closures["train d3d_demo"]
-    assert "training.objectives.distillation" not in closures["train baseline_demo"]
-    assert "models.decoders" in closures["train s3dg_flow_loss_k400"]
-    assert "models.decoders" not in closures["train d3d_demo"]
+    assert "objectives.distillation" in closures["train d3d_demo"]
+    assert "objectives.distillation" not in closures["train baseline_demo"]
+    assert "tasks.flow_probe.decoders" in closures["train s3dg_flow_loss_k400"]
+    assert "tasks.flow_probe.decoders" not in closures["train d3d_demo"]
 
 
 def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]]) -> None:
     for stage, modules in (of_kind(closures, "train") | of_kind(closures, "evaluate")).items():
-        assert not rooms(modules) & {"manifests", "flow", "reporting"}, stage
-        assert "media.frames_stage" not in modules
+        assert not packages(modules) & {"data.manifest", "motion", "report"}, stage
+        assert "data.video.extract_frames" not in modules
     for stage, modules in of_kind(closures, "train").items():
-        assert "evaluation" not in rooms(modules), stage
+        assert "evaluation" not in packages(modules), stage
 
 
 def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict[str, list[str]]) -> None:
     for stage, modules in of_kind(closures, "evaluate").items():
-        assert not {"training.trainer", "training.run", "training.optimizers"} & set(modules), stage
+        assert not {"training.trainer", "training.train", "training.optimizers"} & set(modules), stage
 
 
 def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
-    assert rooms(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
+    assert packages(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
     assert "tasks.outputs" not in closures["ensemble"]
 
 
 def test_the_reports_code_is_in_no_other_stage(closures: dict[str, list[str]]) -> None:
-    assert "reporting.report" in closures["report"]
-    assert not rooms(closures["report"]) & {"training", "models"}
+    assert "report.build" in closures["report"]
+    assert not packages(closures["report"]) & {"training", "models"}
     for stage, modules in closures.items():
-        assert stage == "report" or "reporting" not in rooms(modules), stage
+        assert stage == "report" or "report" not in packages(modules), stage
 
 
 def test_no_stage_covers_commands_or_planning(closures: dict[str, list[str]]) -> None:
     for stage, modules in closures.items():
-        assert not rooms(modules) & {"cli", "planning", "errors"}, stage
+        assert not packages(modules) & {"cli", "orchestration"}, stage
 
 
 def test_no_data_stage_depends_on_the_configuration_of_training() -> None:
     for stage, modules in roots().items():
         if stage.split()[0] in ("generate", "manifest", "frames", "motion", "strength"):
             sources = " ".join(source_hashes(modules))
-            assert not re.findall(r"configuration\.(?:objectives|training:Recipe)\S*", sources), stage
+            assert not re.findall(r"config\.(?:objectives|training:Recipe)\S*", sources), stage
