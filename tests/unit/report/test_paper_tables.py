@@ -63,7 +63,7 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
 def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) -> None:
     (view,) = paper_views(report)
     quoted, ours, missing = view.lines
-    assert (quoted.experiments, quoted.cells[0].printed, quoted.cells[0].ours) == (
+    assert (quoted.experiments, quoted.cells[0].reported, quoted.cells[0].ours) == (
         "quoted: Wang et al. 2016",
         "73.9",
         "",
@@ -82,11 +82,11 @@ def test_parameters_are_counted_from_the_experiments_own_network(report: Report)
     num_classes = len(report.datasets[0].classes)
     expected = count(model.name, 8, 32, num_classes=num_classes, counting="weights", options=model.options)
     (view,) = paper_views(report)
-    assert view.lines[1].cells[1].printed == "11.56"
+    assert view.lines[1].cells[1].reported == "11.56"
     assert view.lines[1].cells[1].ours == f"{expected.parameters / 1e6:.2f}"
     assert view.heads == ["Top-1", "Params (M)", "Training (h)"]
     # Artifacts hold no time, so that ours is not shown.
-    assert (view.lines[1].cells[2].printed, view.lines[1].cells[2].ours) == ("3.0", "")
+    assert (view.lines[1].cells[2].reported, view.lines[1].cells[2].ours) == ("3.0", "")
 
 
 def test_what_differs_is_marked_and_said(report: Report) -> None:
