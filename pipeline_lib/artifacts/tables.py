@@ -1,4 +1,4 @@
-"""Parquet tables with a checksum per column, so that a reader checks just the columns that it reads."""
+"""Parquet tables with a checksum per column, so that a reader verifies only the columns it reads."""
 
 import hashlib
 import itertools
@@ -18,11 +18,11 @@ SHAPES_NO_ARTIFACT = True
 
 _KEY = "checksums"
 ROWS_AT_A_TIME = 1 << 10
-"""Rows that are written, and counted in a digest, as one."""
+"""Rows per chunk, for writing and hashing."""
 
 
 def _bytes(rows: "pa.Array") -> bytes:
-    """The values of some rows; they depend neither on how they are packed nor on the library's version."""
+    """Serialize rows independently of their memory layout and of the pyarrow version."""
     import pyarrow as pa
     import pyarrow.compute as pc
 
@@ -35,7 +35,7 @@ def _bytes(rows: "pa.Array") -> bytes:
 
 
 def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
-    """Add the rows of a table to the digest of each of its columns."""
+    """Add a table's rows to the digest of each column."""
     for name in table.column_names:
         for first in range(0, table.num_rows, ROWS_AT_A_TIME):
             rows = table[name].slice(first, ROWS_AT_A_TIME).combine_chunks()
@@ -43,15 +43,12 @@ def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
 
 
 def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapping[str, Any] | None = None) -> str:
-    """Write a table as Parquet, atomically, with the checksums of its columns in the file's metadata.
+    """Write Parquet atomically with column checksums in the metadata, and return the content digest.
 
     Args:
-        path: of the table.
-        table: its rows; a long one in pieces of ``ROWS_AT_A_TIME``, of which the last may be shorter.
-        record: of its origin, for a table that no other artifact has the record of.
-
-    Returns:
-        The digest of its content.
+        path: Output file.
+        table: A table, or its chunks of ``ROWS_AT_A_TIME`` rows (the last may be shorter).
+        record: Provenance to embed, if no other artifact stores it.
     """
     import pyarrow as pa
     import pyarrow.parquet as pq
@@ -66,22 +63,17 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
                 _count(piece, digests)
                 writer.write_table(piece)
                 num_rows += piece.num_rows
-            each = {name: one.hexdigest() for name, one in digests.items()}
+            each = {name: hasher.hexdigest() for name, hasher in digests.items()}
             content = digest([num_rows, each])
-            told = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
+            checksum_metadata = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
             if record is not None:
-                told["provenance"] = json.dumps(sealed({**record, "content": content}))
-            writer.add_key_value_metadata(told)
+                checksum_metadata["provenance"] = json.dumps(sealed({**record, "content": content}))
+            writer.add_key_value_metadata(checksum_metadata)
     return content
 
 
 def column_names(path: Path, maker: str) -> list[str]:
-    """The names of a table's columns.
-
-    Raises:
-        UserError: the table is missing; ``maker`` says what makes it.
-        CorruptFileError: it is no table.
-    """
+    """Return a table's column names. ``maker`` says how to create the file if it is missing."""
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker):
@@ -90,45 +82,34 @@ def column_names(path: Path, maker: str) -> list[str]:
 
 
 def check_table(path: Path) -> None:
-    """Read a table column by column.
-
-    Raises:
-        UserError: it is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Verify a table one column at a time. Raise ``CorruptFileError`` on a mismatch."""
     for name in column_names(path, "the target that makes it has not run"):
         read_table(path, [name])
 
 
-def read_table(
-    path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it"
-) -> "pa.Table":
-    """Read some columns of a table that ``write_table`` wrote, and check them.
+def read_table(path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it") -> "pa.Table":
+    """Read and verify a table written by ``write_table``.
 
     Args:
-        path: of the table.
-        columns: which; those that the table has not are left out. None reads all.
-        maker: what makes it, for the message if it is missing.
-
-    Raises:
-        UserError: the table is missing.
-        CorruptFileError: it is not as it was written.
+        path: Parquet file.
+        columns: Columns to read, or None for all. Those that the table lacks are ignored.
+        maker: How to create the file, for the error message if it is missing.
     """
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker), pq.ParquetFile(path) as file:
-        told: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
-        if told is None:
+        stored: Mapping[str, Any] | None = json.loads((file.metadata.metadata or {}).get(_KEY.encode(), b"null"))
+        if stored is None:
             raise CorruptFileError(path, "its columns have no checksums")
-        rows, expected = told["rows"], told["columns"]
-        if told["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
+        rows, expected = stored["rows"], stored["columns"]
+        if stored["all"] != digest([rows, expected]) or set(expected) != set(file.schema_arrow.names):
             raise CorruptFileError(path, "its columns are not those that were written")
         table = file.read(None if columns is None else [name for name in columns if name in expected])
         if table.num_rows != rows:
             raise CorruptFileError(path, f"it has {table.num_rows} rows, {rows} were written")
         digests = {name: hashlib.sha256() for name in table.column_names}
         _count(table, digests)
-        for name, found in digests.items():
-            if found.hexdigest() != expected[name]:
-                raise CorruptFileError(path, f"the column {name} does not agree with its checksum")
+        for name, hasher in digests.items():
+            if hasher.hexdigest() != expected[name]:
+                raise CorruptFileError(path, f"the column {name} does not match its checksum")
     return table

@@ -1,4 +1,4 @@
-"""Errors whose message is for the user and not for a developer: the user's own, and the machine's."""
+"""Errors that are shown to the user as a message without a traceback."""
 
 import errno
 import os
@@ -6,9 +6,7 @@ import re
 
 SHAPES_NO_ARTIFACT = True
 
-_AGAIN = (
-    "run the same command again: what is finished stays, and a stage that can be interrupted goes on from where it was"
-)
+_AGAIN = "run the same command again: finished work is kept, and interrupted stages resume"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _NOT_ALLOWED = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 NO_ANSWER = frozenset(
@@ -17,11 +15,11 @@ NO_ANSWER = frozenset(
         *(errno.ESHUTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENXIO, errno.ENODEV),
     }
 )
-"""What a disk or its server says that is away, each file system in its own way."""
+"""The errno values with which file systems report an unreachable disk or server."""
 _TOO_MANY = frozenset({errno.EMFILE, errno.ENFILE})
 # Libraries that write with C or Rust code (HDF5, safetensors, Arrow) only say the number in their message.
 _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
-# What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a card that is full
+# What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a GPU that is full
 # before a job begins, its very first call fails with "CUDA error: out of memory". But for nccl's only the first line
 # counts: below it a loader's process may say the same of the machine's own memory, which it locks.
 _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAILED)|Cuda failure (2 )?'out of memory'")
@@ -39,10 +37,10 @@ def _shortened(line: str) -> str:
 
 
 class UserError(Exception):
-    """A problem that the user can fix: it is printed as one message without a traceback, with exit status 2.
+    """A problem that the user can fix. It is printed without a traceback, and the exit status is 2.
 
-    The message names the file, the key and the wrong value, and says what to do. Of a very long line, such as a file's
-    whole content in the place of a name, beginning and end are kept.
+    The message should name the file, key and offending value, and say what to do. Very long lines are shortened in the
+    middle.
     """
 
     def __str__(self) -> str:
@@ -50,28 +48,28 @@ class UserError(Exception):
 
 
 def error_number(error: BaseException) -> int | None:
-    """The ``errno`` that an error of the machine has or names in its text; None if it is no such error."""
+    """Return the ``errno`` of an OS error, from its attribute or its text; None for other errors."""
     number = getattr(error, "errno", None)
     if isinstance(number, int):
         return number
     if isinstance(error, UserError):
         return None
-    found = _NUMBER.search(str(error))
-    return int(found[1]) if found else None
+    match = _NUMBER.search(str(error))
+    return int(match[1]) if match else None
 
 
 def is_full(error: BaseException) -> bool:
-    """Whether an error says that a disk or a user's share of it is full."""
+    """Return whether an error means that the disk is full or the quota is exceeded."""
     return error_number(error) in NO_ROOM
 
 
 def gpu_is_full(error: BaseException) -> bool:
-    """Whether an error says that a GPU has no memory left."""
+    """Return whether an error means that a GPU is out of memory."""
     return isinstance(error, RuntimeError) and _FULL_GPU.search(str(error)) is not None
 
 
 def file_of(error: BaseException) -> str:
-    """The file that an error of the machine names, of one that is still written its final name; empty if none."""
+    """Return the file that an OS error names (the final name for a temporary file), or "" if none."""
     place = getattr(error, "filename", None)
     named = os.fspath(place) if isinstance(place, str | bytes | os.PathLike) else ""
     path = named.decode(errors="backslashreplace") if isinstance(named, bytes) else named
@@ -79,32 +77,32 @@ def file_of(error: BaseException) -> str:
 
 
 def machine_fault(error: BaseException) -> str | None:
-    """What the machine refuses, where, and what helps, as one message; None if an error says something else."""
+    """Describe an error of the operating system or hardware and its fix; return None for other errors."""
     if gpu_is_full(error):
-        asked = str(error).partition("\n")[0].partition(" GPU ")[0]
-        return f"the GPU has no memory left ({asked}). Close what else runs on it (nvidia-smi shows it) and {_AGAIN}."
+        summary = str(error).partition("\n")[0].partition(" GPU ")[0]
+        return f"the GPU is out of memory ({summary}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
     number = error_number(error)
     path = file_of(error)
     why = os.strerror(number) if number is not None else ""
     if number in NO_ROOM:
         shared = path.startswith("/dev/shm")
         where = f" for {path}" if path else ""
-        room = "Give the container more (docker run --shm-size=8g)" if shared else "Make room"
-        return f"no room on the disk{where} ({why}). {room} and {_AGAIN}."
+        advice = "Increase the container's shared memory (docker run --shm-size=8g)" if shared else "Free some space"
+        return f"no space left on the disk{where} ({why}). {advice} and {_AGAIN}."
     if number == errno.EFBIG:
         return (
-            f"{path or 'a file'} may not become so large ({why}). Raise the limit (ulimit -f unlimited; some file "
-            f"systems have one of their own) and {_AGAIN}."
+            f"{path or 'a file'} exceeds the file size limit ({why}). Raise the limit (ulimit -f unlimited; some file "
+            f"systems have their own) and {_AGAIN}."
         )
     if number in _NOT_ALLOWED:
         return (
-            f"{path or 'a file'} cannot be read or written ({why}). Give this user the right, or name a folder that "
-            f"can be written (the configuration's key output), and {_AGAIN}."
+            f"{path or 'a file'} cannot be read or written ({why}). Fix the permissions, or set `output` in the "
+            f"configuration to a writable folder, and {_AGAIN}."
         )
     if number in NO_ANSWER:
-        return f"the disk of {path or 'a file'} does not answer ({why}). When it does, {_AGAIN}."
+        return f"the disk of {path or 'a file'} is not responding ({why}). When it is back, {_AGAIN}."
     if number == errno.ENOMEM:
-        return f"this machine has no memory left for {path or 'a file'} ({why}). End what else needs it and {_AGAIN}."
+        return f"this machine is out of memory for {path or 'a file'} ({why}). Stop other processes and {_AGAIN}."
     if number in _TOO_MANY:
         return f"too many files are open ({path or why}). Raise the limit (ulimit -n 65536) and {_AGAIN}."
     return None

@@ -1,9 +1,8 @@
-"""The GPUs of one machine, shared out among jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
+"""Allocate one machine's GPUs to jobs: ``python -m pipeline_lib.utils.gpu COUNT COMMAND …``.
 
-Jobs of one machine would all take the first card. This command waits until ``COUNT`` cards are free, tells the command
-which they are (``CUDA_VISIBLE_DEVICES``), and becomes it. A card is held by the name of a socket, which the kernel
-frees when the command and all its children have ended, however they ended. On a cluster the scheduler shares the cards
-out.
+Local jobs would otherwise all use the first GPU. This wrapper waits until ``COUNT`` GPUs are free, sets
+``CUDA_VISIBLE_DEVICES`` and execs the command. Each GPU is locked by a named socket, which the kernel releases when the
+command and all its children have exited. On a cluster the scheduler allocates GPUs instead.
 """
 
 import ctypes
@@ -28,17 +27,17 @@ SHAPES_NO_ARTIFACT = True
 CONTROL_GROUP = Path("/sys/fs/cgroup")
 
 CORES_PER_GPU = 17
-"""More do not help a job with a card: 16 processes decode for it, and one feeds it."""
+"""The most cores that a GPU job can use: 16 data loader workers and the main process."""
 
 
 def visible_gpus() -> dict[str, str]:
-    """The GPUs that jobs may use: name in ``CUDA_VISIBLE_DEVICES`` → UUID. Those it names already, or all.
+    """Map the ``CUDA_VISIBLE_DEVICES`` name of each visible GPU to its UUID.
 
-    They are asked of the driver's ``nvidia-smi``, because torch takes seconds to load.
+    This calls ``nvidia-smi``, because importing torch takes seconds.
     """
     try:
         command = ["nvidia-smi", "--query-gpu=index,uuid", "--format=csv,noheader"]
-        # Its status does not count: it is 14 where a card that works has a damaged infoROM, with a warning in the list.
+        # Its status does not count: it is 14 where a GPU that works has a damaged infoROM, with a warning in the list.
         listed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
     except (OSError, subprocess.SubprocessError):
         listed = ""
@@ -46,16 +45,16 @@ def visible_gpus() -> dict[str, str]:
     named = os.environ.get("CUDA_VISIBLE_DEVICES")
     if named is None:
         return installed
-    # As CUDA reads it: nothing is visible from the first name on that no card can have, such as -1. SLURM gives a job
+    # As CUDA reads it: nothing is visible from the first name on that no GPU can have, such as -1. SLURM gives a job
     # without GPUs the name NoDevFiles.
     names = (name.strip() for name in named.split(",") if name.strip())
     return {name: installed.get(name, name) for name in takewhile(re.compile(r"\d|GPU-|MIG-").match, names)}
 
 
 def outdated_driver() -> str | None:
-    """What to tell the user if the driver is too old for this torch; None if it is not, or nobody knows.
+    """Return a warning if the NVIDIA driver is known to be too old for this torch build, else None.
 
-    torch then sees no GPU, and with ``hardware.device: auto`` the CPU computes, which only the jobs' logs would say.
+    torch then sees no GPU, and ``hardware.device: auto`` falls back to the CPU with a note only in the job logs.
     """
     try:
         needed = int(version("nvidia-cuda-runtime").partition(".")[0])
@@ -68,13 +67,13 @@ def outdated_driver() -> str | None:
     if major >= needed:
         return None
     return (
-        f"torch sees no GPU here: it is built for CUDA {needed}, and the driver knows {major}.{minor} at most. "
-        f"Update the driver, or install a torch for CUDA {major}"
+        f"torch sees no GPU here: it is built for CUDA {needed}, but the driver supports at most {major}.{minor}. "
+        f"Update the driver, or install torch for CUDA {major}"
     )
 
 
 def _lock(uuid: str) -> int | None:
-    """Take a card without waiting: the open socket that holds it, or None if another job has it."""
+    """Try to lock a GPU; return the socket that holds it, or None if another job has it."""
     taken = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         # The leading zero makes it a name in the kernel, which only one socket can have, whoever's it is. A file would
@@ -89,23 +88,23 @@ def _lock(uuid: str) -> int | None:
 
 
 def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[str]:
-    """Wait until ``count`` of the cards are free, and hold them until this process and its children have ended.
+    """Wait for ``count`` free GPUs, and lock them until this process and its children exit.
 
     Args:
-        count: how many cards are needed, at least 1.
-        of: the cards, as ``visible_gpus`` gives them. Each is locked by its UUID, because two jobs of a cluster may
-            have different cards of one machine, and each of them calls its own 0.
-        poll_seconds: pause between two looks.
+        count: Number of GPUs, at least 1.
+        of: The result of ``visible_gpus``. GPUs are locked by UUID, because two cluster jobs on one machine may each
+            call a different GPU 0.
+        poll_seconds: Polling interval.
 
     Raises:
-        UserError: there are fewer cards.
+        UserError: If the machine has fewer GPUs.
     """
     if count > len(of):
         raise UserError(
             f"a job needs {count} GPUs, but {len(of)} can be used here ({', '.join(of) or 'none'}): "
             "lower hardware.gpus_per_training"
         )
-    began, told = time.monotonic(), False
+    began, has_logged = time.monotonic(), False
     while True:
         held: dict[str, int] = {}
         for gpu, uuid in of.items():
@@ -118,23 +117,23 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
         # All or none: two jobs that hold a part of what they need would wait for each other for ever.
         for descriptor in held.values():
             os.close(descriptor)
-        if not told and time.monotonic() - began > 10:
-            told = True
+        if not has_logged and time.monotonic() - began > 10:
+            has_logged = True
             print(f"waiting for {count} of the GPUs {', '.join(of)}: other jobs use them", file=sys.stderr, flush=True)
         time.sleep(poll_seconds)
 
 
 def cores() -> int:
-    """How many cores this job may use: what its rule reserved beside other jobs with GPUs, or all.
+    """Return the number of cores this job may use: those that its rule reserved, or else all.
 
-    A container that sees every core of its machine may have been given the time of a few (``docker run --cpus 2``).
+    A container's CPU quota (``docker run --cpus 2``) is respected.
     """
     reserved = int(os.environ.get("PIPELINE_CORES", 0))
     return reserved or min(len(os.sched_getaffinity(0)), _cores_of_container() or sys.maxsize)
 
 
 def _cores_of_container() -> int | None:
-    """How many cores' time the kernel gives this container, rounded up; None if it sets no limit."""
+    """Return the container's CPU quota in cores, rounded up; None if it is unlimited."""
     # Version 2 of control groups has both numbers in one file, version 1 a file for each.
     for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
         try:
@@ -147,7 +146,7 @@ def _cores_of_container() -> int | None:
 
 
 def main(words: Sequence[str]) -> NoReturn:
-    """Hold as many cards as the first word says, and become the command of the others."""
+    """Lock the number of GPUs given by the first argument, then exec the remaining arguments."""
     if len(words) < 2 or not words[0].isdecimal() or words[0] == "0":
         print("usage: python -m pipeline_lib.utils.gpu COUNT COMMAND [ARGUMENT …]", file=sys.stderr)
         sys.exit(2)

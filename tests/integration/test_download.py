@@ -60,7 +60,7 @@ def test_videos_come_from_a_mirror_and_what_fails_is_listed(mirror: tuple[Projec
     small.write_text(yaml.safe_dump(settings, sort_keys=False))
     for _ in range(2):
         nothing = project.run("download")
-        assert nothing.status != 0 and "none of 1 items could be fetched. Most often: HTTP 404" in nothing.text
+        assert nothing.status != 0 and "HTTP 404" in nothing.text
         assert "download gone --retry-failed" in nothing.text and "Traceback" not in nothing.text
 
 

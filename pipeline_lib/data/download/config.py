@@ -1,8 +1,9 @@
 """Configuration of the optional ``download`` stage."""
 
-from typing import Literal, Self
+import os
+from typing import Annotated, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import AfterValidator, Field, model_validator
 
 from pipeline_lib.config.base import PathText, Section
 
@@ -12,7 +13,7 @@ class Download(Section):
 
     kind: Literal["files", "archives", "youtube"]
     """``files``: one URL per video. ``archives``: tar parts (CVDF's Kinetics mirror). ``youtube``: yt-dlp by ID."""
-    urls: PathText | None = None
+    urls: Annotated[str, AfterValidator(os.path.expanduser)] | None = None
     """Path or URL of a file with one URL per line, or of a CSV with the column ``url`` and optionally ``path``,
     ``sha256``, ``md5`` and ``size`` (bytes)."""
     template: str | None = None

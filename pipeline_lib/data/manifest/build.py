@@ -1,4 +1,4 @@
-"""The manifest stage: from annotations and videos to one table with a status and a reason per video."""
+"""Build the manifest: a table with a status and, if rejected, a reason for every annotated video."""
 
 import hashlib
 import json
@@ -65,12 +65,12 @@ _DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps",
 
 
 def _libavcodec() -> str:
-    """Version of the decoders inside PyAV, which are not those of the ffmpeg command."""
+    """Return the version of PyAV's bundled decoders, which differ from those of the ffmpeg executable."""
     return ".".join(str(part) for part in av.library_versions["libavcodec"])
 
 
 def shard_index(id: str, num_shards: int) -> int:
-    """The packed shard of a video: SHA-256 of its id modulo the number of shards."""
+    """Return a video's shard: the SHA-256 of its id modulo the number of shards."""
     return int.from_bytes(hashlib.sha256(id.encode()).digest(), "big") % num_shards
 
 
@@ -89,7 +89,7 @@ def _is_unchanged(path: Path, probe: Probe) -> bool:
 def _probe_all(
     dataset: DatasetConfig, paths: Sequence[str], cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
-    """Probes by path, and how many of them came from the cache."""
+    """Return the probes by path, and the number of cache hits."""
     decode = dataset.probe == "decode"
     code = code_identity("manifest", ["pipeline_lib.data.manifest.probe"])
     origin = digest({"code": code, "decode": decode, "av": av.__version__})
@@ -123,8 +123,8 @@ def _probe_all(
     return result, num_cached
 
 
-def _judge(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
-    """Status and reason of one video."""
+def _status_and_reason(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
+    """Decide whether a video is accepted, and why not."""
     if video.reason:
         return REJECTED, video.reason
     if not path:
@@ -155,7 +155,7 @@ def _judge(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetC
 
 
 def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
-    """The reason if too little of a file lies in the part of it that is the video, else an empty string."""
+    """Return a rejection reason if the video's segment of the file has too few frames, else ""."""
     if not probe.fps or video.start is None or video.end is None:
         return ""
     end = video.end
@@ -174,7 +174,7 @@ def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
 
 
 def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> ListedVideo:
-    """A video whose file has only its source's name: the file is that part already, or it is the whole source."""
+    """Resolve a file named after its source video, which may be the trimmed segment or the whole source."""
     if video.trim or probe is None or probe.seconds is None or video.start is None or video.end is None:
         return video
     is_named_by_source = video.names[1:] == (split_suffix(path.rsplit("/", 1)[-1])[0],)
@@ -182,7 +182,7 @@ def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> Liste
 
 
 def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVideo:
-    """A video that lasts longer than ``longest`` seconds as the part of that length in its middle."""
+    """Trim a video to its central ``longest`` seconds."""
     if probe is None or probe.seconds is None:
         return video
     first, last = 0.0, probe.seconds
@@ -195,7 +195,7 @@ def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVi
 
 
 def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> list[ListedVideo]:
-    """Reject a video whose file already belongs to an earlier one, unless each takes its own interval of the file."""
+    """Reject a video whose file belongs to an earlier one, unless they are different segments of it."""
     owner: dict[str, str] = {}
     result = []
     for video, path in zip(videos, paths, strict=True):
@@ -209,7 +209,7 @@ def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> l
 
 
 def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> tuple[list[ListedVideo], list[str]]:
-    """Reject a video whose path is not UTF-8: neither the table nor a shard's list can hold it."""
+    """Reject videos whose path is not UTF-8, which Parquet and JSON cannot store."""
     rejected = [
         video if is_utf8(path) or video.reason else video._replace(reason="unusable name: it is not UTF-8; rename it")
         for video, path in zip(videos, paths, strict=True)
@@ -218,10 +218,7 @@ def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> t
 
 
 def _with_printable_names(video: ListedVideo) -> ListedVideo:
-    """A video whose id, labels and group can be written, its labels in one Unicode form.
-
-    Its file is still looked for under its own name.
-    """
+    """Make the id, labels and group valid UTF-8, and normalize the labels. The file name is unchanged."""
     texts = (video.id, video.group, *video.labels)
     if all(map(str.isascii, texts)):
         return video
@@ -238,7 +235,7 @@ def _columns(
     subsets = subset_columns(dataset.num_splits)
     for video, path in zip(videos, paths, strict=True):
         probe = probes.get(path)
-        status, reason = _judge(video, path, probe, dataset)
+        status, reason = _status_and_reason(video, path, probe, dataset)
         probe = probe or nothing
         columns["id"].append(video.id)
         columns["path"].append(path)
@@ -260,10 +257,9 @@ def _columns(
 
 
 def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -> str:
-    """SHA-256 over the rows that decide what is trained on and evaluated, and over the filter.
+    """Return the SHA-256 of the filter and of the rows that determine the training and evaluation data.
 
-    Paths, modification times and the number of shards are not part of it, so that the same data has the same digest on
-    every machine.
+    Paths, modification times and the shard count are excluded, so the same data has the same digest on every machine.
     """
     names = (*_DIGEST_COLUMNS[2:], *subset_columns(num_splits), "content_digest", "status", "reason")
     hasher = hashlib.sha256(json.dumps(identity, sort_keys=True).encode())
@@ -276,22 +272,22 @@ def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -
 def _mean_seconds(
     videos: Sequence[ListedVideo], columns: dict[str, list[Any]], probes: dict[str, Probe]
 ) -> float | None:
-    """Duration of an average accepted video, as it will be stored; None if no probe knows one."""
-    found = []
+    """Return the mean stored duration of the accepted videos, or None if it is unknown."""
+    checked = []
     for video, path, status in zip(videos, columns["path"], columns["status"], strict=True):
         seconds = probes[path].seconds if path in probes else None
         if status == ACCEPTED and seconds is not None:
             if video.trim and video.start is not None and video.end is not None:
                 # Not counted from the start: a copy may have been cut to this part already.
                 seconds = min(seconds, video.end - video.start)
-            found.append(seconds)
-    return round(math.fsum(found) / len(found), 3) if found else None
+            checked.append(seconds)
+    return round(math.fsum(checked) / len(checked), 3) if checked else None
 
 
 def _shard_lists(
     columns: dict[str, list[Any]], listed: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
 ) -> Iterable[tuple[str, list[dict[str, Any]]]]:
-    """The list of each shard for the frames stage: accepted videos without labels, sorted by id."""
+    """Yield each shard's accepted videos, without labels and sorted by id."""
     rows: dict[str, list[int]] = defaultdict(list)
     for index, status in enumerate(columns["status"]):
         if status == ACCEPTED:
@@ -319,25 +315,22 @@ def _shard_video(
         video["eval_only"] = True
     if listed.trim and listed.start is not None and listed.end is not None:
         if FORMATS[dataset.format].often_pretrimmed:
-            # Nobody can tell from a film that was cut before how long it should be.
+            # Nobody can tell from a video that was cut before how long it should be.
             video["seconds"] = listed.end - listed.start
-        # Copies of AVA's films are often cut to the annotated minutes already.
+        # Copies of AVA's videos are often cut to the annotated minutes already.
         held = math.inf if probe is None or probe.seconds is None else probe.seconds
         if not FORMATS[dataset.format].often_pretrimmed or held >= listed.end - listed.start + 2:
             video |= {"start": listed.start, "end": listed.end}
             if probe is not None and probe.sampled_digest:
-                # A film of hours may have a hundred parts, and each of them is compared with it.
+                # A video of hours may have a hundred parts, and each of them is compared with it.
                 video["sampled_digest"] = probe.sampled_digest
     return video
 
 
 def _check_generated(dataset: DatasetConfig) -> None:
-    """Refuse damage of generated videos, because it would otherwise be counted as bad videos.
+    """Raise ``CorruptFileError`` for corrupt synthetic videos, which would otherwise just be rejected.
 
-    Only those below an output root are checked: what was generated to somewhere else is the user's, who may change it.
-
-    Raises:
-        CorruptFileError: a file is not the one that was generated.
+    Only videos below an output root are checked. The user may edit those generated elsewhere.
     """
     for marker in (Path(folder) / GENERATED for folder in dataset.videos):
         layout = Layout.above(marker)
@@ -349,10 +342,10 @@ def _check_generated(dataset: DatasetConfig) -> None:
 
 
 def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
-    """Read the annotations, mark what is unusable, apply the filter; sorted by id.
+    """Read the annotations, mark unusable videos, apply the filter and sort by id.
 
     Raises:
-        UserError: something is not configured, absent or not in the format.
+        UserError: If the annotations or videos are not configured, missing or malformed.
     """
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_generated(dataset)
@@ -366,19 +359,16 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
 
 
 def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
-    """Make ``manifest.parquet``, ``summary.json`` and the shard lists of a dataset.
+    """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary.
 
     Args:
-        specification: the dataset.
-        output: folder ``manifests/{dataset}``; probes of earlier runs lie there in ``.probes.sqlite``.
-        num_workers: probing processes.
-
-    Returns:
-        The summary.
+        specification: The dataset.
+        output: The folder ``manifests/{dataset}``. Probes are cached there in ``.probes.sqlite``.
+        num_workers: Number of probing processes.
 
     Raises:
-        UserError: annotations or videos are not configured or do not exist, a file is not in its format, or more
-            videos are unusable than ``max_reject_fraction`` allows.
+        UserError: If the annotations or videos are not configured, missing or malformed, or the unusable videos exceed
+            ``max_reject_fraction``.
     """
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
@@ -397,13 +387,15 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         probes: dict[str, Probe] = {}
         num_cached = 0
         if dataset.probe != "none":
-            wanted = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
-            probes, num_cached = _probe_all(dataset, wanted, output / ".probes.sqlite", num_workers)
-        found = [probes.get(path) for path in paths]
+            paths_to_probe = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
+            probes, num_cached = _probe_all(dataset, paths_to_probe, output / ".probes.sqlite", num_workers)
+        video_probes = [probes.get(path) for path in paths]
         # Several videos may be parts of one source, but only one can be a file that was cut already.
-        videos = _reject_same_files([_part_of_source(*row) for row in zip(videos, paths, found, strict=True)], paths)
+        videos = _reject_same_files(
+            [_part_of_source(*row) for row in zip(videos, paths, video_probes, strict=True)], paths
+        )
         if dataset.max_seconds is not None:
-            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, found, strict=True)]
+            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, video_probes, strict=True)]
         columns = _columns(videos, paths, probes, dataset)
         check_fraction(name, dataset, columns, there)
         identity = filter_identity(dataset.filter)
@@ -422,7 +414,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
             distribution_versions(["av", "pyarrow"]) | {"libavcodec": _libavcodec()},
         )
         stage.begin()
-        late = {id: probe.late for id, probe in zip(columns["id"], found, strict=True) if probe is not None}
+        late = {id: probe.late for id, probe in zip(columns["id"], video_probes, strict=True) if probe is not None}
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))

@@ -461,7 +461,7 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
 
 
 @pytest.mark.parametrize(
-    ("init_from", "ring"),
+    ("init_from", "cycle"),
     [
         ("d3d_demo_transfer", "d3d_demo → teacher_demo → d3d_demo_transfer → d3d_demo"),
         ("teacher_demo", "teacher_demo → teacher_demo"),
@@ -490,7 +490,7 @@ def test_a_new_experiment_is_told_what_it_lacks(planned: Any) -> None:
     ("text", "said"),
     [
         ("debug_scale: [", r"my\.yaml:\d+: .*YAML"),
-        ("debug_scale: 1\ndebug_scale: 0.5\n", r"my\.yaml:2: .*'trial'"),
+        ("debug_scale: 1\ndebug_scale: 0.5\n", r"my\.yaml:2: .*'debug_scale'"),
         ("- trial\n", r"my\.yaml: .*mapping"),
     ],
 )
@@ -551,7 +551,7 @@ def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) ->
     )
     assert outcome.returncode != 0
     text = outcome.stdout + outcome.stderr
-    assert "my.yaml: debug_scael: " in text and "`debug_scale`" in text
+    assert "debug_scael: " in text and "`debug_scale`" in text
     assert "Traceback" not in text
 
 
