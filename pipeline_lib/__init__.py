@@ -11,8 +11,22 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Prediction, Predictor
     from pipeline_lib.inference.video import compute_flow
     from pipeline_lib.models.registry import list_models
+    from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
 
-__all__ = ["ClipDataset", "Prediction", "Predictor", "compute_flow", "create_model", "list_models", "load_model"]
+__all__ = [
+    "ClipDataset",
+    "Prediction",
+    "Predictor",
+    "Video",
+    "compute_flow",
+    "create_model",
+    "list_models",
+    "load_model",
+    "register_dataset",
+    "register_distance",
+    "register_model",
+    "register_objective",
+]
 __version__ = "0.1.0"
 
 # These are imported on first use: torch takes seconds to import, and most commands do not need it.
@@ -24,6 +38,11 @@ _MODULES = {
     "create_model": "inference.load",
     "list_models": "models.registry",
     "load_model": "inference.load",
+    "Video": "plugins",
+    "register_dataset": "plugins",
+    "register_distance": "plugins",
+    "register_model": "plugins",
+    "register_objective": "plugins",
 }
 
 # Libraries read the cache variables when they are imported.

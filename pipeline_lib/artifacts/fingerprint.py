@@ -12,9 +12,11 @@ import hashlib
 import json
 import os
 import re
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
+from importlib.util import resolve_name
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +31,9 @@ LOCK = PACKAGE / "stages.lock"
 
 # A module that assigns this name (or a package, in ``__init__``) cannot change a result and is no source of any stage.
 MARK = "SHAPES_NO_ARTIFACT"
+
+# Marks an entry module that belongs to a plug-in instead of this package.
+PLUGIN_PREFIX = "plugin/"
 
 # Every stage imports the config modules, so each of their top-level definitions counts as a source of its own
 # (``module:name``). Otherwise an edit to an objective's config would extract all frames again.
@@ -157,6 +162,31 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 
+def plugin_hashes(module: str) -> dict[str, str]:
+    """Hash an imported plug-in and what it imports from its own package or folder, by relative file name."""
+    package = module.partition(".")[0]
+    file = Path(str(sys.modules[module].__file__))
+    root = file.parents[module.count(".") + (file.stem == "__init__")]
+    is_installed = root.name in ("site-packages", "dist-packages")
+    hashes: dict[str, str] = {}
+    queue = [module]
+    for name in queue:
+        parts = name.split(".")
+        candidates = (Path(*parts, "__init__.py"), Path(*parts[:-1], f"{parts[-1]}.py"))
+        path = next((path for path in candidates if (root / path).is_file()), None)
+        if path is None or str(path) in hashes or parts[0] == PACKAGE.name or (is_installed and parts[0] != package):
+            continue
+        tree = ast.parse((root / path).read_bytes(), filename=str(root / path))
+        hashes[str(path)] = digest(_canonical(tree))[:_HASH_LENGTH]
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Import):
+                queue += [alias.name for alias in node.names]
+            elif isinstance(node, ast.ImportFrom) and node.level < len(path.parts):
+                origin = resolve_name("." * node.level + (node.module or ""), ".".join(path.parent.parts))
+                queue += [origin, *(f"{origin}.{alias.name}" for alias in node.names)]
+    return hashes
+
+
 def read_lock() -> dict[str, dict[str, Any]]:
     """Read ``stages.lock``: ``versions`` by stage or entry module, and the hashes of the shipped ``sources``."""
     lock: dict[str, dict[str, Any]] = json.loads(LOCK.read_text(encoding="utf-8"))
@@ -167,9 +197,14 @@ def code_identity(stage: str, modules: Iterable[str]) -> dict[str, Any]:
     """Return a stage's ``version`` and its ``edits``, the hashes of the sources that differ from the lock.
 
     An entry module can have a version of its own, which is added: a fix to one objective then keeps the others' runs.
+    Plug-ins are not in the lock, so their files always count as edits.
     """
     lock, modules = read_lock(), tuple(modules)
-    edits = {name: value for name, value in source_hashes(modules).items() if lock["sources"].get(name) != value}
+    hashes = source_hashes(module for module in modules if not module.startswith(PLUGIN_PREFIX))
+    for module in modules:
+        if module.startswith(PLUGIN_PREFIX):
+            hashes |= plugin_hashes(module.removeprefix(PLUGIN_PREFIX))
+    edits = {name: value for name, value in hashes.items() if lock["sources"].get(name) != value}
     return {"version": sum(lock["versions"].get(name, 0) for name in {stage, *modules}), "edits": edits}
 
 

@@ -52,6 +52,7 @@ class Job:
         parameters: the settings that affect the result.
         inputs: other jobs' artifacts.
         files: label → path of the files that are read and that no such job writes.
+        plugins: the plug-ins to load first. Only those in ``modules`` affect the result.
     """
 
     name: str
@@ -60,6 +61,7 @@ class Job:
     parameters: Mapping[str, Any]
     inputs: tuple[Input, ...] = ()
     files: Mapping[str, str] = field(default_factory=dict)
+    plugins: tuple[str, ...] = ()
 
     @property
     def is_intermediate(self) -> bool:

@@ -24,6 +24,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--split", type=int, default=1, help="split of the run (default: 1)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the run (default: 0)")
     parser.add_argument("--out", type=Path, help="folder to write (default: OUTPUT_ROOT/exports/EXPERIMENT/SPLIT-SEED)")
+    parser.add_argument("--plugin", action="append", default=[], metavar="FILE", help="plug-in that defines the model")
     parser.add_argument("--no-onnx", action="store_true", help="leave out ONNX")
 
 
@@ -34,10 +35,12 @@ def run(options: argparse.Namespace) -> int:
     from pipeline_lib.evaluation.trained import load_trained
     from pipeline_lib.inference.load import find_weights
     from pipeline_lib.models.io import save_weights
+    from pipeline_lib.plugins import load_plugins
 
     layout = Layout(options.root)
     place = (options.experiment, options.split, options.seed)
     weights = find_weights(layout, options.experiment, options.split, options.seed)
+    load_plugins(options.plugin)
     trained, metadata = load_trained(weights, "cpu"), read_metadata(weights)
     network, sampling = trained.network, trained.sampling
     out: Path = options.out or layout.export(*place)

@@ -30,6 +30,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: argparse.Namespace) -> int:
     from pipeline_lib.__main__ import main
 
+    if plugins := options.job.get("plugins"):
+        from pipeline_lib.plugins import load_plugins
+
+        load_plugins(plugins, installed=False)
     # Under torchrun every process runs the stage, and the first one records it.
     if os.environ.get("RANK", "0") != "0":
         return main(options.words)

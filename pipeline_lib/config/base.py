@@ -49,7 +49,10 @@ class Section(BaseModel):
 
 def _attribute_docstrings(model: type[Section]) -> dict[str, str]:
     """Return the attribute docstrings defined directly in ``model``, keyed by attribute name."""
-    (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
+    try:
+        (definition,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
+    except OSError:  # The options of a plug-in are generated, and have no source.
+        return {}
     assert isinstance(definition, ast.ClassDef)
     return {
         field.target.id: inspect.cleandoc(statement.value.value)
@@ -72,7 +75,7 @@ def non_default(section: BaseModel, exclude: Collection[str] = ()) -> dict[str, 
         is_tag = is_tag and len(get_args(field.annotation)) == 1
         if name not in exclude and not field.exclude and (is_tag or value != field.default):
             values[name] = non_default(value) if isinstance(value, BaseModel) else to_jsonable_python(value)
-    return values
+    return values | (section.model_extra or {})
 
 
 def named_file(value: str) -> Path | None:

@@ -62,7 +62,7 @@ SUBSET_KEYS = ("subset_of", "own_shards", "filter", "class_groups")
 """Keys that a dataset with ``subset_of`` may set. All others are inherited from the parent dataset."""
 
 
-def _one_of(names: Iterable[str]) -> Callable[[str], str]:
+def one_of(names: Iterable[str]) -> Callable[[str], str]:
     """Return a validator that accepts only ``names``."""
 
     def check(name: str) -> str:
@@ -139,7 +139,7 @@ class DatasetConfig(Section):
     @classmethod
     def _known_format(cls, value: str, info: ValidationInfo) -> str:
         if value:
-            return _one_of(FORMATS)(value)
+            return one_of(FORMATS)(value)
         if info.data.get("subset_of") is None:
             raise PydanticCustomError("missing", "Field required")
         return value
@@ -211,7 +211,7 @@ def _not_zero(frame_offset: int) -> int:
 class Motion(Section):
     """A motion input stored with the frames: its method, frame offset and quantization."""
 
-    method: Annotated[str, AfterValidator(_one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
+    method: Annotated[str, AfterValidator(one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
     frame_offset: Annotated[int, AfterValidator(_not_zero)] = 1
     """Frame offset: motion is computed from frame t to frame t + gap. MoDist uses −5."""
     bound: float = Field(default=20.0, gt=0)

@@ -10,13 +10,15 @@ from pipeline_lib.config.errors import Checked, nearest, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.merge import Key
-from pipeline_lib.config.models import ModelEntry, NetworkOptions, Start
+from pipeline_lib.config.models import ModelEntry, NetworkOptions, PluginOptions, Start
 from pipeline_lib.config.models import incompatibilities as weight_incompatibilities
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import eval_modalities, streams
 from pipeline_lib.config.training import Recipe, merged, motion_problems
+from pipeline_lib.utils.errors import UserError
 
 Problem = tuple[Key, str]
 """A configuration key and its error message."""
@@ -138,6 +140,28 @@ class _ExperimentChecks:
         for key, model in self.experiment.networks.items():
             for subkey, text in self._options(model)[1]:
                 yield (*key, "options", *subkey), f"{model.name}: {text}"
+
+    def check_plugin_objective(self) -> Iterator[Problem]:
+        if plugin := PLUGINS["objective"].get(self.objective.name):
+            for key, text in validated(plugin.options, self.objective.model_extra)[1]:
+                yield ("objective", *key), text
+
+    def check_plugin_models(self) -> Iterator[Problem]:
+        for key, model in self.experiment.networks.items():
+            options, _ = self._options(model)
+            if not isinstance(options, PluginOptions) or self.recipe is None:
+                continue
+            dropout = self.recipe.dropout if options.dropout is None and key == ("model",) else options.dropout
+            if dropout and not options.takes_dropout:
+                yield key, f"{model.name} has no `dropout` argument to take {dropout}. Add one, or set dropout to 0."
+            if options.head_name is None and (self.objective.is_frozen or not self.objective.has_classifier):
+                yield key, f"the objective `{self.objective.name}` needs {model.name} to be registered with `head`."
+            from pipeline_lib.models.plugin import check_builds
+
+            try:
+                check_builds(model.name, model.options)
+            except UserError as error:
+                yield key, str(error)
 
     def check_layer_names(self) -> Iterator[Problem]:
         experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
@@ -463,6 +487,8 @@ class _ExperimentChecks:
         check_splits_and_seeds,
         check_recipe_overrides,
         check_model_options,
+        check_plugin_objective,
+        check_plugin_models,
         check_layer_names,
         check_objective_requirements,
         check_teacher_motion,

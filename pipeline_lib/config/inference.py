@@ -104,17 +104,22 @@ class InferenceConfig(Section):
             )
         try:
             config = parsed(cls, metadata["config"], "config")
-            config._check_names()
+            if config.model.name in NETWORKS:
+                config._check_names()
         except UserError as error:
             raise UserError(
                 f"{path} was saved by an incompatible version of pipeline_lib ({str(error).rstrip('. ')}). Upgrade "
                 "pipeline_lib, or train or import the model again with this version."
             ) from None
+        if config.model.name not in NETWORKS:
+            raise UserError(
+                f"{path} holds the unknown model {config.model.name!r}. Load the plug-in that registers it, with "
+                "`--plugin FILE` or `load_model(..., plugins=[FILE])`, or upgrade pipeline_lib if it is a newer model."
+            )
         return config
 
     def _check_names(self) -> None:
         for key, name, known in (
-            ("model", self.model.name, NETWORKS),
             ("task", self.task, TASKS),
             ("head", self.head and self.head.name, _HEADS),
         ):

@@ -13,7 +13,9 @@ from pipeline_lib.config.merge import WORKFLOW_FOLDER, read_sources
 from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.validate import check_references
+from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
+from pipeline_lib.utils.errors import UserError
 
 CONFIGURATION_FILE = Path("config.yaml")
 
@@ -47,6 +49,13 @@ def load(
     sources = read_sources(base, overlays, plain)
     command_line.retype(sources, Config)
     command_line.apply(sources, [*own, *settings], Config)
+    plugins = sources.values.get("plugins", [])
+    try:
+        if not isinstance(plugins, list):
+            raise UserError(f"expected a list of files, not {plugins!r}.")
+        load_plugins(plugins)
+    except UserError as error:
+        raise UserError(f"{sources.origin(('plugins',))}: plugins: {error}") from error
     try:
         # JSON's rules fit: a list may become a tuple and 1 a float, but "3" is not a number.
         text = json.dumps(sources.values, default=str)

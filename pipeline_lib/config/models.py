@@ -1,7 +1,7 @@
 """Base class of model options, and weight compatibility checks. Model families are in models/options.py."""
 
 from abc import abstractmethod
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from pydantic import Field
 
@@ -71,6 +71,24 @@ class NetworkOptions(Section):
     def trunk(self) -> "tuple[NetworkOptions, str] | None":
         """Options and modality of an inner backbone that can be initialized from another model, or None."""
         return None
+
+
+class PluginOptions(NetworkOptions):
+    """Base class of the options that ``register_model`` generates from a signature."""
+
+    layer_names: ClassVar[tuple[str, ...]]
+    head_name: ClassVar[str | None]
+    takes_dropout: ClassVar[bool]
+
+    @property
+    def has_linear_head(self) -> bool:
+        """False: the head can be any module."""
+        return False
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The registered layers."""
+        return self.layer_names
 
 
 class Start(NamedTuple):

@@ -1,13 +1,19 @@
 """Configuration of training objectives."""
 
 from collections.abc import Iterator
-from typing import Annotated, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal, get_args
 
-from pydantic import Field, model_validator
+from pydantic import ConfigDict, Discriminator, Field, Tag, WithJsonSchema, field_validator, model_validator
+from pydantic.json_schema import SkipJsonSchema
 
+from pipeline_lib.config.data import one_of
 from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tasks.detection.config import Detection, JointDetection
+
+BUILTIN_OBJECTIVES = ("classification", "distillation", "flow_regression", "modist", "detection", "joint_detection")
+BuiltinDistance = Literal["mse", "mse_literal", "kl"]
 
 
 class Classification(ObjectiveSettings):
@@ -63,14 +69,19 @@ class Distillation(ObjectiveSettings):
     weights. ``none`` raises an error. Logits and features of equal shape never use an adapter."""
     weight: float = Field(default=1.0, ge=0)
     """Weight of the distillation loss (λ in equation 1)."""
-    distance: Literal["mse", "mse_literal", "kl"] = "mse"
+    distance: Annotated[str, WithJsonSchema({"type": "string", "enum": list(get_args(BuiltinDistance))})] = "mse"
     """Distillation loss. ``mse`` averages over all elements; ``mse_literal`` follows equation 2 literally (sum / (N −
-    1)); ``kl`` is the KL divergence at ``temperature``."""
+    1)); ``kl`` is the KL divergence at ``temperature``. Plug-ins can add others."""
     temperature: float = Field(default=1.0, gt=0)
     ce_weight: float = Field(default=1.0, ge=0)
     """Weight of the cross-entropy. 0 gives the paper's variant without action loss."""
     pooled: bool = False
     """Average-pool features over time and space before the loss, as in MARS (Crasto et al. 2019)."""
+
+    @field_validator("distance")
+    @classmethod
+    def _check_distance(cls, value: str) -> str:
+        return one_of([*get_args(BuiltinDistance), *PLUGINS["distance"]])(value)
 
     @model_validator(mode="after")
     def _check_teacher_layer(self) -> "Distillation":
@@ -269,7 +280,47 @@ class MotionDistillation(ObjectiveSettings):
             )
 
 
+class PluginObjective(ObjectiveSettings):
+    """An objective from ``register_objective``. Its other keys are arguments of the registered function."""
+
+    model_config = ConfigDict(extra="allow")
+    module: ClassVar[str] = "pipeline_lib.objectives.plugin"
+    modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
+    unsuited: ClassVar[dict[str, str]] = {"mixing": "gets one label per clip"}
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, value: str) -> str:
+        return one_of([*BUILTIN_OBJECTIVES, *PLUGINS["objective"]])(value)
+
+    @property
+    def needs_teacher(self) -> bool:  # type: ignore[override]
+        """Whether it was registered with ``teacher=True``."""
+        return PLUGINS["objective"][self.name].needs_teacher
+
+    @property
+    def reads_motion(self) -> bool:
+        """Whether it was registered with the modality ``flow``."""
+        return "flow" in PLUGINS["objective"][self.name].modalities
+
+    @property
+    def needs_flow(self) -> bool:  # type: ignore[override]
+        """Whether it reads motion, which is always flow."""
+        return self.reads_motion
+
+
+def _objective_tag(value: Any) -> str:
+    name = value.get("name") if isinstance(value, dict) else getattr(value, "name", None)
+    return str(name) if name in BUILTIN_OBJECTIVES else "plugin"
+
+
 Objective = Annotated[
-    Classification | Distillation | FlowRegression | MotionDistillation | Detection | JointDetection,
-    Field(discriminator="name"),
+    Annotated[Classification, Tag("classification")]
+    | Annotated[Distillation, Tag("distillation")]
+    | Annotated[FlowRegression, Tag("flow_regression")]
+    | Annotated[MotionDistillation, Tag("modist")]
+    | Annotated[Detection, Tag("detection")]
+    | Annotated[JointDetection, Tag("joint_detection")]
+    | Annotated[SkipJsonSchema[PluginObjective], Tag("plugin")],
+    Discriminator(_objective_tag),
 ]

@@ -76,6 +76,8 @@ class Config(Section):
     output: PathText = "output"
     """The output root: every artifact lies below it."""
     hardware: Hardware = Hardware()
+    plugins: list[PathText] = []
+    """Python files or modules that register models, objectives, distances or dataset formats (docs/plugins.md)."""
     datasets: dict[Name, DatasetConfig]
     downloads: dict[Name, Download] = {}
     """Where videos can be fetched from; the target ``download`` fetches them, no other stage does."""

@@ -1,5 +1,6 @@
 """Create models by name, and find and load their weights."""
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from pipeline_lib.models.pretrained.download import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.models.registry import list_models
+from pipeline_lib.plugins import load_plugins
 from pipeline_lib.training.build_model import build_model, initialize
 from pipeline_lib.utils.errors import UserError
 
@@ -26,6 +28,7 @@ def load_model(
     seed: int = 0,
     device: str = "auto",
     num_threads: int = 1,
+    plugins: Iterable[str | Path] = (),
 ) -> Predictor:
     """Load a trained or pretrained model for inference.
 
@@ -37,6 +40,7 @@ def load_model(
         seed: The seed of the experiment's run.
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads for video decoding and optical flow.
+        plugins: Plug-in files or modules to import first. A weights file only names its model and imports nothing.
 
     Raises:
         UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded.
@@ -49,6 +53,7 @@ def load_model(
         >>> predictor.model.training
         False
     """
+    load_plugins(plugins)
     layout, path = Layout(Path(root)), Path(name)
     is_file, is_pretrained = path.suffix == ".safetensors", str(name).startswith((*PUBLISHERS, IMPORTED))
     if (is_file or is_pretrained) and (split, seed) != (1, 0):
@@ -102,6 +107,7 @@ def create_model(
         >>> model(torch.zeros(2, 3, 8, 64, 64)).shape
         torch.Size([2, 10])
     """
+    load_plugins()
     model = build_model(ModelConfig(name=name, options=options), num_classes, in_channels)
     if pretrained:
         if name not in (available := list_models(pretrained=True)):

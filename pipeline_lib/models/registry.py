@@ -149,4 +149,7 @@ def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
         >>> list_models("*s3d*", pretrained=True)
         ['torchvision/s3d']
     """
+    from pipeline_lib.plugins import load_plugins
+
+    load_plugins()
     return sorted(name for name in fnmatch.filter(NETWORKS, pattern) if not pretrained or name in SOURCES)

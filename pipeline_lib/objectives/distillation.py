@@ -11,6 +11,7 @@ from torch import nn
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS, VideoNetwork
@@ -33,6 +34,9 @@ def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperatur
         temperature: T. Only used by ``kl``.
     """
     student, teacher = student.float(), teacher.detach().float()
+    if kind in PLUGINS["distance"]:
+        loss: torch.Tensor = PLUGINS["distance"][kind].function(student, teacher)
+        return loss
     if kind == "mse":
         return F.mse_loss(student, teacher)
     if kind == "mse_literal":

@@ -73,6 +73,7 @@ def add_network_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--split", type=int, default=1, help="split of the runs (default: 1)")
     parser.add_argument("--seed", type=int, default=0, help="seed of the runs (default: 0)")
     parser.add_argument("--device", choices=("auto", "cpu", "cuda"), default="auto", help="(default: auto)")
+    parser.add_argument("--plugin", action="append", default=[], metavar="FILE", help="plug-in that defines the model")
     parser.add_argument("--threads", type=int, default=cores(), help="CPU threads (default: all)")
 
 
@@ -88,6 +89,7 @@ def load_named(options: argparse.Namespace, name: str) -> "Predictor":
         seed=options.seed,
         device=options.device,
         num_threads=max(1, options.threads),
+        plugins=options.plugin,
     )
 
 

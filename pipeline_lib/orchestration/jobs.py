@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.config.plugin_registry import PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
 from pipeline_lib.data.manifest.stage_modules import manifest_modules
 from pipeline_lib.evaluation import stage_modules as evaluation
@@ -72,6 +74,14 @@ class Jobs:
             UnknownArtifactError: the configuration has no such job.
             UserError: it has, but the job cannot be planned, for example because its dataset is missing.
         """
+        job, words = self._build(name)
+        modules = list(job.modules)
+        if name.startswith(("experiments/", "evaluations/", "report/")):
+            # Their specs also name models and objectives that they do not run, such as the teacher's objective.
+            modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
+        return replace(job, plugins=plugin_sources(*modules)), words
+
+    def _build(self, name: str) -> Planned:
         match name.split("/"):
             case ["media", dataset, _]:
                 return self._generate(name, dataset)

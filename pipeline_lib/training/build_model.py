@@ -11,12 +11,14 @@ from torch import nn
 
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.loading.batches import CHANNELS
 from pipeline_lib.data.loading.class_names import as_words
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights
+from pipeline_lib.models.plugin import PluginNetwork
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.models.two_stream import TwoStreams
 from pipeline_lib.utils.errors import UserError
@@ -70,6 +72,8 @@ def build_model(model: ModelConfig, num_classes: int, in_channels: int, dropout:
     options |= model.options
     if options.get("dropout") is None:
         options["dropout"] = dropout
+    if model.name in PLUGINS["model"]:
+        return PluginNetwork(model.name, num_classes, in_channels, options)
     network: VideoNetwork = importlib.import_module(module).build(num_classes, in_channels, **options)
     return network
 

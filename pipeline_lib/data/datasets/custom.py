@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import nearest
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.data.datasets.annotation_files import (
     SUBSET_NAMES,
     all_sources,
@@ -128,6 +129,24 @@ def read_table(dataset: DatasetConfig) -> Listing:
             (videos if subsets else unassigned).append(video)
     videos += divide(unassigned, dataset.validation_fraction)
     return Listing(videos, all_sources(dataset), class_list(dataset))
+
+
+def read_plugin(dataset: DatasetConfig) -> Listing:
+    """List the videos that a ``register_dataset`` reader yields, and split those without a subset."""
+    videos: list[ListedVideo] = []
+    unassigned: list[ListedVideo] = []
+    for video in PLUGINS["dataset"][dataset.format].function(dataset):
+        subset = SUBSET_ALIASES.get(video.subset)
+        if subset is None or isinstance(video.labels, str):
+            raise UserError(
+                f"the format `{dataset.format}` yielded {video}: labels must be a list, and subset must be train, "
+                "validation, unlabeled or empty."
+            )
+        id, labels = video.id or split_suffix(str(video.path))[0], tuple(map(str, video.labels))
+        group = video.group or group_of(id, dataset.group_pattern)
+        listed = ListedVideo(id, labels, (subset,) * dataset.num_splits, (str(video.path),), group=group)
+        (videos if subset else unassigned).append(listed)
+    return Listing(videos + divide(unassigned, dataset.validation_fraction), all_sources(dataset), class_list(dataset))
 
 
 def class_folders(root: Path) -> Iterator[tuple[Path, str]]:

@@ -2,6 +2,7 @@
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.plugin_registry import plugin_modules
 
 # Only names: the fingerprint of a manifest covers the importer that it uses.
 SHAPES_NO_ARTIFACT = True
@@ -11,4 +12,8 @@ def manifest_modules(dataset: DatasetConfig) -> list[str]:
     """The stage, and the importer of the dataset's format; a part of another dataset needs none."""
     if dataset.subset_of is not None:
         return ["pipeline_lib.data.manifest.subsets"]
-    return ["pipeline_lib.data.manifest.build", FORMATS[dataset.format].module]
+    return [
+        "pipeline_lib.data.manifest.build",
+        FORMATS[dataset.format].module,
+        *plugin_modules("dataset", dataset.format),
+    ]

@@ -1,14 +1,14 @@
 """Parameter counts and MACs of all models, compared with the published numbers."""
 
-import importlib
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
+from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.models import registry as catalog
-from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.training.build_model import build_model
 
 Counting = Literal["all", "weights"]
 
@@ -163,11 +163,8 @@ def count(
     Raises:
         UserError: If the model is unknown or does not accept this input shape.
     """
-    module, defaults = catalog.resolve(name)
     with torch.device("meta"), torch.no_grad():
-        network: VideoNetwork = importlib.import_module(module).build(
-            num_classes, in_channels, **{**defaults, **(options or {})}
-        )
+        network = build_model(ModelConfig(name=name, options=options or {}), num_classes, in_channels)
         clip = torch.empty(1, in_channels, num_frames, side, side)
         with FlopCounterMode(display=False) as counter:
             network.eval()(clip)

@@ -1,0 +1,51 @@
+# Paths are relative to the folder in which you run the command.
+plugins: [my_lab.py]
+
+datasets:
+  drift:
+    format: json_lines
+    annotations: {index: data/index.jsonl}
+    videos: [data]
+    horizontal_flip: forbidden
+    num_shards: 1
+
+recipes:
+  tiny:
+    source: Chosen for this example.
+    optimizer: {name: adamw}
+    schedule: {name: cosine, lr: 0.01}
+    steps: 90
+    global_batch_size: 12
+    sampling: {num_frames: 4, crop: 24, short_side: [32, 32]}
+
+experiments:
+  tiny_teacher:
+    description: Flow teacher
+    stage: train_teacher
+    dataset: drift
+    frame_format: short48_native
+    modality: flow
+    motion: farneback
+    model: {name: tiny_net, options: {width: 8}}
+    recipe: tiny
+    protocols: [two_clips]
+  tiny_attention:
+    description: RGB student, attention transfer
+    stage: distill
+    dataset: drift
+    frame_format: short48_native
+    model: {name: tiny_net, options: {width: 8}}
+    recipe: tiny
+    protocols: [two_clips]
+    teacher: tiny_teacher
+    objective: {name: attention_transfer, weight: 0.5}
+  tiny_cosine:
+    description: RGB student, cosine distillation
+    stage: distill
+    dataset: drift
+    frame_format: short48_native
+    model: {name: tiny_net, options: {width: 8}}
+    recipe: tiny
+    protocols: [two_clips]
+    teacher: tiny_teacher
+    objective: {name: distillation, endpoint: stage1, distance: cosine}

@@ -1,0 +1,235 @@
+"""Register models, objectives, distances and dataset formats from outside the package (docs/plugins.md)."""
+
+import importlib
+import inspect
+import sys
+import traceback
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar, get_args
+
+from pydantic import create_model
+
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.formats import FORMATS, Format
+from pipeline_lib.config.models import ModelEntry, PluginOptions
+from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES, BuiltinDistance
+from pipeline_lib.config.plugin_registry import PLUGINS, SOURCES, Plugin
+from pipeline_lib.models.registry import NETWORKS
+from pipeline_lib.utils.errors import UserError
+
+SHAPES_NO_ARTIFACT = True
+
+Function = TypeVar("Function", bound=Callable[..., Any])
+Options = TypeVar("Options", bound=Section)
+
+
+class Video(NamedTuple):
+    """One video of a dataset, as a :func:`register_dataset` reader yields it.
+
+    Attributes:
+        path: The file, relative to one of the dataset's ``videos`` folders.
+        labels: Class names.
+        subset: ``train``, ``validation`` or ``unlabeled``. Videos without one are split by ``validation_fraction``.
+        id: A unique ID. Defaults to ``path`` without its suffix.
+        group: Videos of one group, such as a recording session, are never split between train and validation.
+    """
+
+    path: str | Path
+    labels: Sequence[str] = ()
+    subset: str = ""
+    id: str = ""
+    group: str = ""
+
+
+def register_model(name: str, *, layers: Sequence[str], head: str | None = None) -> Callable[[Function], Function]:
+    """Register an ``nn.Module`` class, or a function that returns a module, as ``model.name``.
+
+    It is called with ``num_classes``, ``in_channels`` and, if it has that argument, the recipe's ``dropout``. Its other
+    arguments need defaults and become ``model.options``. The module maps float32 clips (B, in_channels, T, H, W) in
+    [-1, 1] to logits (B, num_classes).
+
+    Args:
+        name: The model's name in configs and weights files.
+        layers: Submodules that output features (B, C, T, H, W), in execution order. Distillation can use any of them;
+            Grad-CAM and retrieval use the last.
+        head: The final submodule, which maps pooled features (B, C) to logits. Needed to replace the classifier: for
+            fine-tuning on other classes, linear probing, self-supervised pretraining and detection.
+
+    Example:
+        >>> from torchvision.models.video import r3d_18
+        >>> from pipeline_lib import register_model
+        >>> @register_model("my_r3d", layers=["layer3", "layer4"], head="fc")  # doctest: +SKIP
+        ... def my_r3d(num_classes: int, in_channels: int, zero_init_residual: bool = True):
+        ...     return r3d_18(num_classes=num_classes, zero_init_residual=zero_init_residual)
+    """
+    module = _caller()
+
+    def register(function: Function) -> Function:
+        if isinstance(layers, str) or not layers:
+            raise UserError(f"model `{name}`: layers must be a list with at least one submodule name.")
+        options = _options(name, function, PluginOptions, ("num_classes", "in_channels"))
+        if required := [key for key, field in options.model_fields.items() if field.is_required()]:
+            raise UserError(f"model `{name}`: the argument `{required[0]}` needs a default.")
+        options.layer_names, options.head_name = tuple(layers), head
+        options.takes_dropout = "dropout" in inspect.signature(function).parameters
+        _add("model", name, NETWORKS, Plugin(module, function, options))
+        NETWORKS[name] = ModelEntry(module, options, {})
+        return function
+
+    return register
+
+
+def register_objective(
+    name: str, *, modalities: Sequence[str] = (), teacher: bool = False
+) -> Callable[[Function], Function]:
+    """Register a loss function as ``objective.name``. The trained model is evaluated as a classifier.
+
+    It is called with ``batch``, ``student`` and, if ``teacher`` is true, ``teacher``. Its other arguments become keys
+    of ``objective``. ``batch`` holds int64 ``labels`` (B,) and float32 clips (B, C, T, H, W) under ``rgb`` and
+    ``flow``. ``student(batch, *layers)`` runs the model on its modality and returns ``logits`` and these layers by
+    name; ``teacher`` does the same without gradients. The function returns a scalar loss, or a dict of scalars of which
+    ``total`` is minimized and the others are logged.
+
+    Args:
+        name: The objective's name in configs.
+        modalities: Clips that the loss reads itself, in addition to the inputs of student and teacher.
+        teacher: Whether the experiment needs a ``teacher``.
+
+    Example:
+        >>> import torch.nn.functional as F
+        >>> from pipeline_lib import register_objective
+        >>> @register_objective("focal")  # doctest: +SKIP
+        ... def focal(batch, student, gamma: float = 2.0):
+        ...     loss = F.cross_entropy(student(batch)["logits"], batch["labels"], reduction="none")
+        ...     return ((1 - (-loss).exp()) ** gamma * loss).mean()
+    """
+    module = _caller()
+
+    def register(function: Function) -> Function:
+        if not set(modalities) <= {"rgb", "flow"}:
+            raise UserError(f"objective `{name}`: modalities must be a list of rgb and flow, not {modalities!r}.")
+        options = _options(name, function, Section, ("batch", "student", *["teacher"] * teacher))
+        _add("objective", name, BUILTIN_OBJECTIVES, Plugin(module, function, options, tuple(modalities), teacher))
+        return function
+
+    return register
+
+
+def register_distance(name: str) -> Callable[[Function], Function]:
+    """Register a distillation loss as ``objective.distance``.
+
+    It maps float32 student and teacher outputs of equal shape, (B, C) or (B, C, T, H, W), to a scalar.
+
+    Example:
+        >>> from pipeline_lib import register_distance
+        >>> @register_distance("l1")  # doctest: +SKIP
+        ... def l1(student, teacher):
+        ...     return (student - teacher).abs().mean()
+    """
+    module = _caller()
+
+    def register(function: Function) -> Function:
+        _add("distance", name, get_args(BuiltinDistance), Plugin(module, function))
+        return function
+
+    return register
+
+
+def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[[Function], Function]:
+    """Register an annotation reader as a dataset's ``format``. It gets the dataset's config and yields :class:`Video`.
+
+    Args:
+        name: The format's name in configs.
+        annotations: Required keys of the dataset's ``annotations``. Only edits to files named there are noticed.
+
+    Example:
+        >>> from pipeline_lib import Video, register_dataset
+        >>> @register_dataset("pairs", annotations=["list"])  # doctest: +SKIP
+        ... def read_pairs(config):
+        ...     for path, label in map(str.split, open(config.annotations["list"])):
+        ...         yield Video(path, [label])
+    """
+    module = _caller()
+
+    def register(function: Function) -> Function:
+        _add("dataset", name, FORMATS, Plugin(module, function))
+        required = dict.fromkeys(annotations, f"a file that the format `{name}` reads")
+        FORMATS[name] = Format("pipeline_lib.data.datasets.custom:read_plugin", required)
+        return function
+
+    return register
+
+
+def _caller() -> str:
+    return f"{PLUGIN_PREFIX}{sys._getframe(2).f_globals['__name__']}"
+
+
+def _add(kind: str, name: str, taken: Iterable[str], plugin: Plugin) -> None:
+    previous = PLUGINS[kind].get(name)
+    # A module may register a name again, as when a notebook cell is rerun.
+    if previous.module != plugin.module if previous else name in taken:
+        raise UserError(f"the {kind} `{name}` is already registered. Choose another name.")
+    PLUGINS[kind][name] = plugin
+
+
+def _options(name: str, function: Callable[..., Any], base: type[Options], inputs: Sequence[str]) -> type[Options]:
+    """Build a config class from the arguments of ``function`` that are not ``inputs`` and that YAML can express."""
+    parameters = inspect.signature(function, eval_str=True).parameters
+    if missing := [key for key in inputs if key not in parameters]:
+        raise UserError(f"`{name}` must take the arguments {', '.join(inputs)}; `{missing[0]}` is missing.")
+    fields: dict[str, Any] = {}
+    for key, parameter in parameters.items():
+        default = ... if parameter.default is parameter.empty else parameter.default
+        is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if not (key in inputs or key in base.model_fields or is_variadic or callable(default)):
+            inferred = Any if default is ... or default is None else type(default)
+            fields[key] = (inferred if parameter.annotation is parameter.empty else parameter.annotation, default)
+    return create_model(name, __base__=base, **fields)
+
+
+@cache
+def _installed() -> list[str]:
+    return sorted(entry.module for entry in entry_points(group="pipeline_lib.plugins"))
+
+
+def load_plugins(sources: Iterable[str | Path] = (), *, installed: bool = True) -> None:
+    """Import plug-ins, each once.
+
+    Args:
+        sources: Paths of ``.py`` files, or names of importable modules.
+        installed: Also import the entry points of the group ``pipeline_lib.plugins``.
+
+    Raises:
+        UserError: If a plug-in is missing or fails to import.
+    """
+    for source in map(str, [*(_installed() if installed else ()), *sources]):
+        try:
+            _import(source)
+        except Exception as error:
+            frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.name == "<module>"]
+            location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else source
+            reason = error if isinstance(error, UserError) else f"{type(error).__name__}: {error}"
+            raise UserError(f"cannot load the plug-in {location}: {reason}") from error
+        for plugins in PLUGINS.values():
+            for plugin in plugins.values():
+                SOURCES.setdefault(plugin.module, source)
+
+
+def _import(source: str) -> None:
+    if not source.endswith(".py"):
+        importlib.import_module(source)
+        return
+    path = Path(source).expanduser().absolute()
+    if not path.is_file():
+        raise UserError(f"{path} does not exist.")
+    # A regular import lets the file import its neighbors, and lets worker processes unpickle its classes.
+    if str(path.parent) not in sys.path:
+        sys.path.append(str(path.parent))
+    importlib.invalidate_caches()
+    module = importlib.import_module(path.stem)
+    if Path(getattr(module, "__file__", None) or "").resolve() != path.resolve():
+        raise UserError(f"its name is taken by {module!r}. Rename the file.")
