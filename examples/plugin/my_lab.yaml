@@ -30,22 +30,13 @@ experiments:
     recipe: tiny
     protocols: [two_clips]
   tiny_attention:
+    extends: tiny_teacher
     description: RGB student, attention transfer
     stage: distill
-    dataset: drift
-    frame_format: short48_native
-    model: {name: tiny_net, options: {width: 8}}
-    recipe: tiny
-    protocols: [two_clips]
+    modality: rgb
     teacher: tiny_teacher
     objective: {name: attention_transfer, weight: 0.5}
   tiny_cosine:
+    extends: tiny_attention
     description: RGB student, cosine distillation
-    stage: distill
-    dataset: drift
-    frame_format: short48_native
-    model: {name: tiny_net, options: {width: 8}}
-    recipe: tiny
-    protocols: [two_clips]
-    teacher: tiny_teacher
     objective: {name: distillation, endpoint: stage1, distance: cosine}

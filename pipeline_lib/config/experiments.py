@@ -35,6 +35,12 @@ def check_not_imported(name: str) -> None:
 class Experiment(Section):
     """A training setup, run once per split and seed."""
 
+    # config/variants.py resolves and removes these two. They are declared for the schemas.
+    extends: str | None = None
+    """Experiment whose settings this one inherits and overrides."""
+    sweep: dict[str, list[Any]] = {}
+    """Values to try by dotted key, e.g. ``{objective.weight: [1, 10]}``. Makes the experiments ``NAME_weight_1`` and
+    ``NAME_weight_10``, and a target ``NAME`` that compares them."""
     description: str
     stage: Literal["train_teacher", "train_baseline", "pretrain", "distill", "finetune"]
     """Snakemake rule that runs the training."""

@@ -13,6 +13,7 @@ from pipeline_lib.config.merge import WORKFLOW_FOLDER, read_sources
 from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.validate import check_references
+from pipeline_lib.config.variants import expand_variants
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
@@ -49,6 +50,7 @@ def load(
     sources = read_sources(base, overlays, plain)
     command_line.retype(sources, Config)
     command_line.apply(sources, [*own, *settings], Config)
+    expand_variants(sources)
     plugins = sources.values.get("plugins", [])
     try:
         if not isinstance(plugins, list):
