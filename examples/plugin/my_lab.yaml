@@ -14,7 +14,7 @@ recipes:
     source: Chosen for this example.
     optimizer: {name: adamw}
     schedule: {name: cosine, lr: 0.01}
-    steps: 90
+    epochs: 30
     global_batch_size: 12
     sampling: {num_frames: 4, crop: 24, short_side: [32, 32]}
 

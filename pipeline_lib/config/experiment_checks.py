@@ -17,7 +17,7 @@ from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import eval_modalities, streams
-from pipeline_lib.config.training import Recipe, merged, motion_problems
+from pipeline_lib.config.training import Recipe, motion_problems
 from pipeline_lib.utils.errors import UserError
 
 Problem = tuple[Key, str]
@@ -55,7 +55,7 @@ class _ExperimentChecks:
         base = self.configuration.recipes.get(self.experiment.recipe)
         if base is None or not self.experiment.overrides:
             return base, []
-        return validated(Recipe, merged(base.model_dump(mode="json"), self.experiment.overrides))
+        return validated(Recipe, base.with_overrides(self.experiment.overrides))
 
     def _options(self, model: ModelConfig) -> tuple[NetworkOptions | None, list[Problem]]:
         entry = None if self.networks is None else self.networks.get(model.name)
@@ -124,7 +124,7 @@ class _ExperimentChecks:
                 yield ("overrides", name), f"{text}."
 
     def check_lr_milestones(self) -> Iterator[Problem]:
-        if self.recipe is None:
+        if self.recipe is None or self.recipe.steps is None:
             return
         # Not a validator of Recipe: jobs also load shrunken recipes, whose milestones may reach the last step.
         for name in ("milestones", "restarts"):
@@ -321,7 +321,7 @@ class _ExperimentChecks:
                 )
 
     def check_zero_step_recipe(self) -> Iterator[Problem]:
-        if self.recipe is None or self.recipe.steps:
+        if self.recipe is None or self.recipe.steps != 0:
             return
         if self.objective.name != "classification":
             yield ("overrides", "steps"), f"with 0 nothing learns the objective `{self.objective.name}`."

@@ -113,7 +113,7 @@ class TrainingSpec(Section):
 
         Without steps the list only says the classes, and a dataset may have no videos to train on.
         """
-        return "train" if self.recipe.steps else "validation"
+        return "validation" if self.recipe.steps == 0 else "train"
 
     @model_validator(mode="after")
     def _objective_fits(self) -> "TrainingSpec":

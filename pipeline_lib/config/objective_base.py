@@ -139,6 +139,8 @@ class ObjectiveSettings(Section):
                 "val_every",
                 f"the objective `{self.name}` has no classifier to judge on the validation list; set 0",
             )
+        if recipe.epochs is not None and self.needs_keyframes:
+            yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen network keeps its batch-norm statistics; set 0"
         for name, reason in self.unsuited.items():

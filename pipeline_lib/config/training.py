@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import Any, Literal, TypeAlias
 
-from pydantic import Field, ValidationInfo, field_validator, model_validator
+from pydantic import Field, PositiveFloat, ValidationInfo, field_validator, model_validator
 
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.tasks import streams
@@ -37,18 +37,22 @@ class Schedule(Section):
     by ``global_batch_size / base_batch_size``. Null disables scaling."""
     milestones: list[int] = []
     """With ``step``: steps at which the learning rate is multiplied by ``gamma``."""
+    milestone_epochs: list[PositiveFloat] = []
+    """The same in epochs, for a recipe that sets ``epochs``."""
     gamma: float = 0.1
     restarts: list[int] = []
     """With ``step``: steps at which the learning rate is reset to ``lr`` (I3D's flow stream). After a restart, only
     later milestones apply."""
     warmup_steps: int = Field(default=0, ge=0)
+    warmup_epochs: float = Field(default=0.0, ge=0)
+    """Replaces ``warmup_steps``, for a recipe that sets ``epochs``."""
     warmup_start_lr: float = Field(default=0.0, ge=0)
     """Learning rate at the start of warmup. Scaled by ``base_batch_size`` like ``lr``."""
 
     @model_validator(mode="after")
     def _check_cosine(self) -> "Schedule":
         # An override that switches to cosine would otherwise inherit these and silently ignore them.
-        for name in ("milestones", "restarts"):
+        for name in ("milestones", "milestone_epochs", "restarts"):
             if self.name == "cosine" and getattr(self, name):
                 raise ValueError(f"{name}: {getattr(self, name)} belong to the schedule `step`; with cosine set []")
         return self
@@ -240,8 +244,10 @@ class Recipe(Section):
     """Source of the hyperparameters (paper and section)."""
     optimizer: OptimizerConfig
     schedule: Schedule
-    steps: int = Field(ge=0)
+    steps: int | None = Field(default=None, ge=0)
     """Number of optimizer steps. 0 keeps the initial weights, e.g. to evaluate them or use them as a teacher."""
+    epochs: float | None = Field(default=None, gt=0, allow_inf_nan=False)
+    """Number of passes over the training videos, with one clip from each. Set either this or ``steps``."""
     global_batch_size: int = Field(ge=1)
     """Clips per optimizer step over all devices."""
     micro_batch_size: int | None = Field(default=None, ge=1)
@@ -288,6 +294,34 @@ class Recipe(Section):
         """
         return {name: getattr(self, name) for name, field in type(self).model_fields.items() if field.exclude}
 
+    @property
+    def num_steps(self) -> int:
+        """``steps`` of a recipe that is in steps, such as the result of ``in_steps``."""
+        assert self.steps is not None
+        return self.steps
+
+    @model_validator(mode="after")
+    def _check_length(self) -> "Recipe":
+        schedule = self.schedule
+        if (self.steps is None) == (self.epochs is None):
+            raise ValueError("steps: set exactly one of steps and epochs, and the other to null")
+        if self.epochs is None:
+            for name in ("milestone_epochs", "warmup_epochs"):
+                if getattr(schedule, name):
+                    raise ValueError(f"schedule.{name}: this needs a recipe in epochs, and this one sets steps")
+            return self
+        for name in ("milestones", "restarts"):
+            if getattr(schedule, name):
+                raise ValueError(
+                    f"schedule.{name}: these are steps, which a training in epochs may never reach; set [] and use "
+                    "milestone_epochs"
+                )
+        if schedule.warmup_steps and schedule.warmup_epochs:
+            raise ValueError("schedule.warmup_epochs: set either this or warmup_steps, and the other to 0")
+        if max([schedule.warmup_epochs, *schedule.milestone_epochs]) >= self.epochs:
+            raise ValueError(f"schedule: warmup_epochs and milestone_epochs must be less than epochs, {self.epochs:g}")
+        return self
+
     @model_validator(mode="after")
     def _check_micro_batch_size(self) -> "Recipe":
         if self.micro_batch_size is not None and self.micro_batch_size > self.global_batch_size:
@@ -313,6 +347,30 @@ class Recipe(Section):
             )
         return self
 
+    def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
+        """Return the values with ``overrides`` merged in, where ``steps`` and ``epochs`` replace each other."""
+        length = {"steps": None, "epochs": None} if overrides.keys() & {"steps", "epochs"} else {}
+        values: dict[str, Any] = merged(self.model_dump(mode="json") | self.care | length, overrides)
+        return values
+
+    def in_steps(self, num_videos: int) -> "Recipe":
+        """Return a copy with all epochs converted to steps, for a training set of ``num_videos``."""
+        if self.epochs is None:
+            return self
+
+        def steps(epochs: float) -> int:
+            return round(epochs * num_videos / self.global_batch_size)
+
+        schedule = self.schedule.model_copy(
+            update={
+                "milestones": [max(1, steps(epoch)) for epoch in self.schedule.milestone_epochs],
+                "milestone_epochs": [],
+                "warmup_steps": self.schedule.warmup_steps or steps(self.schedule.warmup_epochs),
+                "warmup_epochs": 0.0,
+            }
+        )
+        return self.model_copy(update={"steps": max(1, steps(self.epochs)), "epochs": None, "schedule": schedule})
+
     def downscaled(self, debug_scale: float) -> "Recipe":
         """Return a copy with all step counts and the batch size scaled by ``debug_scale``, in (0, 1].
 
@@ -331,9 +389,12 @@ class Recipe(Section):
         if micro_batch_size is not None:
             batch_size -= batch_size % micro_batch_size if batch_size > micro_batch_size else 0
             micro_batch_size = min(micro_batch_size, batch_size)
+        # An epoch of smaller batches has more steps.
+        epoch_scale = debug_scale * batch_size / self.global_batch_size
         return self.model_copy(
             update={
-                "steps": shorter(self.steps) if self.steps else 0,
+                "steps": self.steps and shorter(self.steps),
+                "epochs": self.epochs and self.epochs * epoch_scale,
                 "global_batch_size": batch_size,
                 "micro_batch_size": micro_batch_size,
                 "val_every": shorter(self.val_every) if self.val_every else self.val_every,
@@ -341,6 +402,8 @@ class Recipe(Section):
                 "schedule": schedule.model_copy(
                     update={
                         "milestones": [shorter(step) for step in schedule.milestones],
+                        "milestone_epochs": [epoch * epoch_scale for epoch in schedule.milestone_epochs],
+                        "warmup_epochs": schedule.warmup_epochs * epoch_scale,
                         "restarts": [shorter(step) for step in schedule.restarts],
                         "warmup_steps": round(schedule.warmup_steps * debug_scale),
                         "base_batch_size": schedule.base_batch_size or self.global_batch_size,

@@ -289,7 +289,7 @@ def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
     # Runs of one experiment differ only in seed and split, so they cost the same.
     first_runs = {run.experiment: run for run in reversed(runs)}
     for experiment, num_runs in Counter(run.experiment for run in runs).items():
-        stages.append(_training(first_runs[experiment], num_runs, speeds, gpu))
+        stages.append(_training(plan, first_runs[experiment], num_runs, speeds, gpu))
     for experiment, num_runs in Counter(run.experiment for run in runs if run.experiment in names).items():
         run = first_runs[experiment]
         if run.trained.protocols or run.trained.retrieval:
@@ -382,13 +382,15 @@ def _person_detection(plan: Plan, dataset: str, frame_format: str, name: str, sp
     return _compute(stage, 2e9 * gmacs * keyframes, speeds, gpu)
 
 
-def _training(run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:
+def _training(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:
     specification = run.training
     recipe = specification.recipe
+    if recipe.epochs is not None:
+        recipe = recipe.in_steps(round(num_videos(plan, run.dataset)[1] * specification.train_fraction))
     gmacs = specification.objective.passes * _gmacs(run)
     if run.teacher is not None:
         gmacs += _gmacs(run.teacher)
-    clips = num_runs * recipe.steps * recipe.global_batch_size
+    clips = num_runs * recipe.num_steps * recipe.global_batch_size
     stage = StageCost("training", run.experiment, num_runs, rule=specification.stage)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} G multiply-adds"
     return _compute(stage, 2e9 * gmacs * clips, speeds, gpu)

@@ -20,7 +20,7 @@ from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import TASKS, eval_modalities, streams
-from pipeline_lib.config.training import Recipe, merged
+from pipeline_lib.config.training import Recipe
 from pipeline_lib.models.registry import NETWORKS, resolve
 from pipeline_lib.utils.errors import UserError
 
@@ -339,7 +339,7 @@ class Run:
         changes = self.trained.overrides
         if changes:
             # Checked with the references.
-            recipe = Recipe.model_validate(merged(recipe.model_dump(mode="json") | recipe.care, changes))
+            recipe = Recipe.model_validate(recipe.with_overrides(changes))
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
 
     @cached_property

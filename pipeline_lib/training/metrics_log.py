@@ -149,7 +149,7 @@ class Metrics:
             return
         self._log = MetricsLog(self._path, self._tensorboard, self.log, step)
         try:
-            with Progress(self.label, self.recipe.steps, "steps", initial=step) as self._progress:
+            with Progress(self.label, self.recipe.num_steps, "steps", initial=step) as self._progress:
                 yield
         finally:
             self._log.close()

@@ -84,7 +84,7 @@ def train(
     Raises:
         UserError: an input is missing or does not fit, or the loss is not finite.
     """
-    layout, recipe = Layout(root), specification.recipe
+    layout = Layout(root)
     device = choose_device(specification.hardware.device)
     prepare_torch(specification.hardware, device)
     with (
@@ -97,6 +97,8 @@ def train(
         # What is read, and whether this training has been done already.
         objective = build_objective(specification)
         index = ranks.once_per_node(lambda: open_train_index(specification, layout, objective, overfit))
+        recipe = specification.recipe.in_steps(len(index))
+        specification = specification.model_copy(update={"recipe": recipe})
         validation_index = ranks.once_per_node(lambda: open_val_index(specification, layout))
         # A list that only draws a curve shapes no weights: one more video in it must not train again.
         lists = {"clips": index}
@@ -114,7 +116,7 @@ def train(
         plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
         rate = describe_lr(recipe.schedule, recipe.global_batch_size)
         ranks.say(f"{len(index)} videos of {len(index.classes)} classes; {rate}; {plan.arithmetic()}")
-        if recipe.schedule.warmup_steps >= recipe.steps:
+        if recipe.schedule.warmup_steps >= recipe.num_steps:
             ranks.say(f"warning: the warm-up takes all {recipe.steps} steps, so the rate never reaches its base")
 
         # What is trained, and what it learns from.

@@ -107,7 +107,7 @@ class Trainer:
         Raises:
             UserError: If too many steps had a non-finite loss, or the weights are not finite.
         """
-        num_steps = self.recipe.steps
+        num_steps = self.recipe.num_steps
         model = self._wrapped()
         model.train()
         batches = self.batches.of_rank(self.runtime.ranks.rank, self.step, num_steps)
@@ -201,7 +201,7 @@ class Trainer:
 
     def _validate(self) -> bool:
         """Validate if due. Return True if the result takes part in model selection."""
-        if self.validation is None or not self.validation.is_due(self.step, self.recipe.steps):
+        if self.validation is None or not self.validation.is_due(self.step, self.recipe.num_steps):
             return False
         module = self.kept
         # Switch modes on the wrapper, which knows which submodules must stay in eval mode during training.
@@ -309,7 +309,7 @@ class Trainer:
         # The other ranks have exited, so SyncBatchNorm cannot be used.
         batch_norm.separate(module)
         # Use batches past the last step, which have not contributed to the running statistics.
-        batches = self.batches.of_all_ranks(recipe.steps, recipe.precise_bn_batches)
+        batches = self.batches.of_all_ranks(recipe.num_steps, recipe.precise_bn_batches)
 
         def forward(batch: Batch) -> None:
             torch.manual_seed(0)

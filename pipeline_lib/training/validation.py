@@ -41,7 +41,7 @@ def curve_videos(recipe: Recipe) -> int:
     Returns 0 if the recipe sets ``val_every`` (even to 0) or the run is very short.
     """
     min_videos, max_videos = CURVE_VIDEOS
-    count = min(max_videos, recipe.steps * recipe.global_batch_size // CLIPS_PER_CURVE_VIDEO)
+    count = min(max_videos, recipe.num_steps * recipe.global_batch_size // CLIPS_PER_CURVE_VIDEO)
     return count if recipe.val_every is None and count >= min_videos else 0
 
 
@@ -93,7 +93,7 @@ class Validation:
     ) -> None:
         self.index, self.task, self.modality = index, task, modality
         self.ranks, self.num_workers = ranks, num_workers
-        self.steps = recipe.val_every or max(1, recipe.steps // CURVE_CHECKS)
+        self.steps = recipe.val_every or max(1, recipe.num_steps // CURVE_CHECKS)
         self.precision = recipe.precision
         self.score: Score | None = None
         rows = eval_rows(index, recipe, seed)

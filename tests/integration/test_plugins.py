@@ -27,6 +27,8 @@ def test_the_example_trains_predicts_and_reruns_after_an_edit(repository: Path, 
     project.succeed("tiny_attention")
     assert (project.output / "report" / "tiny_attention.html").is_file()
     run = project.output / "experiments" / "tiny_attention" / "1-0"
+    # 30 epochs of 36 videos in batches of 12, at a fifth of the length.
+    assert json.loads((run / "specification.json").read_text())["recipe"]["steps"] == 18
     assert '"attention"' in (run / "metrics.jsonl").read_text()
 
     def predict(*options: str) -> subprocess.CompletedProcess[str]:

@@ -138,5 +138,5 @@ def _unfetchable(name: str, run: Run) -> str | None:
         own, random = "--config init_from=imported/NAME", "--config init_from=random"
     else:
         own, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
-    other = f"start from random weights, {random}" if run.recipe.steps else "leave out the experiment"
+    other = f"start from random weights, {random}" if run.recipe.steps != 0 else "leave out the experiment"
     return problem.with_workarounds(f"name a file of your own, {own}", other)
