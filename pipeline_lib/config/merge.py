@@ -142,9 +142,10 @@ def _add_entry(sources: Sources, section: str, name: str, value: Any, path: Path
 def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str, Any] | None = None) -> Sources:
     """Read and merge all configuration sources. Later ones take precedence.
 
-    1. The built-in files next to ``base``: ``workflow/recipes/*.yaml`` (one recipe per file, named after it),
-       ``workflow/experiments/*.yaml``, ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names
-       begin with ``_`` only hold YAML anchors.
+    1. The built-in files next to ``base``: ``workflow/presets/*.yaml`` (sections of the configuration),
+       ``workflow/recipes/*.yaml`` (one recipe per file, named after it), ``workflow/experiments/*.yaml``,
+       ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names begin with ``_`` only hold YAML
+       anchors.
     2. ``base`` (config.yaml).
     3. ``overlays`` (``--configfile``), in order.
     4. ``changes`` (``--config``).
@@ -158,6 +159,9 @@ def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str
         )
     sources = Sources()
     workflow = base.parent / WORKFLOW_FOLDER
+    for path in _entries(workflow / "presets"):
+        sources.merge(read_yaml(path), str(path))
+        sources.workflow.add(str(path))
     for path in _entries(workflow / "recipes"):
         _add_entry(sources, "recipes", path.stem, read_yaml(path), path)
     for section, paths in (

@@ -45,7 +45,9 @@ def test_two_detectors_and_their_ensemble_become_a_report(repository: Path, tmp_
     assert "Frame-mAP" in page and page.count("<image href=") > 0
     # Whose rules count is the affair of the evaluation alone.
     project.edit(
-        "config.yaml", "keyframes: {num_clips: all_frames}", "keyframes: {num_clips: all_frames, evaluator: act}"
+        "workflow/presets/protocols.yaml",
+        "keyframes: {num_clips: all_frames}",
+        "keyframes: {num_clips: all_frames, evaluator: act}",
     )
     planned = project.plan("both_demo_boxes").jobs
     assert planned["evaluate_run"] == 2 and not {"finetune", "extract_frames", "manifest"} & set(planned)

@@ -118,7 +118,8 @@ def reader(finished: Project, repository: Path, tmp_path_factory: pytest.TempPat
     folder = tmp_path_factory.mktemp("reader")
     project = finished.copy(folder / "project")
     # The small sizes belong to the project itself, since a document's command names no overlay for them.
-    configuration = yaml.safe_load((project.folder / "config.yaml").read_text(encoding="utf-8"))
+    configuration = yaml.safe_load((project.folder / "workflow/presets/datasets.yaml").read_text(encoding="utf-8"))
+    documents.merge(configuration, yaml.safe_load((project.folder / "config.yaml").read_text(encoding="utf-8")))
     small = yaml.safe_load((project.folder / "small.yaml").read_text(encoding="utf-8"))
     documents.merge(configuration, small)
     # Planning a few hundred shards takes seconds and says nothing more.

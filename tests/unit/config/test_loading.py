@@ -22,7 +22,7 @@ def test_overlays_merge_key_by_key_and_replace_lists_the_later_over_the_earlier(
     kinetics = configuration.datasets["kinetics400"]
     assert kinetics.videos == ["/c"]
     assert kinetics.num_shards == 8
-    assert kinetics.format == "kinetics"  # config.yaml's
+    assert kinetics.format == "kinetics"  # from the presets
     assert "hmdb51" in configuration.datasets
     assert configuration.debug_scale == 0.25
 

@@ -13,6 +13,7 @@ from pipeline_lib.config.schemas import FOLDER, schemas
 
 FILES = [
     ("config.yaml", "config.json"),
+    ("workflow/presets/*.yaml", "config.json"),
     ("workflow/targets.yaml", "targets.json"),
     ("workflow/experiments/*.yaml", "experiments.json"),
     ("workflow/recipes/*.yaml", "recipe.json"),

@@ -113,7 +113,7 @@ def test_error_against_the_generated_sets_true_flow_is_opencvs() -> None:
 @pytest.mark.slow
 def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
     """Over whole small videos; docs/flow.md has the figures."""
-    motion = yaml.safe_load((REPOSITORY / "config.yaml").read_text())["motions"]["tvl1_small"]
+    motion = yaml.safe_load((REPOSITORY / "workflow/presets/motions.yaml").read_text())["motions"]["tvl1_small"]
     errors = {"whole": 0.0, "shorter": 0.0}
     for index in range(6):
         scene = sample_scene(Generated(num_frames=10), "train", index)

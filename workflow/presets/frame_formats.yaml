@@ -1,0 +1,16 @@
+# yaml-language-server: $schema=../schemas/config.json
+frame_formats:
+  # 25 fps and a short side of 256: the preprocessing of the I3D authors' released graph.
+  short256_25fps: {short_side: 256, fps: 25.0, jpeg_quality: 75}
+  short256_native: {short_side: 256, jpeg_quality: 75}
+  # AVA: clips are drawn from short sides of 256 to 320 pixels.
+  short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}
+  # R(2+1)D on Kinetics: its authors bring the videos to this rate (facebookresearch/VMZ, c2/tutorials/kinetics_train.md).
+  short128_30fps: {short_side: 128, fps: 30.0, jpeg_quality: 75}
+  short128_native: {short_side: 128, jpeg_quality: 75}
+  short90_native: {short_side: 90}
+  short96_native: {short_side: 96, jpeg_quality: 90}
+  short64_native: {short_side: 64, jpeg_quality: 90}
+  short64_8fps: {short_side: 64, fps: 8.0, jpeg_quality: 90}
+  short48_native: {short_side: 48, jpeg_quality: 90}
+  short48_8fps: {short_side: 48, fps: 8.0, jpeg_quality: 90}
