@@ -137,12 +137,12 @@ class ObjectiveSettings(Section):
         if recipe.val_every and self.task is None:
             yield (
                 "val_every",
-                f"the objective `{self.name}` has no classifier to judge on the validation list; set 0",
+                f"the objective `{self.name}` has no classifier to validate; set 0",
             )
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.precise_bn_batches and self.is_frozen:
-            yield "precise_bn_batches", "a frozen network keeps its batch-norm statistics; set 0"
+            yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
         for name, reason in self.unsuited.items():
             if name == "mixing" and recipe.mixing is not None:
                 yield "mixing", f"the objective `{self.name}` {reason}; leave it out"

@@ -1,4 +1,4 @@
-"""Ctrl-C, or the end of its time, ends a workflow: Snakemake, its jobs, and what these have started."""
+"""Stop Snakemake, its jobs and their children on Ctrl-C or at the time limit."""
 
 import logging
 import signal
@@ -11,15 +11,15 @@ import psutil
 logger = logging.getLogger(__name__)
 
 PATIENCE_SECONDS = 1.0
-"""A terminal's Ctrl-C reaches the jobs by itself, so that most have ended after this."""
+"""Grace period for jobs to exit, since a terminal sends Ctrl-C to them too."""
 LIMIT_SECONDS = 20.0
-"""A training finishes its step and saves within this; then it is killed, and goes on from its last checkpoint."""
+"""Time for a training to finish its step and save. After that it is killed and resumes from its last checkpoint."""
 
 
 def end_jobs_on_interrupt() -> None:
-    """Let SIGINT end the jobs of this process too.
+    """Forward SIGINT to this process's jobs.
 
-    A SIGINT that reaches Snakemake alone (``kill -INT``, a supervisor) only makes it wait until its jobs are done.
+    If only Snakemake receives SIGINT (``kill -INT``, a supervisor), it just waits for its jobs to finish.
     """
     earlier = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or earlier != signal.default_int_handler:
@@ -33,7 +33,7 @@ def end_jobs_on_interrupt() -> None:
 
 
 def interrupt_after(minutes: float) -> None:
-    """End this process and its jobs after so many minutes, as Ctrl-C does. The main thread calls it."""
+    """Interrupt this process and its jobs after ``minutes``, like Ctrl-C. Call it from the main thread."""
     # A shell starts commands in its background with SIGINT ignored.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -41,7 +41,7 @@ def interrupt_after(minutes: float) -> None:
     main = threading.get_ident()
 
     def interrupt() -> None:
-        logger.info(f"The time is over (time_limit_minutes: {minutes:g}). The same command goes on from here.")
+        logger.info(f"Time limit reached (time_limit_minutes: {minutes:g}). Run the same command again to resume.")
         signal.pthread_kill(main, signal.SIGINT)
 
     timer = threading.Timer(60 * minutes, interrupt)
@@ -50,30 +50,30 @@ def interrupt_after(minutes: float) -> None:
 
 
 def jobs_of_this_process() -> list[psutil.Process]:
-    """The running commands of this package below this process, and everything below them."""
-    found: dict[int, psutil.Process] = {}
+    """Return the descendant processes that run this package's commands, and their descendants."""
+    processes: dict[int, psutil.Process] = {}
     for child in psutil.Process().children(recursive=True):
         try:
             # A cluster's own commands (scancel) have to finish.
             if "pipeline_lib" in child.cmdline():
-                found |= {process.pid: process for process in (child, *child.children(recursive=True))}
+                processes |= {process.pid: process for process in (child, *child.children(recursive=True))}
         except psutil.Error:
             continue
-    return list(found.values())
+    return list(processes.values())
 
 
 def _end_jobs() -> None:
     start = time.monotonic()
     time.sleep(PATIENCE_SECONDS)
-    asked: set[int] = set()
+    signaled: set[int] = set()
     while True:
         is_late = time.monotonic() - start > LIMIT_SECONDS
         for process in jobs_of_this_process():
             try:
                 if is_late:
                     process.kill()
-                elif process.pid not in asked:
-                    asked.add(process.pid)
+                elif process.pid not in signaled:
+                    signaled.add(process.pid)
                     process.terminate()
             except psutil.Error:
                 continue
