@@ -56,4 +56,4 @@ def test_ambiguous_lengths_are_refused(planned: Any, overrides: dict[str, Any], 
 def test_detection_needs_steps(planned: Any) -> None:
     overrides = {"epochs": 2, "schedule": {"milestones": []}}
     with pytest.raises(UserError, match=r"overrides\.epochs"):
-        planned(overlay(overrides, "both_demo_boxes"))
+        planned(overlay(overrides, "d3d_demo_boxes"))

@@ -25,7 +25,7 @@ def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any)
     experiments = {
         "lam": {"extends": "d3d_demo", "sweep": {"objective.weight": [0.5, 10, 100.0]}},
         "single": {"extends": "lam"},
-        "grid": {"extends": "lam", "sweep": {"overrides.schedule.lr": [1e-5, 0.1], "objective.pooled": [True]}},
+        "grid": {"extends": "lam", "sweep": {"objective.pooled": [True], "overrides.schedule.lr": [1e-5, 0.1]}},
     }
     plan = planned({"experiments": experiments})
     names = ["lam_weight_0p5", "lam_weight_10", "lam_weight_100"]
@@ -33,8 +33,8 @@ def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any)
     assert [plan.run(name).training.objective.weight for name in names] == [0.5, 10, 100]
     assert plan.report("lam").pairs == [(names[1], names[0]), (names[2], names[0])]
     assert plan.experiments_of("single") == ["single"]
-    assert plan.experiments_of("grid") == ["grid_lr_1em05_pooled_True", "grid_lr_0p1_pooled_True"]
-    assert plan.run("grid_lr_0p1_pooled_True").recipe.schedule.lr == 0.1
+    assert plan.experiments_of("grid") == ["grid_pooled_True_lr_1em05", "grid_pooled_True_lr_0p1"]
+    assert plan.run("grid_pooled_True_lr_0p1").recipe.schedule.lr == 0.1
 
 
 @pytest.mark.parametrize(
