@@ -87,9 +87,7 @@ def check_table(path: Path) -> None:
         read_table(path, [name])
 
 
-def read_table(
-    path: Path, columns: Sequence[str] | None = None, maker: str = "`manifest build` makes it"
-) -> "pa.Table":
+def read_table(path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it") -> "pa.Table":
     """Read and verify a table written by ``write_table``.
 
     Args:

@@ -220,7 +220,7 @@ class Reruns:
         if motions := dict.fromkeys([*token.split("+")[1:], *self._same_flow(name)]):
             _, dataset, frame_format, *_ = name.split("/")
             others = [self.plan.motion(dataset, frame_format, motion) for motion in motions]
-            words = [*words, "--beside", json.dumps([other.model_dump(mode="json") for other in others])]
+            words = [*words, "--also", json.dumps([other.model_dump(mode="json") for other in others])]
         return [*head, json.dumps(asdict(job)), *(str(threads) if word == THREADS else word for word in words)]
 
     def explain(self) -> str:

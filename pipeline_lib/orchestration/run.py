@@ -392,7 +392,7 @@ class Run:
         layers = endpoints or self.trained.features
         if not layers:
             raise UserError(
-                f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoints logits … "
+                f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoint logits … "
                 "(the message about one that does not exist lists them all)."
             )
         return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=layers)

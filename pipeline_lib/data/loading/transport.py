@@ -41,7 +41,7 @@ def shared(batch: Any) -> Any:
         if not _said:
             logger.warning(
                 f"{SHARED_MEMORY} has no space for a batch ({error}), so batches go through pipes, which is slower. "
-                "Increase the container's shared memory (docker run --shm-size=8g), or use fewer --loader-workers."
+                "Increase the container's shared memory (docker run --shm-size=8g), or use fewer --num-workers."
             )
             _said = True
         return {name: tensor.numpy() for name, tensor in batch.items()}
@@ -91,7 +91,7 @@ class ReceivedBatches:
                     reason = str(error).splitlines()[0]
                     raise UserError(
                         f"a data loader worker died ({reason}), most likely because it ran out of memory. Use fewer "
-                        "workers (--loader-workers) or request more memory, and run the same command again to resume."
+                        "workers (--num-workers) or request more memory, and run the same command again to resume."
                     ) from error
                 if batch is None:
                     return

@@ -64,6 +64,6 @@ def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapp
 
 def read_shard_list(path: Path) -> list[dict[str, Any]]:
     """Read the videos in ``shards/{shard}.json`` and verify the checksum."""
-    content = read_sealed_json(path, "`manifest build` makes it")
+    content = read_sealed_json(path, "`job manifest` makes it")
     videos: list[dict[str, Any]] = content["videos"]
     return videos
