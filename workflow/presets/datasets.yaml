@@ -20,7 +20,7 @@ datasets:
     horizontal_flip: forbidden
     num_shards: 2
 
-  # Films with two or three objects, each with a motion and a box of its own: for action detection.
+  # Videos with two or three objects, each with a motion and a box of its own: for action detection.
   generated_boxes:
     format: generated
     generated: {family: motions, num_objects: 3, num_train: 240, num_validation: 60, num_frames: 24, short_side: 96, seed: 3}
@@ -41,7 +41,7 @@ datasets:
   kinetics400_mini:
     subset_of: kinetics400
     filter: {total: {train: 60000}}
-  # The validation list alone, to judge networks that others have trained.
+  # The validation list alone, to evaluate networks that others have trained.
   kinetics400_validation:
     subset_of: kinetics400
     own_shards: true
@@ -98,7 +98,7 @@ datasets:
     horizontal_flip: by_label
     class_groups: *action_groups
 
-  # For action detection (docs/detection.md). The papers judge on AVA v2.1; a job is a part of the 299 films.
+  # For action detection (docs/detection.md). The papers evaluate on AVA v2.1; a job is a part of the 299 movies.
   ava:
     format: ava
     probe: headers

@@ -1,14 +1,14 @@
 # yaml-language-server: $schema=../schemas/config.json
 protocols:
   ten_clips: {num_clips: 10, num_crops: 1}
-  # R(2+1)D, Figure 5 b): the same network, judged on more and more clips of each video. Sports-1M takes 100.
+  # R(2+1)D, Figure 5 b): the same network, evaluated on more and more clips of each video. Sports-1M takes 100.
   one_clip: {num_clips: 1, num_crops: 1}
   five_clips: {num_clips: 5, num_crops: 1}
   twelve_clips: {num_clips: 12, num_crops: 1}
   twenty_clips: {num_clips: 20, num_crops: 1}
   fifty_clips: {num_clips: 50, num_crops: 1}
   hundred_clips: {num_clips: 100, num_crops: 1}
-  # R(2+1)D, Table 3: trained on 8 frames, judged on 32.
+  # R(2+1)D, Table 3: trained on 8 frames, evaluated on 32.
   ten_clips_32f: {num_clips: 10, num_crops: 1, num_frames: 32}
   # S3D-G, D3D: one forward pass over all frames of the video.
   all_frames: {num_clips: all_frames, num_crops: 1}
@@ -20,7 +20,7 @@ protocols:
   all_frames_250_reversed: {num_clips: all_frames, min_frames: 250, reverse: true}
   all_frames_64: {num_clips: all_frames, min_frames: 64, max_frames: 64}
   all_frames_64_reversed: {num_clips: all_frames, min_frames: 64, max_frames: 64, reverse: true}
-  # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not judged.
+  # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not evaluated.
   all_frames_64_unlabeled: {num_clips: all_frames, min_frames: 64, max_frames: 64, subset: unlabeled}
   # PySlowFast, MoDist: 10 clips × 3 crops of 256.
   thirty_views: {num_clips: 10, num_crops: 3, crop: 256}
@@ -33,8 +33,8 @@ protocols:
   keyframes: {num_clips: all_frames}
   # The boxes of a person detector (docs/detection.md).
   person_boxes: {num_clips: all_frames, proposals: persons, min_score: 0.8}
-  # AVA judges 60 of its 80 actions: those of the 2018 challenge's label map. By its own rules, and by those of PySlowFast,
-  # by which SlowFast and MoDist are judged.
+  # AVA evaluates 60 of its 80 actions: those of the 2018 challenge's label map. By its own rules, and by those of PySlowFast,
+  # by which SlowFast and MoDist are evaluated.
   ava_boxes: &ava_boxes
     num_clips: all_frames
     proposals: persons

@@ -94,9 +94,9 @@ def test_no_wrong_path_ends_in_a_traceback(
 @pytest.mark.parametrize(
     "command",
     [
-        ["visualize", "flow", "film.mp4", "--output", "film.mp4"],
-        ["visualize", "gradcam", "film.mp4", "--experiment", "x", "--output", "./film.mp4"],
-        ["visualize", "predicted-flow", "film.mp4", "--experiment", "x", "--output", "film.mp4"],
+        ["visualize", "flow", "clip.mp4", "--output", "clip.mp4"],
+        ["visualize", "gradcam", "clip.mp4", "--experiment", "x", "--output", "./clip.mp4"],
+        ["visualize", "predicted-flow", "clip.mp4", "--experiment", "x", "--output", "clip.mp4"],
         ["analyze", "export-predictions", "scores.h5", "--output", "scores.h5"],
         ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],

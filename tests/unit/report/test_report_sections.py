@@ -191,12 +191,12 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
 def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
     values = {"top1": np.array([0.25, 0.5, 1.0]), "validation_top1": np.array([np.nan, 0.5, 0.75])}
     log = Curve(np.array([10, 20, 30]), values)
-    (drawn,) = errors({"first": [log], "unjudged": [Curve(log.steps, {"top1": values["top1"]})]})
+    (drawn,) = errors({"first": [log], "unvalidated": [Curve(log.steps, {"top1": values["top1"]})]})
     training, validation = drawn.figure.axes
     assert [axes.get_title(loc="left") for axes in drawn.figure.axes] == ["training clips", "validation videos"]
     np.testing.assert_allclose(training.lines[0].get_xydata(), [[10, 75], [20, 50], [30, 0]])
     np.testing.assert_allclose(validation.lines[0].get_xydata(), [[20, 50], [30, 25]])
-    assert {"first", "unjudged"} <= written([drawn])
+    assert {"first", "unvalidated"} <= written([drawn])
 
 
 def test_many_runs_are_their_mean_and_range() -> None:
