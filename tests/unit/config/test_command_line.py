@@ -78,6 +78,7 @@ def commands(path: str) -> Iterator[list[str]]:
         yield ["list", "experiments", "--set", path]
 
 
+@pytest.mark.slow
 def test_no_wrong_path_ends_in_a_traceback(
     wrong: list[str], repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

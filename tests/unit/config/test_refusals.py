@@ -538,6 +538,7 @@ def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
         planned(one("d3d_demo_transfer", model=own, init_from="baseline_demo"))
 
 
+@pytest.mark.slow
 def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     overlay.write_text("debug_scael: 0.5\n")

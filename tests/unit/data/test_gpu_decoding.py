@@ -61,6 +61,7 @@ def test_pixels_are_those_of_the_processes(packed: PackedSet, kind: str, device:
         torch.testing.assert_close(found[name], expected[name])
 
 
+@pytest.mark.slow
 def test_training_clips_pass_through_processes_with_their_augmentation(packed: PackedSet) -> None:
     colors = Colors(brightness=0.4, jitter=1.0)
     sampling = SamplingConfig(

@@ -88,6 +88,7 @@ def test_files_that_are_no_videos(tmp_path: Path, content: bytes, problem: str) 
         assert str(tmp_path) not in probe.problem
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 4])
 def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> None:
     paths = [

@@ -246,7 +246,7 @@ def test_what_the_cpu_computes_takes_no_gpu(
     frames = write_frames_shard(tmp_path / "frames.h5", {"v": moving_frames(3, 32, 32, (1, 0))})
     wanted = specification(device="auto", method=method, parameters=parameters)
     extract_motion(wanted, frames, tmp_path / "motion.h5", 1)
-    assert Shard(tmp_path / "motion.h5").record["parameters"]["device"] == "cpu"
+    assert Shard(tmp_path / "motion.h5").record["versions"]["device"] == "cpu"
 
 
 KINDS = {

@@ -115,6 +115,7 @@ def test_names_tell_their_sources_or_nothing_is_claimed(names: list[str], groups
         assert rule in RULES and len({group_of(name, rule.pattern) for name in names}) == groups
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("machine", [LAPTOP, SERVER], ids=["laptop", "server"])
 def test_every_number_fits_what_was_measured(
@@ -270,6 +271,7 @@ def test_of_parts_of_movies_the_parts_are_measured(tmp_path: Path, monkeypatch: 
     assert measure(look(folder), 1)[0].seconds.tolist() == [60.0] * 3
 
 
+@pytest.mark.slow
 def test_a_video_that_takes_long_to_decode_is_measured_by_its_header(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

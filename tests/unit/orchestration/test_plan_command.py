@@ -65,6 +65,7 @@ def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay:
     assert student.gpu_hours == pytest.approx(hours) and student.cpu_hours == 0
 
 
+@pytest.mark.slow
 def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(repository: Path, overlay: Path) -> None:
     speeds = Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0)
     stages = workload(load_plan(repository, [overlay]), "modist_k400", speeds)
@@ -78,6 +79,7 @@ def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(reposito
     assert hours[f"{place}/flow_edges"] and hours[f"{place}/raft_back5"] == 0
 
 
+@pytest.mark.slow
 def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay: Path) -> None:
     assumed = load_plan(repository, [overlay])
     summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
@@ -88,6 +90,7 @@ def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay:
     assert frames.gigabytes == pytest.approx(2.5 * before.gigabytes)
 
 
+@pytest.mark.slow
 def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_path: Path) -> None:
     lists = {name: str(tmp_path / f"{name}.txt") for name in ("train", "validation")}
     for name, path in lists.items():
@@ -105,6 +108,7 @@ def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_pa
     assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
 
 
+@pytest.mark.slow
 def test_parts_of_movies_last_as_long_as_their_table_says(repository: Path, tmp_path: Path) -> None:
     rows = [f"{movie}.mp4,{label},{start},{start + 4}" for movie in "abc" for label, start in (("x", 10), ("y", 3596))]
     (tmp_path / "list.csv").write_text("\n".join(["path,label,start,end", *rows]) + "\n")
@@ -153,6 +157,7 @@ def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp
     assert num_videos(plan, "kinetics400")[:2] == (4, 0)
 
 
+@pytest.mark.slow
 def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path) -> None:
     def training(seeds: list[int]) -> StageCost:
         settings = {"output": str(tmp_path), "experiments": {"baseline_demo": {"seeds": seeds}}}
@@ -164,6 +169,7 @@ def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path
     assert (one.jobs, three.jobs) == (1, 3) and three.cpu_hours == pytest.approx(3 * (one.cpu_hours or 0.0))
 
 
+@pytest.mark.slow
 def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path, tmp_path: Path) -> None:
     actions = tmp_path / "actions.pbtxt"
     actions.write_text('label {\n  name: "sit"\n  label_id: 11\n  label_type: PERSON_MOVEMENT\n}\n')
@@ -186,6 +192,7 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
 
 
+@pytest.mark.slow
 def test_rates_come_from_finished_shards(repository: Path, overlay: Path, tmp_path: Path) -> None:
     plan = load_plan(repository, [overlay])
     shard = plan.layout.frames("kinetics400", "short256_25fps", "000")
@@ -263,6 +270,7 @@ def test_a_profile_names_rules_that_exist_and_options_of_snakemake(repository: P
     assert isinstance(profile["set-resources"]["distill"]["mem_mb"], int)
 
 
+@pytest.mark.slow
 def test_command_prints_a_table_and_json(
     repository: Path, overlay: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
