@@ -268,6 +268,7 @@ def predicted_flow(
     split: common.Split = 1,
     seed: common.Seed = 0,
     device: common.Device = "auto",
+    plugins: common.Plugins = None,
     threads: common.Threads = None,
 ) -> None:
     """Render the flow that probes decode from a model's features, next to the reference flow."""
@@ -275,7 +276,7 @@ def predicted_flow(
 
     from pipeline_lib.tasks.flow_probe.render import write_predicted_flow
 
-    probes = (common.load_predictor(name, root, split, seed, device, threads) for name in experiment)
+    probes = (common.load_predictor(name, root, split, seed, device, threads, plugins) for name in experiment)
     results = [probe.flow(video, "all_frames" if clips == "all_frames" else 1) for probe in probes]
     write_predicted_flow(output, results, num_columns or 6)
     for result in results:
@@ -299,6 +300,7 @@ def gradcam(
     split: common.Split = 1,
     seed: common.Seed = 0,
     device: common.Device = "auto",
+    plugins: common.Plugins = None,
     threads: common.Threads = None,
 ) -> None:
     """Render a model's Grad-CAM heatmaps for a video."""
@@ -311,7 +313,7 @@ def gradcam(
 
     cams = []
     for name, layer in [(experiment, endpoint), *([(compare_to, compare_endpoint or endpoint)] if compare_to else [])]:
-        predictor = common.load_predictor(name, root, split, seed, device, threads)
+        predictor = common.load_predictor(name, root, split, seed, device, threads, plugins)
         cams.append(predictor.gradcam(video, class_name, layer, num_clips, over))
     write_gradcam(output, cams, num_columns or 6)
     for cam in cams:

@@ -42,6 +42,7 @@ NumWorkers = Annotated[int | None, Option(min=0, help="Data loader processes. Do
 Root = Annotated[Path, Option(help="Output root.")]
 Split = Annotated[int, Option(help="Dataset split of the run.")]
 Seed = Annotated[int, Option(help="Seed of the run.")]
+Plugins = Annotated[list[Path] | None, Option("--plugin", help="Plug-in file that defines the model. Repeatable.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
 Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
@@ -77,11 +78,15 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
         raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
 
 
-def load_predictor(name: str, root: Path, split: int, seed: int, device: Device, threads: int | None) -> "Predictor":
+def load_predictor(
+    name: str, root: Path, split: int, seed: int, device: Device, threads: int | None, plugins: Plugins
+) -> "Predictor":
     """Load a model for inference; see ``pipeline_lib.load_model``."""
     from pipeline_lib.inference.load import load_model
 
-    return load_model(name, root, split=split, seed=seed, device=device, num_threads=threads or cores())
+    return load_model(
+        name, root, split=split, seed=seed, device=device, num_threads=threads or cores(), plugins=plugins or ()
+    )
 
 
 def read_plan(project: Path | None, configfiles: Sequence[Path] | None, settings: Sequence[str] | None) -> "Plan":

@@ -29,13 +29,17 @@ def run(words: list[str]) -> int:
 
         return run_stage(words)
     root, token, job, *command = words
-    # Under torchrun every process runs the stage, and rank 0 records it.
-    if os.environ.get("RANK", "0") != "0":
-        return run(command)
     try:
         layout, fields = Layout(Path(root)), json.loads(job)
     except ValueError:
         raise UserError("Expected `job STAGE --option VALUE …` or `job ROOT TOKEN JSON STAGE …`.") from None
+    if fields.get("plugins"):
+        from pipeline_lib.plugins import load_plugins
+
+        load_plugins(fields["plugins"], installed=False)
+    # Under torchrun every process runs the stage, and rank 0 records it.
+    if os.environ.get("RANK", "0") != "0":
+        return run(command)
     start, outcome = time.monotonic(), "failed"
     publish(job=fields["name"].removesuffix(f"/{WEIGHTS}"), log=os.path.realpath("/proc/self/fd/2"))
     try:

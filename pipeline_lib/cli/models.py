@@ -67,6 +67,7 @@ def export(
     root: common.Root = common.DEFAULT_ROOT,
     split: common.Split = 1,
     seed: common.Seed = 0,
+    plugins: common.Plugins = None,
 ) -> None:
     """Export a trained model as safetensors and ONNX, with a model card."""
     from pipeline_lib.artifacts.atomic import write_bytes
@@ -75,7 +76,9 @@ def export(
     from pipeline_lib.inference.export import export_onnx, model_card
     from pipeline_lib.inference.load import find_weights
     from pipeline_lib.models.io import save_weights
+    from pipeline_lib.plugins import load_plugins
 
+    load_plugins(plugins or ())
     layout, run = Layout(root), (experiment, split, seed)
     path = find_weights(layout, *run)
     trained, metadata = load_trained(path, "cpu"), read_metadata(path)

@@ -98,6 +98,7 @@ def predict(
     split: common.Split = 1,
     seed: common.Seed = 0,
     device: common.Device = "auto",
+    plugins: common.Plugins = None,
     threads: common.Threads = None,
 ) -> int:
     """Classify videos or detect actions with trained or pretrained models."""
@@ -125,7 +126,7 @@ def predict(
         common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
         common.reject_options("--output, whose suffix selects the format", json=as_json)
 
-    predictors = [common.load_predictor(name, root, split, seed, device, threads) for name in models]
+    predictors = [common.load_predictor(name, root, split, seed, device, threads, plugins) for name in models]
     for name, predictor in zip(models, predictors, strict=True):
         if predictor.classes != predictors[0].classes:
             raise UserError(f"{name} and {models[0]} have different classes, so their scores cannot be averaged.")

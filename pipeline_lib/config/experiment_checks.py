@@ -10,13 +10,15 @@ from pipeline_lib.config.errors import Checked, nearest, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.merge import Key
-from pipeline_lib.config.models import ModelEntry, NetworkOptions, Start
+from pipeline_lib.config.models import ModelEntry, NetworkOptions, PluginOptions, Start
 from pipeline_lib.config.models import incompatibilities as weight_incompatibilities
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import eval_modalities, streams
-from pipeline_lib.config.training import Recipe, merged, motion_problems
+from pipeline_lib.config.training import Recipe, motion_problems
+from pipeline_lib.utils.errors import UserError
 
 Problem = tuple[Key, str]
 """A configuration key and its error message."""
@@ -53,7 +55,7 @@ class _ExperimentChecks:
         base = self.configuration.recipes.get(self.experiment.recipe)
         if base is None or not self.experiment.overrides:
             return base, []
-        return validated(Recipe, merged(base.model_dump(mode="json"), self.experiment.overrides))
+        return validated(Recipe, base.with_overrides(self.experiment.overrides))
 
     def _options(self, model: ModelConfig) -> tuple[NetworkOptions | None, list[Problem]]:
         entry = None if self.networks is None else self.networks.get(model.name)
@@ -122,7 +124,7 @@ class _ExperimentChecks:
                 yield ("overrides", name), f"{text}."
 
     def check_lr_milestones(self) -> Iterator[Problem]:
-        if self.recipe is None:
+        if self.recipe is None or self.recipe.steps is None:
             return
         # Not a validator of Recipe: jobs also load shrunken recipes, whose milestones may reach the last step.
         for name in ("milestones", "restarts"):
@@ -138,6 +140,28 @@ class _ExperimentChecks:
         for key, model in self.experiment.networks.items():
             for subkey, text in self._options(model)[1]:
                 yield (*key, "options", *subkey), f"{model.name}: {text}"
+
+    def check_plugin_objective(self) -> Iterator[Problem]:
+        if plugin := PLUGINS["objective"].get(self.objective.name):
+            for key, text in validated(plugin.options, self.objective.model_extra)[1]:
+                yield ("objective", *key), text
+
+    def check_plugin_models(self) -> Iterator[Problem]:
+        for key, model in self.experiment.networks.items():
+            options, _ = self._options(model)
+            if not isinstance(options, PluginOptions) or self.recipe is None:
+                continue
+            dropout = self.recipe.dropout if options.dropout is None and key == ("model",) else options.dropout
+            if dropout and not options.takes_dropout:
+                yield key, f"{model.name} has no `dropout` argument to take {dropout}. Add one, or set dropout to 0."
+            if options.head_name is None and (self.objective.is_frozen or not self.objective.has_classifier):
+                yield key, f"the objective `{self.objective.name}` needs {model.name} to be registered with `head`."
+            from pipeline_lib.models.plugin import check_builds
+
+            try:
+                check_builds(model.name, model.options)
+            except UserError as error:
+                yield key, str(error)
 
     def check_layer_names(self) -> Iterator[Problem]:
         experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
@@ -298,7 +322,7 @@ class _ExperimentChecks:
                 )
 
     def check_zero_step_recipe(self) -> Iterator[Problem]:
-        if self.recipe is None or self.recipe.steps:
+        if self.recipe is None or self.recipe.steps != 0:
             return
         if self.objective.name != "classification":
             yield ("overrides", "steps"), f"with 0 the objective `{self.objective.name}` trains nothing."
@@ -466,6 +490,8 @@ class _ExperimentChecks:
         check_splits_and_seeds,
         check_recipe_overrides,
         check_model_options,
+        check_plugin_objective,
+        check_plugin_models,
         check_layer_names,
         check_objective_requirements,
         check_teacher_motion,

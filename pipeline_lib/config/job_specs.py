@@ -113,7 +113,7 @@ class TrainingSpec(Section):
 
         With zero steps it only provides the classes, so the dataset need not have training videos.
         """
-        return "train" if self.recipe.steps else "validation"
+        return "validation" if self.recipe.steps == 0 else "train"
 
     @model_validator(mode="after")
     def _objective_fits(self) -> "TrainingSpec":

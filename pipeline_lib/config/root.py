@@ -79,6 +79,8 @@ class Config(Section):
     output: PathText = "output"
     """The output root, which contains all artifacts."""
     hardware: Hardware = Hardware()
+    plugins: list[PathText] = []
+    """Python files or modules that register models, objectives, distances or dataset formats (docs/plugins.md)."""
     datasets: dict[Name, DatasetConfig]
     downloads: dict[Name, Download] = {}
     """Video sources. Only the ``download`` target fetches them."""

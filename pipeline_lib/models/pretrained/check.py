@@ -130,5 +130,5 @@ def _unfetchable(name: str, run: Run) -> str | None:
         imported, random = "--config init_from=imported/NAME", "--config init_from=random"
     else:
         imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
-    other = f"start from random weights, {random}" if run.recipe.steps else "leave out the experiment"
+    other = f"start from random weights, {random}" if run.recipe.steps != 0 else "leave out the experiment"
     return problem.with_workarounds(f"name a file of your own, {imported}", other)

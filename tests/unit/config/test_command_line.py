@@ -78,6 +78,7 @@ def commands(path: str) -> Iterator[list[str]]:
         yield ["list", "experiments", "--set", path]
 
 
+@pytest.mark.slow
 def test_no_wrong_path_ends_in_a_traceback(
     wrong: list[str], repository: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -94,9 +95,9 @@ def test_no_wrong_path_ends_in_a_traceback(
 @pytest.mark.parametrize(
     "command",
     [
-        ["visualize", "flow", "video.mp4", "--output", "video.mp4"],
-        ["visualize", "gradcam", "video.mp4", "--experiment", "x", "--output", "./video.mp4"],
-        ["visualize", "predicted-flow", "video.mp4", "--experiment", "x", "--output", "video.mp4"],
+        ["visualize", "flow", "clip.mp4", "--output", "clip.mp4"],
+        ["visualize", "gradcam", "clip.mp4", "--experiment", "x", "--output", "./clip.mp4"],
+        ["visualize", "predicted-flow", "clip.mp4", "--experiment", "x", "--output", "clip.mp4"],
         ["analyze", "export-predictions", "scores.h5", "--output", "scores.h5"],
         ["weights", "import", "torchvision/s3d", "s3d.pth", "--output", "s3d.pth"],
     ],

@@ -120,7 +120,9 @@ def test_the_model_card_names_data_and_teacher(tmp_path: Path) -> None:
     model_card = (tmp_path / "exports" / "student" / "1-0" / "README.md").read_text()
     digest = read_metadata(weights)["provenance"]["beside"]["manifests/tiny/summary.json"]
     assert f"- Data: `tiny`, 3 classes, manifest `{digest[:16]}`" in model_card
-    assert re.search(r"- Teacher: `temporal`.*`s3dg_slim`.*flow.*`tvl1`.*`tiny`.*weight \d+\n", model_card)
+    assert re.search(
+        r"^- Teacher: `temporal`.*`s3dg_slim`.*flow.*`tvl1`.*`tiny`.*weight \d+$", model_card, re.MULTILINE
+    )
 
 
 @pytest.mark.slow
