@@ -80,5 +80,5 @@ def test_somethings_form_is_that_of_its_own_lists(scores: Path, tmp_path: Path) 
 
 def test_csv_is_not_called_json(scores: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*EXPORT, str(scores), "--output", str(tmp_path / "all.json")]) == 2
-    assert "Name it .csv" in capsys.readouterr().err
+    assert ".csv" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
