@@ -76,7 +76,8 @@ class State:
     Attributes:
         token: the ``done-…`` file of the current result.
         description: the parameters, code and input digests of the current result; its digest is the key.
-        results: key → provenance ``digest``, ``parts`` (name → content digest) and the ``files`` of that result.
+        results: key → provenance ``digest``, ``parts`` (name → content digest) and the ``files`` and video
+            ``counts`` of that result.
     """
 
     token: str = ""

@@ -22,6 +22,9 @@ VERSIONS = ".versions"
 UNVERSIONED = ("generate", "manifest", "report")
 """Stages that overwrite their results, because these are cheap to make again."""
 
+FORCED = "forced"
+"""Stands for the digest of a result while it is recomputed on purpose, so that its stage does not reuse it."""
+
 _COMPANIONS = {WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"), SCORES: (METRICS,)}
 
 
@@ -52,10 +55,27 @@ def _move(source: Path, target: Path) -> None:
         source.replace(target)
 
 
+def _backup_name() -> str:
+    return f"old-{time.time_ns() // 10**7}"
+
+
+def is_stored(artifact: Path, digest: str) -> bool:
+    """Return whether a version can be restored."""
+    forced = version_folder(artifact, FORCED) / artifact.name
+    return version_folder(artifact, digest).is_dir() or current_digest(forced) == digest
+
+
+def release(artifact: Path, is_replaced: bool) -> None:
+    """End a forced run: keep the previous result as a backup if it was replaced, else as a version to restore."""
+    folder = version_folder(artifact, FORCED)
+    digest = None if is_replaced else current_digest(folder / artifact.name)
+    _move(folder, version_folder(artifact, digest or _backup_name()))
+
+
 def set_aside(artifact: Path, digest: str | None = None) -> None:
     """Move the current result into the store. Without a digest it is only a backup, which is never restored."""
     if artifact.exists():
-        folder = version_folder(artifact, digest or f"old-{time.time_ns() // 10**7}")
+        folder = version_folder(artifact, digest or _backup_name())
         # The artifact leaves last and returns first, so after a kill it tells whose companions lie beside it.
         for path in reversed(files_of(artifact)):
             _move(path, folder / path.name)

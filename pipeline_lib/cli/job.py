@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job, describe, read_state, write_state
 from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import publish
-from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.records import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.utils.errors import UserError
 
@@ -71,11 +71,16 @@ def _run(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
         with artifact_lock(artifact):
             if job.stage in store.UNVERSIONED:
                 artifact.unlink(missing_ok=True)
-            store.set_aside(artifact)
+            store.set_aside(artifact, store.FORCED)
     status = main(["job", *words])
-    if status == 0:
-        _record(layout, job, description, is_forced)
-    return status
+    if status != 0:
+        return status
+    # Two runs with different configurations can share an output root.
+    inputs = describe(job, code, state, lambda name: read_state(layout, name).parts)["inputs"]
+    if changed := [name for name, value in inputs.items() if value != description["inputs"][name]]:
+        raise UserError(f"{changed[0]} changed while {artifact} was computed. Run again when no other run uses it.")
+    _record(layout, job, description, is_forced)
+    return 0
 
 
 def _record(layout: Layout, job: Job, description: dict, is_forced: bool) -> None:
@@ -87,9 +92,12 @@ def _record(layout: Layout, job: Job, description: dict, is_forced: bool) -> Non
             from pipeline_lib.data.manifest.shard_lists import manifest_digests
 
             parts |= manifest_digests(artifact.parent)
-        if job.is_intermediate and key in state.results and not is_forced:
-            # A deleted shard can come back with other rounding (another GPU or ffmpeg). That retrains nothing.
-            parts = state.results[key]["parts"]
+        counts, previous = require_record(artifact).get("counts"), state.results.get(key)
+        if job.is_intermediate and previous and previous["counts"] == counts and not is_forced:
+            # A deleted shard can come back with the same videos and other rounding (another GPU or ffmpeg).
+            parts = previous["parts"]
+        if is_forced:
+            store.release(artifact, is_replaced=True)
         # Other keys may have led to the result that this one has just replaced.
         version = store.current_digest(artifact)
         for other, result in list(state.results.items()):
@@ -97,7 +105,7 @@ def _record(layout: Layout, job: Job, description: dict, is_forced: bool) -> Non
             if is_replaced or job.stage in store.UNVERSIONED:
                 del state.results[other]
         files = [name for name in read_sidecar(artifact).get("files", ()) if (artifact.parent / name).exists()]
-        state.results[key] = {"digest": version, "parts": parts, "files": files}
+        state.results[key] = {"digest": version, "parts": parts, "files": files, "counts": counts}
         write_state(layout, job.name, state, description)
 
 
@@ -106,6 +114,7 @@ def _restore(layout: Layout, name: str, description: dict) -> None:
     with artifact_lock(artifact):
         state = read_state(layout, name)
         version = state.results[digest(description)]["digest"]
+        store.release(artifact, is_replaced=False)
         store.activate(artifact, version)
         if store.current_digest(artifact) != version:
             raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")

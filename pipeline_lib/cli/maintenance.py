@@ -173,4 +173,4 @@ def _versions_in_use(reruns: "Reruns", artifact: Path) -> set[str] | None:
         result = reruns.decide(reruns.jobs.name(artifact)).result
     except UserError as error:
         return set() if isinstance(error, UnknownArtifactError) else None
-    return None if result is None else {store.version_folder(artifact, result["digest"]).name}
+    return None if result is None else {store.version_folder(artifact, result["digest"]).name, store.FORCED}

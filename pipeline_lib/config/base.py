@@ -32,6 +32,10 @@ class Section(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True, validate_default=True)
 
+    def non_default_mappings(self) -> dict[str, Any]:
+        """Return the fields that are plain mappings filled in with defaults, without those. See ``non_default``."""
+        return {}
+
     @classmethod
     def __get_pydantic_json_schema__(cls, core_schema: CoreSchema, handler: GetJsonSchemaHandler) -> dict[str, Any]:
         # Parse docstrings lazily: pydantic's use_attribute_docstrings adds 0.3 s of import time to every command.
@@ -64,7 +68,7 @@ def _attribute_docstrings(model: type[Section]) -> dict[str, str]:
     }
 
 
-def non_default(section: BaseModel, exclude: Collection[str] = ()) -> dict[str, Any]:
+def non_default(section: Section, exclude: Collection[str] = ()) -> dict[str, Any]:
     """Dump the values that differ from their defaults, so that a key added by an update changes no job's identity.
 
     Unlike ``model_dump(exclude_defaults=True)`` this keeps tags, such as the ``name`` of an objective.
@@ -74,8 +78,8 @@ def non_default(section: BaseModel, exclude: Collection[str] = ()) -> dict[str, 
         value, is_tag = getattr(section, name), get_origin(field.annotation) is Literal
         is_tag = is_tag and len(get_args(field.annotation)) == 1
         if name not in exclude and not field.exclude and (is_tag or value != field.default):
-            values[name] = non_default(value) if isinstance(value, BaseModel) else to_jsonable_python(value)
-    return values | (section.model_extra or {})
+            values[name] = non_default(value) if isinstance(value, Section) else to_jsonable_python(value)
+    return values | (section.model_extra or {}) | section.non_default_mappings()
 
 
 def named_file(value: str) -> Path | None:

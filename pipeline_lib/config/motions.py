@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import ConfigDict, Field, ValidationError, ValidationInfo, field_validator
 
-from pipeline_lib.config.base import Section, named_file
+from pipeline_lib.config.base import Section, named_file, non_default
 from pipeline_lib.config.errors import problems_of
 
 
@@ -152,6 +152,10 @@ class FlowEdgesParameters(MotionParameters):
         except ValidationError as error:
             key, problem = problems_of(error, model, value)[0]
             raise ValueError(f"{'.'.join(key)}: {problem.rstrip('.')}") from None
+
+    def non_default_mappings(self) -> dict[str, Any]:
+        """Drop the source method's defaults."""
+        return {"source_parameters": non_default(self._of_source)}
 
     @property
     def sources(self) -> Sequence[str]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any, ClassVar
 
 from pydantic import SerializerFunctionWrapHandler, model_serializer
+from pydantic_core import to_jsonable_python
 
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.training import Recipe
@@ -19,6 +20,16 @@ class ModelConfig(Section):
     name: str
     options: dict[str, Any] = {}
     """Keyword arguments for the model's builder, e.g. ``depth_multiplier`` or ``gates``."""
+
+    def non_default_mappings(self) -> dict[str, Any]:
+        """Drop the options that have the default of their model family."""
+        from pipeline_lib.models.registry import NETWORKS
+
+        fields = NETWORKS[self.name].options_model.model_fields if self.name in NETWORKS else {}
+        defaults = {
+            name: to_jsonable_python(field.default) for name, field in fields.items() if not field.is_required()
+        }
+        return {"options": {name: value for name, value in self.options.items() if defaults.get(name, ...) != value}}
 
 
 class ObjectiveSettings(Section):

@@ -39,10 +39,10 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
                 "average": specification.average,
                 "protocol": specification.protocol.model_dump(),
             },
-            {path: content_digest(path) for path in members.values()},
+            # The counts in the metrics, and every comparison, depend on the manifest too.
+            {path: content_digest(path) for path in members.values()}
+            | {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")},
             distribution_versions(["numpy", "h5py"]),
-            # A comparison needs the manifest to know that two files evaluate the same videos.
-            {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")},
         ):
             return read_metrics(metrics)
         combine(task, members, scores, stage.record, specification.average)

@@ -8,6 +8,7 @@ import torch
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.config.base import non_default
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.training import SamplingConfig
@@ -84,7 +85,8 @@ def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
     trained = load_trained(path, spec.hardware.device)
     expected = {"experiment": spec.experiment, "split": spec.split, "seed": spec.seed}
     saved = expected | read_metadata(path).get("specification", {})
-    if trained.config.model != spec.model or any(saved[key] != value for key, value in expected.items()):
+    is_same_model = non_default(trained.config.model) == non_default(spec.model)
+    if not is_same_model or any(saved[key] != value for key, value in expected.items()):
         raise UserError(
             f"{path} holds {saved['experiment']} {saved['split']}-{saved['seed']} ({trained.config.model.name}), not "
             f"{spec.experiment} {spec.split}-{spec.seed} ({spec.model.name}): train it again."

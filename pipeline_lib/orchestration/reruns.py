@@ -134,7 +134,7 @@ class Reruns:
                 return decided
             if job.stage not in store.UNVERSIONED:
                 return replace(decided, action="restore")
-        elif store.version_folder(path, result["digest"]).is_dir():
+        elif store.is_stored(path, result["digest"]):
             return replace(decided, action="restore", reason="restored from an earlier run, not recomputed")
         elif job.is_intermediate:
             is_corrupt = current is None and path.exists()

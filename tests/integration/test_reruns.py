@@ -13,6 +13,7 @@ from small_project import Project, copy_sources, wait_for, workers
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.data.manifest.shard_lists import read_shard_list
 from pipeline_lib.data.video.shards import Shard
 
 TEACHER, STUDENT, BASELINE = (
@@ -98,6 +99,11 @@ def change_what_does_not_matter(project: Project) -> None:
     project.edit("pipeline_lib/training/trainer.py", "\nclass Trainer", "\nREFACTORED = True\n\n\nclass Trainer")
     append(project, "pipeline_lib/data/video/shards.py", "\nREFACTORED = True\n")
     project.edit("pipeline_lib/config/training.py", "\n    mixing:", "\n    new_option: int = 3\n    mixing:")
+    project.edit(
+        "pipeline_lib/models/options.py",
+        "\n    depth_multiplier:",
+        "\n    new_switch: bool = False\n    depth_multiplier:",
+    )
     refresh_lock(project)
     project.edit("pipeline_lib/motion/quantize.py", '"""', '"""Edited. ')
     project.edit("pipeline_lib/config/training.py", "new_option: int = 3\n", 'new_option: int = 3\n    """A text."""\n')
@@ -324,6 +330,68 @@ def test_forcerun_trains_again_and_a_failure_loses_nothing(project: Project) -> 
     assert project.run("demo", options=failing).status != 0
     assert (project.folder / STUDENT).read_bytes() == original
     assert not computed(project, "demo")
+
+
+@pytest.mark.slow
+def test_a_cancelled_forcerun_is_undone(project: Project) -> None:
+    weights = project.folder / STUDENT
+    original = weights.read_bytes()
+    with project.start("demo", options=("--forcerun", "distill")) as snakemake:
+        wait_for(lambda: not weights.exists())
+        for worker in workers(project, "train"):
+            worker.kill()
+        snakemake.communicate(timeout=120)
+    assert snakemake.returncode != 0, "the kill came too late"
+    command(project, "gc", "--configfile", "small.yaml", "--yes")
+    assert project.succeed("demo").jobs == {"restore": 1, "demo": 1}
+    assert weights.read_bytes() == original
+
+
+@pytest.mark.slow
+def test_a_shard_that_comes_back_with_other_videos_reruns_what_reads_it(project: Project) -> None:
+    frames, flow = f"{FRAMES}/000.h5", f"{FLOW}/000.h5"
+    (project.folder / frames).unlink()
+    listed = read_shard_list(project.output / "manifests/generated/shards/000.json")
+    video, away = project.folder / listed[0]["path"], project.folder / "away"
+    with project.start(frames) as snakemake:
+        # After planning has seen the video, and before the job reads it.
+        assert snakemake.stdout is not None
+        next(line for line in snakemake.stdout if "Job stats" in line)
+        video.rename(away)
+        snakemake.communicate(timeout=120)
+    away.rename(video)
+    assert len(Shard(project.folder / frames).rejected) == 1, "the video left too late"
+    assert project.succeed(flow).jobs == {"extract_motion": 1}
+    (project.folder / frames).unlink()
+    project.succeed(frames)
+    project.succeed(flow)
+    assert len(Shard(project.folder / flow).videos) == len(listed)
+
+
+@pytest.mark.slow
+def test_a_job_whose_inputs_another_run_replaces_is_not_recorded(project: Project) -> None:
+    (project.folder / BASELINE).unlink()
+    with project.start(BASELINE) as snakemake:
+        wait_for(lambda: list((project.folder / BASELINE).parent.glob("checkpoints/digest")))
+        (worker,) = workers(project, "train")
+        worker.suspend()
+        other = ("--config", "set=frame_formats.short64_native.jpeg_quality=50", "--nolock")
+        try:
+            project.succeed(f"{FRAMES}/000.h5", options=other)
+        finally:
+            worker.resume()
+        snakemake.communicate(timeout=300)
+    assert snakemake.returncode != 0
+    assert project.plan(BASELINE).jobs["train_baseline"] == 1
+
+
+@pytest.mark.slow
+def test_an_ensemble_counts_a_rejected_video_although_its_members_predict_the_same(project: Project) -> None:
+    metrics = "output/evaluations/rgb_rgb_demo/1-0/two_clips/metrics.json"
+    label = (project.folder / "data/validation.csv").read_text().splitlines()[1].split(",")[1]
+    append(project, "data/validation.csv", f"absent.mp4,{label}\n")
+    project.succeed(metrics)
+    assert json.loads((project.folder / metrics).read_text())["counts"]["missing"] == 1
 
 
 # Refusals
