@@ -1,7 +1,7 @@
 """Assemble the Typer app. Workflow jobs bypass it: see ``cli.job``."""
 
 import os
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -11,12 +11,13 @@ from pipeline_lib.utils.errors import UserError
 
 app = typer.Typer(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
-for panel, commands in {
+_PANELS: dict[str, list[Any]] = {
     "Workflow": [workflow.init, workflow.run, workflow.estimate, workflow.results, listing.app],
     "Models": [predict.predict, models.train, models.evaluate, models.export, models.weights],
     "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
     "Analysis": [analysis.visualize, analysis.analyze],
-}.items():
+}
+for panel, commands in _PANELS.items():
     for command in commands:
         if isinstance(command, typer.Typer):
             app.add_typer(command, rich_help_panel=panel, no_args_is_help=True)

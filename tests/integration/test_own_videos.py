@@ -28,8 +28,8 @@ def test_three_commands_lead_from_a_folder_to_a_prediction(repository: Path, med
 
     told = run(*library, "init", str(tmp_path / "gestures"), "--output", "my.yaml")
     # What it tells people to do next is what is done next, in small.
-    (command,) = (line.split() for line in told.splitlines() if line.strip().startswith("snakemake "))
-    run(warm.python(), "-m", *command, "--config", "debug_scale=0.000001")
+    (command,) = (line.split() for line in told.splitlines() if line.strip().startswith("flowdistill run "))
+    run(*library, *command[1:], "--config", "debug_scale=0.000001")
     report = (project.output / "report" / "gestures.html").read_text()
     assert all(name in report for name in ("teacher_", "baseline_", "d3d_", "two_stream_"))
     metrics = json.loads(next(project.output.glob("evaluations/d3d_gestures/1-0/*/metrics.json")).read_text())
