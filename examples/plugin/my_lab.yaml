@@ -40,3 +40,8 @@ experiments:
     extends: tiny_attention
     description: RGB student, cosine distillation
     objective: {name: distillation, endpoint: stage1, distance: cosine}
+
+targets:
+  tiny:
+    description: Two ways to distill a tiny network
+    experiments: [tiny_teacher, tiny_attention, tiny_cosine]
