@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import sys
+import tempfile
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -32,9 +33,8 @@ log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 
 # Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.
-os.environ["PATH"] = os.pathsep.join(
-    [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), os.environ.get("PATH", "")]
-)
+SEARCH_PATH = [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), *os.get_exec_path()]
+os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
 LIBRARY = shlex.quote(str(PROJECT if (PROJECT / PACKAGE.name).is_dir() else linked_package()))
 shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
 
@@ -60,6 +60,7 @@ with combine_errors():
             f"output: Snakemake takes the braces in {PLAN.layout.root} for a wildcard. Choose another folder."
         )
 CONFIG, LAYOUT, RERUNS = PLAN.configuration, PLAN.layout, Reruns(PLAN)
+SCRATCH = tempfile.TemporaryDirectory()
 
 
 def one_of(names):
@@ -140,6 +141,35 @@ def request(paths):
         return tokens
 
     return [manifests, ancient(tokens)]
+
+
+def target(name, paths=lambda name: [LAYOUT.report(name)]):
+    def checked_paths(wildcards):
+        check_data(f"The target {name}", PLAN.datasets_behind(name), CONFIG.datasets)
+        return paths(name)
+
+    return request(checked_paths)
+
+
+def requested_file(wildcards):
+    # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..` that would be somebody's real file.
+    if ".." in LAYOUT.root.parts:
+        raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
+    return [LAYOUT.root / wildcards.file]
+
+
+@combine_errors()
+def file_inputs(wildcards):
+    paths = requested_file(wildcards)
+    if not RERUNS.pending(map(RERUNS.jobs.name, paths)):
+        return ancient(RERUNS.request(paths))
+    # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
+    return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
+
+
+@combine_errors()
+def unknown_target(wildcards):
+    raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, TARGETS)}")
 
 
 def runs_to_train():

@@ -1,38 +1,6 @@
 """What a user asks for, by name or by path. A target makes its report and everything that the report shows."""
 
-import tempfile
-
 STORED = Artifact(LAYOUT.root / "{artifact}", "restore", "{artifact}")
-SCRATCH = tempfile.TemporaryDirectory()
-
-
-def target(name, paths=lambda name: [LAYOUT.report(name)]):
-    def checked_paths(wildcards):
-        check_data(f"The target {name}", PLAN.datasets_behind(name), CONFIG.datasets)
-        return paths(name)
-
-    return request(checked_paths)
-
-
-def requested_file(wildcards):
-    # Snakemake copies an `update` output to .snakemake/backups/PATH. With `..` that would be somebody's real file.
-    if ".." in LAYOUT.root.parts:
-        raise UserError(f"output: to ask for a file by its path, write {LAYOUT.root} as an absolute path.")
-    return [LAYOUT.root / wildcards.file]
-
-
-@combine_errors()
-def file_inputs(wildcards):
-    paths = requested_file(wildcards)
-    if not RERUNS.pending(map(RERUNS.jobs.name, paths)):
-        return ancient(RERUNS.request(paths))
-    # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
-    return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
-
-
-@combine_errors()
-def unknown_target(wildcards):
-    raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, TARGETS)}")
 
 
 rule restore:

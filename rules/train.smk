@@ -15,8 +15,10 @@ rule import_weights:
     localrule: True
     conda:
         "../envs/training.yaml"
+    params:
+        root=lambda wildcards, output: Path(output[0]).parents[2],
     shell:
-        "exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {LAYOUT.root:q} --output {output:q} &> {log:q}"
+        "exec python -m pipeline_lib job import-weights --source {wildcards.source:q} --root {params.root:q} --output {output:q} &> {log:q}"
 
 
 rule train_teacher:
