@@ -11,19 +11,28 @@ dependencies:
   - Werkzeug==3.1.9
   - absl-py==2.5.1
   - annotated-types==0.8.0
-  - av==18.1.0
+  - anyio==4.16.0
+  - click==8.5.1
   - cloudpickle==3.1.2
+  - contourpy==1.3.3
   - cuda-bindings==13.5.0
   - cuda-pathfinder==1.9.0
   - cuda-toolkit==13.0.2
-  - ffmpeg-python==0.2.0
+  - cycler==0.12.1
   - filelock==4.2.11
+  - fonttools==4.68.0
   - fsspec==2026.9.0
-  - future==1.0.0
   - grpcio==1.85.1
+  - h11==0.16.0
   - h5py==3.16.0
-  - imageio-ffmpeg==0.8.1
+  - hf-xet==1.8.2
+  - httpcore2==2.18.1
+  - httpx2==2.18.1
+  - huggingface_hub==2.8.0
+  - idna==3.20
   - joblib==1.6.0
+  - kiwisolver==1.5.1
+  - matplotlib==3.11.2
   - mpmath==1.3.0
   - narwhals==2.28.0
   - networkx==3.6.1
@@ -51,12 +60,14 @@ dependencies:
   - pyarrow==26.0.1
   - pydantic==2.14.3
   - pydantic_core==2.50.4
+  - pyparsing==3.3.3
   - python-dateutil==4.0.0
   - safetensors==0.8.0
   - scikit-learn==1.9.1
   - scipy==1.17.1
   - simplejpeg==1.9.0
   - sympy==1.14.0
+  - tabulate==0.10.0
   - tensorboard-data-server==0.7.2
   - tensorboard==2.21.0
   - threadpoolctl==3.8.0
@@ -64,6 +75,7 @@ dependencies:
   - torchvision==0.27.1
   - tqdm==4.70.1
   - triton==3.7.1
+  - truststore==0.10.5
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0
   - tzdata==2026.6

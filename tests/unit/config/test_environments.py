@@ -41,8 +41,8 @@ from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.utils.caches import PACKAGE
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-# In every stage: what reads the specification, and notes and draws progress.
-COMMON = ("artifacts", "configuration")
+# Imported by every job.
+COMMON = ("artifacts", "config")
 # Optional: only on machines that have them.
 OPTIONAL = {"triton"}
 # What a library needs for its part that is used: pandas for parquet, torch.utils.tensorboard, transformers for DETR.
@@ -62,6 +62,10 @@ def _training() -> list[str]:
         INCEPTION,
         RESNET,
         SLOW,
+        # Formats the metrics for the log.
+        "pipeline_lib.tasks.classification.presentation",
+        "pipeline_lib.tasks.detection.presentation",
+        "pipeline_lib.tasks.flow_probe.presentation",
         "pipeline_lib.models.pretrained.download",
         "pipeline_lib.models.pretrained.publishers",
     ]
@@ -78,13 +82,21 @@ STAGES = {
     "flow": [module for method in METHODS for module in motion_modules(Motion(method=method))],
     "proposals": [module for source in PROPOSALS for module in proposal_modules(source)],
     "training": _training(),
-    "report": list(REPORT),
+    "report": [*REPORT, "pipeline_lib.report.results_table"],
 }
 
 
 def imported(modules: list[str]) -> set[str]:
     """The distributions that modules import, anywhere in their text."""
-    files = {file for name in source_hashes(modules) if (file := module_file(name.partition(":")[0])) is not None}
+    # A stage's fingerprint follows the names that it uses, but Python runs every top-level import of their modules.
+    queue, files = [name.partition(":")[0] for name in source_hashes(modules)], set()
+    while queue:
+        if (file := module_file(queue.pop())) is None or file in files:
+            continue
+        files.add(file)
+        for node in ast.parse(file.read_text(encoding="utf-8")).body:
+            if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith(PACKAGE.name):
+                queue += [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
     for room in COMMON:
         files.update((PACKAGE / room).glob("*.py"))
     return imported_by(files)
