@@ -181,7 +181,7 @@ def make_run(layout: Layout, specification: TrainingSpec, classes: Sequence[str]
     if specification.init_from != "random":
         source = layout.start(specification.init_from)
         inputs[layout.key(source)] = content_digest(source)
-    lines = [{"step": step, "total": 2.0 / step, "rate": 0.1} for step in range(1, 9)]
+    lines = [{"step": step, "total": 2.0 / step, "lr": 0.1} for step in range(1, 9)]
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     config = InferenceConfig.from_training(specification, classes, {"short_side": HEIGHT})

@@ -158,16 +158,18 @@ class Metrics:
         """Accumulate one step's losses (float64 scalars)."""
         self._means.add(losses)
 
-    def step_done(self, step: int, rate: float) -> None:
-        """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate ``rate``."""
+    def step_done(self, step: int, lr: float) -> None:
+        """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
         note = ""
         if step % self.recipe.log_every == 0 or step == self.recipe.steps:
             # Reset on every rank, because all ranks resume from rank 0's checkpoint.
-            values = {"rate": rate, **self._means.take()}
+            values = {"lr": lr, **self._means.take()}
             if self._log is not None:
                 timed = self._rates(step)
                 self._log.write(step, values, timed)
-                note = f"loss {values['total']:.4g}, {self._validation}{timed['clips_per_second']:.0f} clips/s"
+                # There is no loss if every step since the last line was skipped.
+                loss = f"loss {values['total']:.4g}, " if "total" in values else ""
+                note = f"{loss}{self._validation}{timed['clips_per_second']:.0f} clips/s"
         if self._progress is not None:
             self._progress.advance(1, note)
 

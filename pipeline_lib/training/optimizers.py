@@ -25,12 +25,12 @@ def parameter_groups(network: nn.Module, settings: OptimizerConfig) -> list[dict
     ]
 
 
-def build_optimizer(network: nn.Module, settings: OptimizerConfig, rate: float) -> torch.optim.Optimizer:
-    """Build the recipe's fused SGD or AdamW optimizer with initial learning rate ``rate``."""
+def build_optimizer(network: nn.Module, settings: OptimizerConfig, lr: float) -> torch.optim.Optimizer:
+    """Build the recipe's fused SGD or AdamW optimizer with initial learning rate ``lr``."""
     groups = parameter_groups(network, settings)
     if settings.name == "adamw":
-        return torch.optim.AdamW(groups, lr=rate, betas=(settings.momentum, settings.beta2), fused=True)
-    return torch.optim.SGD(groups, lr=rate, momentum=settings.momentum, nesterov=settings.nesterov, fused=True)
+        return torch.optim.AdamW(groups, lr=lr, betas=(settings.momentum, settings.beta2), fused=True)
+    return torch.optim.SGD(groups, lr=lr, momentum=settings.momentum, nesterov=settings.nesterov, fused=True)
 
 
 def averaged(module: nn.Module, decay: float) -> AveragedModel:

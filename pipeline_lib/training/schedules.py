@@ -21,7 +21,7 @@ def scaled(schedule: Schedule, global_batch_size: int) -> Schedule:
 def describe_lr(schedule: Schedule, global_batch_size: int) -> str:
     """Describe the peak learning rate and its scaling in one line for the log."""
     if schedule.base_batch_size is None:
-        return f"rate {schedule.lr:g}"
+        return f"learning rate {schedule.lr:g}"
     peak_lr = scaled(schedule, global_batch_size).lr
     return (
         f"learning rate {schedule.lr:g} per {schedule.base_batch_size} clips × {global_batch_size} clips = {peak_lr:g}"

@@ -8,7 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 from small_project import Project, copy_sources, wait_for, workers
 
 from pipeline_lib import __version__
@@ -125,7 +127,7 @@ def test_a_killed_training_resumes_after_updates_and_after_another_configuration
     steps = "  baseline_demo: {overrides: {steps: 20}, "
     project.edit("small.yaml", "  baseline_demo: {", steps)
     project.succeed(BASELINE)
-    expected = read_record(project.folder / BASELINE)
+    expected = load_file(project.folder / BASELINE)
     (project.folder / BASELINE).unlink()
     with project.start(BASELINE) as snakemake:
         wait_for(lambda: len(list((project.folder / BASELINE).parent.glob("checkpoints/step_*.pt"))) > 1)
@@ -139,9 +141,9 @@ def test_a_killed_training_resumes_after_updates_and_after_another_configuration
     change_what_does_not_matter(project)
     project.succeed(BASELINE)
     assert project.resumed_step("baseline_demo") >= 4
+    np.testing.assert_equal(load_file(project.folder / BASELINE), expected)
     record = read_record(project.folder / BASELINE)
-    assert record and expected and record["content"] == expected["content"]
-    assert (record["versions"]["numpy"], record["version"]) == ("9.9", __version__)
+    assert record and (record["versions"]["numpy"], record["version"]) == ("9.9", __version__)
 
 
 # Parameters and code

@@ -78,7 +78,7 @@ def _is_total(run: Curve, name: str) -> bool:
 
 def _losses(runs: Sequence[Curve]) -> list[str]:
     """Return the losses to plot, total first and validation last, without single points or copies of the total."""
-    names = dict.fromkeys(name for run in runs for name in run.values if name not in ("rate", *NON_LOSSES))
+    names = dict.fromkeys(name for run in runs for name in run.values if name not in ("lr", *NON_LOSSES))
     plotted = [name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) > 1]
     plotted = [name for name in plotted if name == "total" or not all(_is_total(run, name) for run in runs)]
     return sorted(plotted, key=lambda name: (name == VALIDATION, name != "total", name))

@@ -203,7 +203,7 @@ def test_the_package_holds_no_relative_import_and_no_unexpected_dynamic_one() ->
                 dynamic.add(path.relative_to(fingerprint.PACKAGE).parts[0])
     # Commands, `load`; importers, sources of proposals, methods, networks, tasks, objectives: their modules are roots
     # of their stages; the count of a network in a report, which is made again with the network's weights.
-    known = {"__main__.py", "__init__.py"}
+    known = {"__main__.py", "__init__.py", "plugins.py"}
     known |= {"data", "motion", "models", "tasks", "training", "report"}
     assert dynamic <= known
 

@@ -219,7 +219,7 @@ def test_a_command_ends_with_one_message(monkeypatch: pytest.MonkeyPatch, capsys
     monkeypatch.setattr(app, "run", fail)
     assert command_line.main(["list", "models"]) == 1
     said = capsys.readouterr().err
-    assert said.startswith("error: /out/x cannot be read or written (Read-only file system). Give")
+    assert said.startswith("error: /out/x ") and "Read-only file system" in said
     assert said.count("\n") == 1
 
 

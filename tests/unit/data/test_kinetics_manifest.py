@@ -168,7 +168,7 @@ def test_files_named_by_their_source_are_cut_clips_or_whole_videos(media: Path, 
     # 1.2 s, thirty times.
     source = ["-stream_loop", "29", "-i", str(clip), "-c", "copy"]
     subprocess.run([ffmpeg_executable(), "-v", "error", *source, str(videos / "WholeVideo1.mp4")], check=True)
-    rows = [("-CutAlready", 30), ("-CutAlready", 60), ("WholeVideo1", 3), ("WholeFilm_1", 20), ("WholeFilm_1", 90)]
+    rows = [("-CutAlready", 30), ("-CutAlready", 60), ("WholeVideo1", 3), ("WholeVideo1", 20), ("WholeVideo1", 90)]
     listed = [f"air drumming,{source},{start},{start + 10},train" for source, start in rows]
     (tmp_path / "list.csv").write_text("\n".join(["label,youtube_id,time_start,time_end,split", *listed]))
     lists = {"train": str(tmp_path / "list.csv"), "validation": str(tmp_path / "list.csv")}

@@ -285,7 +285,7 @@ def test_other_bytes_than_the_manifest_found_are_rejected(tmp_path: Path) -> Non
 def test_a_movie_is_not_read_whole_for_each_of_its_parts(tmp_path: Path) -> None:
     movie = tmp_path / "movie.mp4"
     _ffmpeg(*_source(seconds=3), "-c:v", "libx264", "-pix_fmt", "yuv420p", str(movie))
-    (tmp_path / "list.csv").write_text("path,label,start,end\nfilm.mp4,a,0,1\nfilm.mp4,b,1.5,2.5\n")
+    (tmp_path / "list.csv").write_text("path,label,start,end\nmovie.mp4,a,0,1\nmovie.mp4,b,1.5,2.5\n")
     lists, folders = {"train": str(tmp_path / "list.csv")}, [str(tmp_path)]
     dataset = DatasetConfig(format="table", annotations=lists, videos=folders, num_shards=1, validation_fraction=0.0)
     build_manifest(ManifestSpec(name="d", dataset=dataset), tmp_path / "manifest", 1)

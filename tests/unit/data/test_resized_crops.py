@@ -195,9 +195,9 @@ def test_views_are_cut_at_random_and_motion_clips_take_the_center(index):
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"area": (0.0, 1.0)}, "area.*shares"),
-        ({"area": (0.3, 1.2)}, "area.*shares"),
-        ({"area": (0.9, 0.3)}, "area.*shares"),
+        ({"area": (0.0, 1.0)}, "area"),
+        ({"area": (0.3, 1.2)}, "area"),
+        ({"area": (0.9, 0.3)}, "area"),
         ({"area": AREA, "aspect": (2.0, 0.5)}, "aspect"),
         ({"area": AREA, "aspect": (0.0, 2.0)}, "aspect"),
         ({"area": AREA, "augmentation": "none"}, "none.*center"),

@@ -175,9 +175,9 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
         assert found is not None
         return found
 
-    steps = [{"step": n, "rate": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
+    steps = [{"step": n, "lr": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
     evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (4, 8)]
-    full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "rate": 0.1, "top1": 0.5})
+    full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "lr": 0.1, "top1": 0.5})
     assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole", "validation", "loss"}
     assert not {"one_line"} & written(losses({"whole": [full], "one_line": [short]}))
     # A part that is the whole loss would lie over its line.

@@ -182,12 +182,12 @@ def test_tensorboard_keeps_the_resumed_step_and_no_earlier_training(tmp_path):
 
 def test_tensorboard_groups_the_figures(tmp_path):
     log = MetricsLog(tmp_path / "metrics.jsonl", tmp_path / "tensorboard", b"", 0)
-    log.write(1, {"rate": 0.1, "total": 2.0, "top1": 0.5}, {"clips_per_second": 3.0, "gigabytes": 1.0})
+    log.write(1, {"lr": 0.1, "total": 2.0, "top1": 0.5}, {"clips_per_second": 3.0, "gigabytes": 1.0})
     log.write(1, {"validation_loss": 1.0, "validation_top1": 0.25}, {})
     log.close()
     events = EventAccumulator(str(tmp_path / "tensorboard")).Reload()
     assert set(events.Tags()["scalars"]) == {
-        "train/rate", "train/loss", "train/top1", "speed/clips_per_second", "memory/gigabytes", "validation/loss",
+        "train/lr", "train/loss", "train/top1", "speed/clips_per_second", "memory/gigabytes", "validation/loss",
         "validation/top1",
     }  # fmt: skip
     assert events.Scalars("train/loss")[0].value == 2.0

@@ -307,7 +307,7 @@ def test_the_rate_of_another_batch_is_scaled_and_said(packed, tmp_path, capsys):
     plain = {**recipe, "schedule": {"lr": 0.04}}
     train(tiny_training(packed, recipe=plain), packed.root, tmp_path / "plain", 0)
     assert lines(tmp_path / "scaled") == lines(tmp_path / "plain")
-    assert lines(tmp_path / "plain")[0]["rate"] == 0.04
+    assert lines(tmp_path / "plain")[0]["lr"] == 0.04
 
 
 def test_a_non_finite_loss_names_the_videos(packed, tmp_path):
