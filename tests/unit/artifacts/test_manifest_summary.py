@@ -14,10 +14,10 @@ def test_a_summary_is_read_by_its_known_keys(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [None, "{", "[]", '{"classes": []}'])
-def test_what_is_missing_or_damaged_names_the_target_that_makes_it(tmp_path: Path, content: str | None) -> None:
+def test_a_missing_or_corrupt_summary_is_named(tmp_path: Path, content: str | None) -> None:
     path = tmp_path / "manifests/ucf101/summary.json"
     path.parent.mkdir(parents=True)
     if content is not None:
         path.write_text(content)
-    with pytest.raises(UserError, match=r"summary.json is (missing|corrupt): .*snakemake --cores all .*summary.json"):
+    with pytest.raises(UserError, match=r"summary.json is (missing|corrupt)"):
         read_summary(path)

@@ -261,7 +261,9 @@ def test_the_dockerfile_copies_the_whole_project_and_runs_it_as_an_ordinary_user
     assert {"Snakefile", "config.yaml", "rules", "workflow", "profiles", "pipeline_lib"} <= set(files)
     # What is not on this list stays outside of the build, above all the output.
     listed = (REPOSITORY / ".dockerignore").read_text(encoding="utf-8").splitlines()
-    assert "*" in listed and {line[1:] for line in listed if line.startswith("!")} == set(files)
+    assert "*" in listed and {line[1:] for line in listed if line.startswith("!")} == {
+        file.partition("/")[0] for file in files
+    }
     steps = dict(instructions((REPOSITORY / "Dockerfile").read_text(encoding="utf-8")))
     # A number: whoever starts the container can see that it is not root.
     assert int(steps["USER"]) > 0

@@ -40,7 +40,7 @@ def test_each_probability_and_ratio_is_a_key():
 def test_a_ratio_without_a_probability_is_refused_and_the_other_way_round(values):
     with pytest.raises(ValueError, match="ratio"):
         Colors(**values)
-    with pytest.raises(ValueError, match="colors: "):
+    with pytest.raises(ValueError, match="color_jitter"):
         SamplingConfig(augmentation="none", color_jitter=Colors(grayscale_prob=0.5))
 
 

@@ -53,5 +53,5 @@ def test_it_is_refused_where_it_cannot_hold() -> None:
         DatasetConfig(format="folder", probe="none", max_seconds=60)
     with pytest.raises(ValidationError, match="keyframes"):
         DatasetConfig(format="ava", max_seconds=60)
-    with pytest.raises(ValidationError, match="images"):
+    with pytest.raises(ValidationError, match="max_seconds"):
         DatasetConfig(format="rawframes", max_seconds=60)

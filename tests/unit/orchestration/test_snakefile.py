@@ -39,6 +39,8 @@ def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> 
 )
 def test_only_the_public_api_of_snakemake_is_used(repository: Path, pattern: str) -> None:
     paths = [repository / "Snakefile", *repository.glob("rules/*.smk"), *repository.glob("pipeline_lib/**/*.py")]
+    # There `workflow` is a module of commands.
+    paths.remove(repository / "pipeline_lib/cli/app.py")
     matches = [
         f"{path}:{number}: {line}"
         for path in paths
