@@ -10,6 +10,7 @@ from pathlib import Path
 
 from packed_set import PackedSet
 
+from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.config.job_specs import TrainingSpec
 
 
@@ -45,6 +46,7 @@ def train_as_rank(environment: dict[str, str], specification: str, root: Path, o
     os.environ |= environment
     from pipeline_lib.training.train import train
 
+    log_to_stderr()
     with open(log, "ab", buffering=0) as file:
         os.dup2(file.fileno(), 2)
         train(TrainingSpec.model_validate_json(specification), root, output, 0)

@@ -31,6 +31,8 @@ from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.utils.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 WHAT_TO_DO = (
     "this block is neither run nor marked. Give it a language that tests run (```sh: the project's commands; "
     "```python; ```yaml: what my.yaml may hold, from its first key on), or write directly above it why not: "

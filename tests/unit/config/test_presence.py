@@ -78,6 +78,7 @@ def test_the_document_has_the_section_that_the_message_names(repository: Path) -
     assert section.removesuffix("”)") in headings
 
 
+@pytest.mark.slow
 def test_snakemake_ends_with_that_message_and_no_traceback(repository: Path) -> None:
     outcome = subprocess.run(
         [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distill_k400"],

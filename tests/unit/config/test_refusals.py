@@ -467,8 +467,8 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
         ("teacher_demo", "teacher_demo → teacher_demo"),
     ],
 )
-def test_a_ring_of_experiments_is_shown(planned: Any, init_from: str, ring: str) -> None:
-    with pytest.raises(UserError, match=ring):
+def test_a_cycle_of_experiments_is_shown(planned: Any, init_from: str, cycle: str) -> None:
+    with pytest.raises(UserError, match=cycle):
         planned({"experiments": {"teacher_demo": {"init_from": init_from}}})
 
 

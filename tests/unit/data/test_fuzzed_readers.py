@@ -28,6 +28,8 @@ from pipeline_lib.orchestration.limits import Limits
 from pipeline_lib.report.collect import read_curve
 from pipeline_lib.utils.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 CASES = [1000, pytest.param(100_000, marks=[pytest.mark.soak, pytest.mark.timeout(7200)])]
 YOUTUBE = "aaaaaaaaaaa"
 
@@ -265,7 +267,6 @@ FILES: dict[str, tuple[str, Callable[[Path], object], tuple[bytes, ...]]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("num_cases", CASES)
 @pytest.mark.parametrize("name", FILES)
 def test_a_damaged_file_is_its_content_or_a_message(tmp_path: Path, name: str, num_cases: int) -> None:

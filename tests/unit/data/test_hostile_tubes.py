@@ -15,6 +15,8 @@ from pipeline_lib.tasks.detection.datasets.tube_pickles import load_tubes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 
+pytestmark = pytest.mark.slow
+
 TUBES = {
     "labels": ["run", "sit"],
     "gttubes": {"run/a": {0: [np.arange(20, dtype=np.float32).reshape(4, 5)]}},
@@ -59,7 +61,6 @@ MANY = (
 )
 
 
-@pytest.mark.slow
 def test_a_sound_pickle_of_every_protocol_gives_the_tubes(tmp_path: Path) -> None:
     path = tmp_path / "b.pkl"
     for protocol in (0, 2, 4, 5):

@@ -151,6 +151,7 @@ def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.Captu
     assert "manifest" in describe(record)
 
 
+@pytest.mark.slow
 def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     make_run(tree, training_specification("baseline"))
     monkeypatch.setattr(protocol_clips, "PIXELS_PER_PASS", 3 * 8 * CROP * CROP)

@@ -235,6 +235,7 @@ def test_many_videos_are_decoded_once(
         assert load_plan(repository, [path]).configuration.datasets["gestures"].probe == probe
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_a_file_is_written_once_and_only_replaced_when_that_is_said(
     twelve: Path, repository: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]

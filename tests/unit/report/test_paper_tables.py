@@ -15,6 +15,8 @@ from pipeline_lib.report.paper_tables.build import paper_text, paper_views
 from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.report.paper_tables.config import PaperTable
 
+pytestmark = pytest.mark.slow
+
 TABLE = PaperTable.model_validate(
     {
         "paper": "D3D",
@@ -76,7 +78,6 @@ def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) ->
     assert missing.experiments == "not yet: needs action detection"
 
 
-@pytest.mark.slow
 def test_parameters_are_counted_from_the_experiments_own_network(report: Report) -> None:
     model = training_specification("baseline").model
     num_classes = len(report.datasets[0].classes)
@@ -100,7 +101,6 @@ def test_what_differs_is_marked_and_said(report: Report) -> None:
     assert view.lines[0].cells[0].marks == ()
 
 
-@pytest.mark.slow
 def test_the_table_is_on_the_page_and_in_the_terminal(report: Report, tmp_path: Path) -> None:
     html = page(report)
     assert "D3D, Table 2" in html

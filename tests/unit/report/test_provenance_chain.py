@@ -24,6 +24,8 @@ from pipeline_lib.models.io import save_weights
 from pipeline_lib.report.provenance import chain_of
 from pipeline_lib.utils.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> Layout:

@@ -30,6 +30,8 @@ from pipeline_lib.tasks.classification.mistakes import confident_mistakes, recog
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot
 
+pytestmark = pytest.mark.slow
+
 
 def test_flow_images_show_the_stored_flow(tree: Layout) -> None:
     (gallery,) = galleries(collect(SPECIFICATION, tree.root))
@@ -43,7 +45,6 @@ def test_flow_images_show_the_stored_flow(tree: Layout) -> None:
     assert color_wheel_image().uri.startswith("data:image/png;base64,")
 
 
-@pytest.mark.slow
 def test_without_shards_there_are_no_images_but_a_page(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
@@ -69,7 +70,6 @@ def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
     return sorted(found)
 
 
-@pytest.mark.slow
 def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_path: Path) -> None:
     report = collect(SPECIFICATION, tree.root)
     comparisons = compare(report)
@@ -116,7 +116,6 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     assert f"taken for {wrong[0][3]} {-100 * wrong[0][0]:.1f} % is {wrong[0][2]}" in bare
 
 
-@pytest.mark.slow
 def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     output = layout.report("demo")

@@ -42,6 +42,8 @@ from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 
+pytestmark = pytest.mark.slow
+
 OVERLAY = """
 datasets:
   generated: {generated: {num_train: 6, num_validation: 4, num_frames: 10, short_side: 32}, num_shards: 1}
@@ -158,7 +160,6 @@ def damaged(content: bytes, data: st.DataObject) -> bytes:
     return bytes(changed)
 
 
-@pytest.mark.slow
 def test_a_whole_project_is_sound_and_every_kind_is_checked(
     project: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,7 +210,6 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
         path.write_bytes(content)
 
 
-@pytest.mark.slow
 def test_a_message_names_the_shard_the_video_and_the_command_and_the_stage_counts_no_video(
     project: Project, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -260,7 +260,6 @@ def test_the_next_run_makes_again_what_it_cannot_read_the_record_of(project: Pro
     assert (decide(plan, frames).action, decide(plan, motion).action) == ("run", "done")
 
 
-@pytest.mark.slow
 def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path: Path) -> None:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)

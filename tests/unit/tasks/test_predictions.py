@@ -53,6 +53,7 @@ def expected(path: Path) -> tuple[list[str], np.ndarray]:
     )
 
 
+@pytest.mark.slow
 def test_the_csv_holds_the_most_probable_classes_of_each_video(scores: Path, tmp_path: Path) -> None:
     assert main([*EXPORT, str(scores), "-o", str(tmp_path / "all.csv"), "--top", "2"]) == 0
     ids, shares = expected(scores)

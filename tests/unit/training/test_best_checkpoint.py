@@ -87,6 +87,7 @@ def equal(one: dict[str, torch.Tensor], other: dict[str, torch.Tensor]) -> bool:
     return set(one) == set(other) and all(torch.equal(one[name], other[name]) for name in one)
 
 
+@pytest.mark.slow
 def test_the_least_training_loss_decides_and_an_interruption_does_not(packed, tmp_path, monkeypatch):
     recipe = {"schedule": SPOILT, "steps": 12, "save_every": 2, "keep_checkpoints": 1, "final_weights": "best"}
     specification = tiny_training(packed, recipe=recipe)

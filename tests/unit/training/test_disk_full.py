@@ -34,6 +34,7 @@ def fill(folder: Path) -> Path:
     return filler
 
 
+@pytest.mark.slow
 def test_a_full_disk_costs_a_checkpoint_and_nothing_else(small_disk, tmp_path, monkeypatch, capsys):
     packed = make_packed_set(tmp_path / "set")
     specification = tiny_training(packed, recipe={"steps": 8, "save_every": 2})

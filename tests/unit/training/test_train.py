@@ -181,6 +181,7 @@ def test_a_run_that_is_asked_to_stop_saves_and_ends_with_the_same_bytes(packed, 
     assert contents(stopped) == contents(whole)
 
 
+@pytest.mark.slow
 def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, tmp_path, monkeypatch):
     recipe = {"steps": 6, "save_every": 2}
     stopped = tmp_path / "run"
