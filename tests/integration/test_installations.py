@@ -76,6 +76,16 @@ def test_every_declared_snakemake_reruns_the_same_jobs(
     assert run(python, project, "--forcerun", "ensemble", "--", "demo").jobs == {"ensemble": 2}
 
 
+def test_a_storage_provider_is_refused(sources: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    plugin = ["--no-deps", "--target", tmp_path / "plugin", "snakemake-storage-plugin-fs", "sysrsync"]
+    subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", *plugin], check=True)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "plugin"))
+    storage = ["--default-storage-provider", "fs", "--default-storage-prefix", str(tmp_path / "remote")]
+    command = [sys.executable, "-m", "snakemake", "--dry-run", *storage, "--", "demo"]
+    done = subprocess.run(command, cwd=sources.folder, capture_output=True, text=True, check=False)
+    assert done.returncode != 0 and "error: Storage providers" in done.stderr and "Traceback" not in done.stderr
+
+
 @needs_micromamba
 @pytest.mark.parametrize("version", ["3.12", "3.13"])
 def test_another_python_finds_no_edit(repository: Path, cache: Path, version: str) -> None:
