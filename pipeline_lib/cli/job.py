@@ -78,6 +78,9 @@ def _run(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
     # Two runs with different configurations can share an output root.
     inputs = describe(job, code, state, lambda name: read_state(layout, name).parts)["inputs"]
     if changed := [name for name, value in inputs.items() if value != description["inputs"][name]]:
+        # Its provenance names the inputs at the start, so the next run would otherwise reuse it.
+        with artifact_lock(artifact):
+            store.set_aside(artifact)
         raise UserError(f"{changed[0]} changed while {artifact} was computed. Run again when no other run uses it.")
     _record(layout, job, description, is_forced)
     return 0
