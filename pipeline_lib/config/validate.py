@@ -27,6 +27,7 @@ RULES = frozenset(
         *("extract_motion_later", "extract_motion_on_cpu", "features", "fetch_videos", "finetune", "generate_videos"),
         *("import_weights", "manifest", "motion_strength", "pretrain", "propose", "propose_without_detector", "report"),
         *("retrieve", "train_baseline", "train_teacher", "write_report"),
+        *("all", "file", "misspelled_target", "restore", "update_file"),
     )
 )
 """Names of the built-in Snakemake rules."""

@@ -1,5 +1,6 @@
 """``flowdistill run``: progress instead of Snakemake's bookkeeping, in a clone and from a wheel in any folder."""
 
+import json
 import os
 import pty
 import re
@@ -105,6 +106,7 @@ def test_the_wheel_runs_the_workflow_outside_the_clone(finished: Project, reposi
     # The clone's results count for the wheel too.
     text = flowdistill("run", "demo", "--configfile", "small.yaml")
     assert re.findall(r"^done +(experiments/\S+)", text, re.MULTILINE) == ["experiments/d3d_demo/1-0"]
-    assert str(packages) in (folder / f"{STUDENT}.run.json").read_text()
+    script = json.loads((folder / f"{STUDENT}.run.json").read_text())["command"][0]
+    assert Path(script).resolve().is_relative_to(packages)
     assert "d3d_demo" in flowdistill("results", "demo", "--configfile", "small.yaml")
     assert "slurm" in flowdistill("run", "demo", "--configfile", "small.yaml", "--profile", "slurm", "--dry-run")

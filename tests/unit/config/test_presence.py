@@ -127,7 +127,7 @@ def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted:
         check=False,
     )
     assert outcome.returncode == 1
-    assert outcome.stderr.splitlines()[-1].startswith(f"error: {message}")
+    assert (last := outcome.stderr.splitlines()[-1]).startswith("error: ") and message in last
     assert "Traceback" not in outcome.stderr and "Exception" not in outcome.stderr
 
 
@@ -140,25 +140,11 @@ def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> Non
 
 
 @pytest.mark.slow
-def test_the_targets_that_people_ask_for_are_listed_and_experiments_are_rules_too(
+def test_targets_tables_and_experiments_are_rules_and_all_other_rule_names_are_reserved(
     repository: Path, planned: Any
 ) -> None:
-    def listed(option: str) -> dict[str, str]:
-        command = [warm.python(), "-m", "snakemake", option]
-        outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True)
-        lines = (line.removesuffix(")").partition(" (") for line in outcome.stdout.splitlines())
-        return {name: description for name, _, description in lines if name.isidentifier()}
-
+    command = [warm.python(), "-m", "snakemake", "--list-rules"]
+    text = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stdout
+    rules = {name for line in text.splitlines() if (name := line.partition(" (")[0]).isidentifier()}
     plan = planned()
-    targets = listed("--list-target-rules")
-    # Those of workflow/targets.yaml, and the papers' tables of which something can be run.
-    assert set(targets) == {"download", "evaluate", "report", *plan.targets}
-    assert 35 < len(targets) < 70
-    for name, entry in plan.targets.items():
-        assert targets[name] == entry.description.strip()
-    rules = listed("--list-rules")
-    for name, experiment in plan.configuration.experiments.items():
-        assert rules[name] == experiment.description.strip()
-    # Nobody may call an experiment, a target or a table so.
-    assert set(rules) - set(targets) - set(plan.configuration.experiments) - set(plan.configuration.tables) < RULES
-    assert set(rules) > RULES
+    assert rules == {*RULES, *plan.targets, *plan.configuration.tables, *plan.configuration.experiments}

@@ -126,7 +126,7 @@ def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.Capt
     assert main([*arguments, empty.model_dump_json()]) == 2
     assert "section `generated`" in capsys.readouterr().err
     assert main([*arguments, "{}"]) == 2
-    assert "ManifestSpec" in capsys.readouterr().err
+    assert "specification.dataset" in capsys.readouterr().err
 
 
 def test_a_folder_with_videos_of_ones_own_is_left_alone(tmp_path: Path) -> None:
