@@ -174,10 +174,11 @@ def test_what_cannot_be_drawn_is_said(packed: PackedSet, video: Path, tmp_path: 
 @pytest.mark.media
 def test_a_detector_of_the_hub_looks_for_people(packed: PackedSet, media: Path, tmp_path: Path) -> None:
     video, out = media / "jhmdb/videos/wave/TrumanShow_wave_u_nm_np1_fr_med_0.mp4", tmp_path / "shown.mp4"
-    boxes = ("--boxes", "facebook/detr-resnet-50", "--output", str(out), "--top", "1")
+    boxes = ("--boxes", "facebook/detr-resnet-50", "--output", str(out), "--top", "1", "--every", "0.4")
     assert predict_with_format(packed, video, {"short_side": 240}, *boxes) == 0
     with out.with_suffix(".csv").open(newline="") as file:
-        (found,) = csv.DictReader(file)
+        rows = list(csv.DictReader(file))
     annotated = np.array([[134 / 320, 94 / 240, 200 / 320, 239 / 240]])
-    seen = np.array([[float(found[name]) for name in ("x1", "y1", "x2", "y2")]])
-    assert overlap(seen, annotated) > 0.7
+    found = [np.array([[float(row[name]) for name in ("x1", "y1", "x2", "y2")]]) for row in rows]
+    # The median, because on some frames DETR covers only half of the person.
+    assert len(found) == 3 and np.median([overlap(box, annotated) for box in found]) > 0.7

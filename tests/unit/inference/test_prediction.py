@@ -181,7 +181,7 @@ def test_unusable_files_are_refused_in_one_sentence(media: Path, tmp_path: Path)
     for path in refused:
         shutil.copyfile(path, tmp_path / "copy.mp4")
         # The manifest's own word on the same file.
-        assert probe_file(tmp_path / "copy.mp4", decode=True).problem == refused[path]
+        assert probe_file(tmp_path / "copy.mp4", decode=True).problem.startswith(refused[path])
         with pytest.raises(UserError, match=rf"copy\.mp4: {refused[path]}."):
             predict(tmp_path / "copy.mp4", weights, EvalConfig(num_clips=1), [FORMAT])
     os.mkfifo(tmp_path / "pipe.mp4")

@@ -103,7 +103,7 @@ def test_an_image_network_is_imported_for_no_network_and_no_modality(
         assert main([*command, *wrong]) == 2
         assert "leave out --model and --modality" in capsys.readouterr().err
     assert main(command) == 0
-    assert read_metadata(Layout(tmp_path).imported(source))["two_dimensional"] is True
+    assert read_metadata(Layout(tmp_path).imported(source))["config"]["two_dimensional"] is True
 
 
 CAPTURED = {"Conv2d_2c_3x3": "conv3", "Mixed_3c": "inception3b", "Mixed_4f": "inception4e", "Mixed_5c": "inception5b"}
