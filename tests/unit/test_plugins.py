@@ -103,6 +103,7 @@ def test_an_objectives_options_are_part_of_the_training(example: Example) -> Non
     assert build_objective(second).options == {"layer": "stage1", "weight": 3.0}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "key"),
     [

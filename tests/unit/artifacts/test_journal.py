@@ -71,6 +71,7 @@ def test_bytes_of_an_item_that_failed_halfway_are_written_over(tmp_path: Path) -
         assert _held(journal) == [("a", b"aa"), ("b", b"b")]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_what_a_power_cut_leaves_is_a_correct_prefix(data: st.DataObject) -> None:

@@ -43,6 +43,7 @@ plain = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(plain, plain)
 def test_merging_keeps_what_the_change_does_not_name(base: Any, changes: Any) -> None:

@@ -147,6 +147,7 @@ def test_zero_motion_is_exactly_zero_and_a_flip_negates_u(packed):
     assert plain["rgb"].is_contiguous(memory_format=torch.channels_last_3d)
 
 
+@pytest.mark.slow
 def test_training_clips_depend_on_seed_and_sample_alone(packed):
     index = index_of(packed)
     sampling = SamplingConfig(num_frames=4, crop=32, short_side=(36, 40))
@@ -197,6 +198,7 @@ def test_clips_whose_label_says_left_or_right_are_not_mirrored(packed):
     assert any(free.request(sample).flip and free.request(sample).label in no_flip_labels for sample in range(100))
 
 
+@pytest.mark.slow
 def test_a_protocols_clips_keep_their_order_and_travel_to_workers(packed):
     index = index_of(packed)
     sampling = SamplingConfig(num_frames=4, crop=32, short_side=(36, 36))

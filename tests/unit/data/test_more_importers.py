@@ -208,6 +208,7 @@ def _tubes() -> dict[str, Any]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 4])
 def test_tubes_of_jhmdb(tmp_path: Path, protocol: int) -> None:
     path = tmp_path / "JHMDB-GT.pkl"

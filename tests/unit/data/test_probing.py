@@ -113,6 +113,7 @@ def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> N
     assert multiprocessing.active_children() == []
 
 
+@pytest.mark.slow
 def test_a_video_may_take_longer_than_it_lasts() -> None:
     assert list(probe_each(["long clip"], 1, True, 4.0, hostile_probe)) == [("long clip", Probe(num_frames=9))]
 

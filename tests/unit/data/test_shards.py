@@ -40,6 +40,7 @@ def test_shards_are_equal_without_copy_file_range(tmp_path: Path, monkeypatch: p
     assert (tmp_path / "reordered.h5").read_bytes() == (tmp_path / "in_order.h5").read_bytes()
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(VIDEOS, st.randoms(use_true_random=False))
 def test_round_trip_and_equal_bytes_in_any_order(videos: dict[str, list[bytes]], random: object) -> None:

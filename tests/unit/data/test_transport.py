@@ -46,6 +46,7 @@ def check_batches() -> None:
         assert one.keys() == other.keys() and all(torch.equal(one[name], other[name]) for name in one)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(60)
 def test_workers_start_although_opencv_has_threads() -> None:
     cv2.setNumThreads(4)
@@ -103,6 +104,7 @@ def test_without_shared_memory_a_batch_is_copied(monkeypatch: pytest.MonkeyPatch
     assert batch["x"].tolist() == [0, 1, 2] and not isinstance(batch["x"], torch.Tensor)
 
 
+@pytest.mark.slow
 def test_an_error_of_a_decoding_process_is_its_message_alone() -> None:
     with pytest.raises(UserError) as caught:
         list(clip_loader(Damaged(), BATCHES, 1))  # type: ignore[arg-type]

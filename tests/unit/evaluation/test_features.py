@@ -37,6 +37,7 @@ def run_stage(stage: str, layout: Layout, specification: EvaluationSpec) -> int:
     return main(["job", stage, *options])
 
 
+@pytest.mark.slow
 def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     layout: Layout, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -66,6 +66,7 @@ def of_video(scores: SimpleNamespace, id: str) -> np.ndarray:
     return np.flatnonzero(scores.video == scores.ids.index(id))
 
 
+@pytest.mark.slow
 def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) -> None:
     network = make_run(tree, training_specification("baseline"))
     assert not (tree.root / "motion").exists()
@@ -83,6 +84,7 @@ def test_rgb_clips_are_uniform_center_crops_and_no_flow_is_read(tree: Layout) ->
     assert scores.logits.std(axis=0).min() > 1e-2
 
 
+@pytest.mark.slow
 def test_three_crops_cover_the_longer_side(tree: Layout) -> None:
     network = make_run(tree, training_specification("baseline"))
     scores = run_protocol(tree, num_clips=1, num_crops=3)
@@ -124,6 +126,7 @@ def test_protocol_overrides_the_recipe(tree: Layout) -> None:
     np.testing.assert_allclose(scores.logits[0], network_logits(network, clip), atol=1e-3)
 
 
+@pytest.mark.slow
 def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
     layout = make_tree(tmp_path / "output", motion=True)
     network = make_run(layout, training_specification("teacher", "flow"))
@@ -137,6 +140,7 @@ def test_a_flow_network_sees_flow(tmp_path: Path) -> None:
             np.testing.assert_allclose(scores.logits[row], network(clip)[0].numpy(), atol=1e-3)
 
 
+@pytest.mark.slow
 def test_metrics_count_what_was_not_evaluated(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     make_run(tree, training_specification("baseline"))
     specification = EvaluationSpec(

@@ -64,6 +64,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
     assert main(["export", "baseline", "--root", str(tmp_path), "--no-onnx"]) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "named"),
     [

@@ -147,6 +147,7 @@ def test_an_inflated_inception_is_the_image_network_on_a_still_clip(
         assert difference <= 1e-6, endpoint
 
 
+@pytest.mark.slow
 def test_an_inflated_resnet_is_the_image_network_on_every_frame(imported: Imported) -> None:
     theirs, path = imported("resnet50")
     theirs = copy.deepcopy(theirs).double()

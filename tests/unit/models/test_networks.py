@@ -223,6 +223,7 @@ def test_a_network_of_fixed_size_says_which() -> None:
         small("torchvision/mvit_v2_s")(torch.zeros(1, 3, 8, 32, 32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", slow_except(NAMES, FEW))
 def test_the_options_know_the_endpoints_of_their_network(name: str) -> None:
     """A plan names a misspelled endpoint without building the network."""

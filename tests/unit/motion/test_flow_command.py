@@ -94,6 +94,7 @@ def test_compare_shows_any_motion_beside_flow(media: Path, tmp_path: Path, capsy
     assert abs(np.median(panels[1]) - 128) < 10 and np.median(panels[3]) < 64
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_messages_instead_of_tracebacks(media: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     clip = str(media / CLIP)

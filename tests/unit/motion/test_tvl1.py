@@ -139,6 +139,7 @@ def test_only_slow_motion_gets_few_iterations(gray_clip: GrayClip) -> None:
         assert change.mean() == 0 if is_far else 0 < change.mean() < 0.04
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_definition_agrees_with_opencv_and_with_the_loops(gray_clip: GrayClip) -> None:
     frames = gray_clip("abseiling.mp4", 128, 10, 2)

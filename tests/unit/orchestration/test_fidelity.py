@@ -17,6 +17,7 @@ def test_an_experiment_as_it_is_brought_differs_in_nothing(planned: Any) -> None
         assert found(plan, plan, name) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("overlay", "name", "expected"),
     [

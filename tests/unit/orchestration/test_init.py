@@ -192,6 +192,7 @@ def test_a_gpu_takes_a_batch_in_few_equal_passes(
     assert suggest_micro_batch_size(batch, num_frames, crop, has_small_maps) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.media
 @pytest.mark.parametrize("init_from", ["random", "imagenet", "torchvision/s3d", "torchvision/mvit_v2_s", "slim/s3dg"])
 def test_what_is_written_is_a_configuration_that_means_the_same(
@@ -252,6 +253,7 @@ def test_a_file_is_written_once_and_only_replaced_when_that_is_said(
     assert load_plan(repository, [out]).datasets_behind("gestures") == ["gestures"]
 
 
+@pytest.mark.slow
 def test_of_parts_of_movies_the_parts_are_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     folder = tmp_path / "movies"
     folder.mkdir()
@@ -296,6 +298,7 @@ def tree(folder: Path, *names: str) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("names", "more", "told"),
     [

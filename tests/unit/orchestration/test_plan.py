@@ -115,6 +115,7 @@ def test_a_teachers_recipe_changes_its_students_too(planned: Any) -> None:
     assert differing(trainings(before), trainings(after)) == {"teacher_demo/1-0", "d3d_demo/1-0", "d3d_demo/1-1"}
 
 
+@pytest.mark.slow
 def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> None:
     before = planned()
     after = planned({"experiments": {"d3d_demo": {"description": "Other words"}}})

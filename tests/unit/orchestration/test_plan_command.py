@@ -42,6 +42,7 @@ def overlay(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay: Path) -> None:
     plan = load_plan(repository, [overlay])
     stages = workload(plan, "distill_k400", Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0))

@@ -40,6 +40,8 @@ from pipeline_lib.tasks.results import EvaluatedRun, Result
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
 
+pytestmark = pytest.mark.slow
+
 
 class Checker(HTMLParser):
     """Collects what a page refers to, and that its tags are closed in order."""
@@ -86,7 +88,6 @@ def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path
     assert "&lt;d3d&gt; &amp; co" in content
 
 
-@pytest.mark.slow
 def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
     output = tree.report("demo")
     ending = SPECIFICATION.model_copy(update={"title": "</script><script>alert(1)</script>"})
@@ -111,7 +112,6 @@ def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture
     assert link.problems() == []
 
 
-@pytest.mark.slow
 def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     write_report(SPECIFICATION, tree.root, tmp_path / "one.html")
     # Another process, with another hash seed.
@@ -131,7 +131,6 @@ def test_equal_artifacts_give_equal_bytes(tree: Layout, tmp_path: Path) -> None:
     assert "rgb_flow" in done.stdout
 
 
-@pytest.mark.slow
 def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     text = text_of(page(report))
@@ -181,7 +180,6 @@ def of_one(stage: str, numbers: list[dict[str, object]], **more: object) -> Repo
     return SPECIFICATION.model_copy(update={"experiments": [experiment]})
 
 
-@pytest.mark.slow
 def test_a_papers_number_stands_beside_its_own_protocol_alone() -> None:
     numbers = [printed("A", "all_frames", video_top1=71.1), printed("B", "reversed", video_top1=15.2)]
     (experiment,) = of_one("train_baseline", numbers).experiments
@@ -192,7 +190,6 @@ def test_a_papers_number_stands_beside_its_own_protocol_alone() -> None:
     assert reported_for(experiment, "ten_clips") == []
 
 
-@pytest.mark.slow
 def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) -> None:
     numbers = [printed("S3D-G, Table 2", video_top1=71.1), printed("D3D, Table 2", video_top1=70.6)]
     report = collect(of_one("distill", numbers), tree.root)
@@ -206,7 +203,6 @@ def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) 
     assert re.search(r"71\.1 1 S3D-G, Table 2 D3D, Table 2: Video@1 70\.6", text_of(page(report)))
 
 
-@pytest.mark.slow
 def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
     numbers = [printed("R(2+1)D, Table 2", clip_top1=52.8, video_top5=99.1)]
     report = collect(of_one("train_baseline", numbers), tree.root)
@@ -219,7 +215,6 @@ def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
     assert "Video@5 99.1 [1]" in results_text(report)
 
 
-@pytest.mark.slow
 def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_prints() -> None:
     probe = load_plan(Path()).reported("baseline_flow_probe_pwc_k400")
     figures = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
@@ -233,7 +228,6 @@ def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_print
     assert results_text(report).endswith(" 2.08")
 
 
-@pytest.mark.slow
 def test_rows_of_another_manifest_are_marked_and_not_compared(
     tree: Layout, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -282,7 +276,6 @@ def test_the_record_of_a_run_has_its_own_curve_and_all_its_mistakes(tree: Layout
         assert record["metrics"]["video_top1"] == pytest.approx(1 - len(wrong) / record["num_videos"])
 
 
-@pytest.mark.slow
 def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     shutil.copytree(tree.root, layout.root)
@@ -301,7 +294,6 @@ def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout,
     assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
 
 
-@pytest.mark.slow
 def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     student = report.results[2]
@@ -313,7 +305,6 @@ def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     assert "d3d [s1]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
 
 
-@pytest.mark.slow
 def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
@@ -334,7 +325,6 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
     assert "d3d teacher two_clips" in text and "d3d teacher reversed" in text
 
 
-@pytest.mark.slow
 def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     names = [result.name for result in report.results]
@@ -349,7 +339,6 @@ def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     assert all(label.endswith(" on easier (mean of 2 runs)") for label in labels[1:])
 
 
-@pytest.mark.slow
 def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
     report = collect(SPECIFICATION, tree.root)
     matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
@@ -407,7 +396,6 @@ def test_the_distance_from_a_teacher_is_the_mean_over_all_runs() -> None:
     assert mean_distance(runs) == {"Mean squared error": 2.71, "Clips": 112}
 
 
-@pytest.mark.slow
 def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     unprinted = SPECIFICATION.model_copy(update={"experiments": [reported("d3d", "distill", init_from="random")]})
     report = collect(unprinted, tree.root)
@@ -419,7 +407,6 @@ def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     assert "video_top5" in result_tables(report)[0].labels
 
 
-@pytest.mark.slow
 def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     result = next(one for one in report.results if one.name == "baseline")
@@ -433,7 +420,6 @@ def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> N
     assert not re.search(r"\bnan\b", text_of(page(report)))
 
 
-@pytest.mark.slow
 def test_the_start_of_a_network_stands_in_its_row(tree: Layout) -> None:
     starting = [
         reported("d3d", "distill", init_from="imagenet (torchvision/r3d_18)"),
@@ -465,7 +451,6 @@ def test_terminal_tables_are_aligned(tree: Layout) -> None:
     assert len({len(line.split("  ")[0]) for line in shown.splitlines()[2:3]}) == 1
 
 
-@pytest.mark.slow
 def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(shutil.copytree(tree.root, tmp_path / "output"))
     log = layout.experiment("baseline", "1", "0") / "metrics.jsonl"

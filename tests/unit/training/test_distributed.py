@@ -47,6 +47,7 @@ def train_words(specification: TrainingSpec, packed: PackedSet, output: Path) ->
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
 
 
+@pytest.mark.slow
 def test_two_processes_give_the_losses_of_one(packed, tmp_path):
     # Three videos: the processes' shares of the validation are not equal.
     specification = synchronized(packed, precise_bn_batches=2, val_every=3, validation_videos=3)

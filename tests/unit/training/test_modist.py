@@ -67,6 +67,7 @@ class Bank:
         return float(np.mean(losses))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("terms", [["visual", "motion", "cross"], ["visual", "cross"], ["visual"]])
 def test_the_loss_is_equation_3_with_banks_that_know_the_videos(packed, terms):
     specification = tiny_modist(packed, objective={"losses": terms, "temperature": 0.2})
@@ -153,6 +154,7 @@ class StoppedError(Exception):
     pass
 
 
+@pytest.mark.slow
 def test_a_resumed_run_is_the_uninterrupted_one_banks_included(packed, tmp_path, monkeypatch):
     specification = tiny_modist(packed, recipe={"steps": 9, "save_every": 4})
     finals: list[dict[str, torch.Tensor]] = []

@@ -183,6 +183,7 @@ def test_a_generated_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
         assert files(folder) == files(tmp_path / "whole")
 
 
+@pytest.mark.slow
 @QUIETLY
 @given(st.data())
 def test_a_ledger_of_downloads_believes_whole_lines_alone(data: st.DataObject) -> None:

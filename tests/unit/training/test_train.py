@@ -79,6 +79,7 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
     assert not (folder / "checkpoints").exists()
 
 
+@pytest.mark.slow
 def test_two_runs_are_identical_to_the_bit_on_any_number_of_workers(packed, tmp_path):
     specification = tiny_training(packed, horizontal_flip="allowed")
     for name, workers in (("a", 0), ("b", 2)):
