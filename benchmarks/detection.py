@@ -55,7 +55,10 @@ def experiments(options: argparse.Namespace) -> dict[str, Any]:
     }
     clips = common | {"recipe": "jhmdb_clips", "protocols": ["two_clips"]}
     flow = {"modality": "flow", "motion": "tvl1_short", "stage": "train_teacher"}
-    taught = {"teacher": "jhmdb_flow", "objective": {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0}}
+    taught = {
+        "teacher": "jhmdb_flow",
+        "objective": {"name": "distillation", "endpoint": "Mixed_4f", "distill_weight": 100.0},
+    }
     found: dict[str, Any] = {
         "jhmdb_flow": clips | flow | {"description": "Temporal stream, the teacher"},
         "jhmdb_labels": clips | {"stage": "train_baseline", "description": "Spatial stream, labels alone"},
@@ -163,7 +166,7 @@ def memory() -> None:
     # The peak of a process never falls: the smaller network comes first.
     for name, (options, endpoint) in sorted(NETWORKS.items(), reverse=True):
         network = build_network(ModelConfig(name=name, options=options), 80, "rgb")
-        network.ending = RoIHead(network, Detection(endpoint=endpoint), 80, 0.0)
+        network.aux_head = RoIHead(network, Detection(endpoint=endpoint), 80, 0.0)
         network.to(device).eval()
         before = peak_gigabytes(device)
         boxes = torch.tensor([[0.0, 20.0 * place, 30.0, 20.0 * place + 90.0, 250.0] for place in range(10)])

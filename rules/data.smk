@@ -4,7 +4,7 @@ SHARD = ("{dataset}", "{frame_format}", "{shard}")
 MOTION_SHARD = ("{dataset}", "{frame_format}", "{motion}", "{shard}")
 PROPOSAL_SHARD = ("{dataset}", "{frame_format}", "{proposals}", "{shard}")
 
-VIDEOS = Artifact(LAYOUT.generated("{dataset}"), "generate", "{dataset}")
+VIDEOS = Artifact(LAYOUT.synthetic("{dataset}"), "generate", "{dataset}")
 MANIFEST = Artifact(LAYOUT.summary("{dataset}"), "manifest", "{dataset}")
 FRAMES = Artifact(LAYOUT.frames(*SHARD), "frames", *SHARD)
 MOTION = Artifact(LAYOUT.motion(*MOTION_SHARD), "motion", *MOTION_SHARD)

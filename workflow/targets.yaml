@@ -2,11 +2,11 @@
 # Sets of experiments that are trained, evaluated and reported together; the Snakefile has a rule of each name. The tables
 # of the papers lie in workflow/tables and are targets too.
 demo:
-  description: The demo on generated videos
+  description: The demo on synthetic videos
   experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]
   compare: [[d3d_demo, baseline_demo]]
   notes:
-    - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 distill_k400:
   description: D3D on Kinetics-400
   experiments: [d3d_k400, teacher_k400]
@@ -33,17 +33,17 @@ finetune_hmdb51:
   description: D3D, distilled on Kinetics-400, fine-tuned on HMDB51
   experiments: [d3d_hmdb51]
 demo_modist:
-  description: MoDist on generated videos
+  description: MoDist on synthetic videos
   experiments: [modist_demo_linear, rgb_only_demo_linear, random_demo_linear, modist_demo, rgb_only_demo]
   compare: [[modist_demo_linear, rgb_only_demo_linear], [modist_demo_linear, random_demo_linear]]
   notes:
-    - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 demo_detection:
   description: Action detection on synthetic videos
   experiments: [d3d_demo_boxes, baseline_demo_boxes, random_demo_boxes]
   compare: [[d3d_demo_boxes, baseline_demo_boxes], [baseline_demo_boxes, random_demo_boxes]]
   notes:
-    - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
     - The networks get the annotated boxes and say what the objects in them do.
 demo_probe:
   description: Does distillation leave motion in the features? Flow probes of the demo's networks
@@ -63,7 +63,7 @@ demo_probe:
     - [d3d_flow_probe_4c_demo, baseline_flow_probe_4c_demo]
     - [d3d_flow_probe_4f_demo, baseline_flow_probe_4f_demo]
   notes:
-    - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 demo_modist_probe:
   description: Do MoDist's features hold more motion than RGB-only ones? Flow probes of demo_modist
   experiments:
@@ -78,7 +78,7 @@ demo_modist_probe:
     - [modist_flow_probe_res3_demo, rgb_only_flow_probe_res3_demo]
     - [modist_flow_probe_res4_demo, rgb_only_flow_probe_res4_demo]
   notes:
-    - Generated videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
+    - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 pretrain_modist_k400:
   description: MoDist on Kinetics-400, and what a linear classifier makes of it (Table 2)
   experiments: [modist_ucf101_linear, modist_hmdb51_linear]
@@ -103,18 +103,18 @@ distill_transformers_k400:
     - [d3d_mvit_v2_s_k400, mvit_v2_s_k400]
     - [d3d_mvit_v2_s_blocks13_k400, mvit_v2_s_k400]
     - [d3d_swin3d_t_k400, swin3d_t_k400]
-claim_generated:
-  description: Does an RGB network learn motion from flow? Generated videos
+claim_synthetic:
+  description: Does an RGB network learn motion from flow? Synthetic videos
   experiments: [
-    generated_teacher, generated_baseline, generated_two_stream, generated_d3d_mixed4f, generated_d3d_logits,
-    generated_hinton, generated_mars, generated_baseline_differences
+    synthetic_teacher, synthetic_baseline, synthetic_two_stream, synthetic_d3d_mixed4f, synthetic_d3d_logits,
+    synthetic_hinton, synthetic_mars, synthetic_baseline_differences
   ]
   compare:
-    - [generated_d3d_mixed4f, generated_baseline]
-    - [generated_d3d_logits, generated_baseline]
-    - [generated_hinton, generated_baseline]
-    - [generated_mars, generated_baseline]
-    - [generated_d3d_mixed4f, generated_teacher]
+    - [synthetic_d3d_mixed4f, synthetic_baseline]
+    - [synthetic_d3d_logits, synthetic_baseline]
+    - [synthetic_hinton, synthetic_baseline]
+    - [synthetic_mars, synthetic_baseline]
+    - [synthetic_d3d_mixed4f, synthetic_teacher]
 claim_egogestar:
   description: Does an RGB network learn motion from flow? Gestures before a head-worn camera
   experiments: [

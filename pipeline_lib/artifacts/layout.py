@@ -12,7 +12,7 @@ SCORES, METRICS, RETRIEVAL = "scores.h5", "metrics.json", "retrieval.json"
 FEATURES, GRADCAM = "features.parquet", "gradcam.json"
 SUMMARY, MANIFEST, SHARD_LISTS = "summary.json", "manifest.parquet", "shards"
 KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
-GENERATED = "generated.json"
+SYNTHETIC = "synthetic.json"
 
 
 def shard_names(num_shards: int) -> list[str]:
@@ -38,7 +38,7 @@ _DEPTHS = {
 
 # Files that are made together: how deep their folder lies, and which of them has the record.
 _CARRIERS = {
-    "media": (2, GENERATED),
+    "media": (2, SYNTHETIC),
     "manifests": (2, SUMMARY),
     "experiments": (3, WEIGHTS),
     "trials": (3, WEIGHTS),
@@ -107,9 +107,9 @@ class Layout:
         """Return the CSV file that lists one subset of a synthetic dataset."""
         return self.media_folder(dataset) / f"{subset}.csv"
 
-    def generated(self, dataset: str) -> Path:
+    def synthetic(self, dataset: str) -> Path:
         """Return the file with a synthetic dataset's provenance and file digests."""
-        return self.media_folder(dataset) / GENERATED
+        return self.media_folder(dataset) / SYNTHETIC
 
     def token(self, artifact: str, name: str) -> Path:
         """Return a file in the ledger's folder for an artifact, which is given by its path below the root."""

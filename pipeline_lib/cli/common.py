@@ -129,7 +129,7 @@ def resolve_protocol(run: "Run", protocol: str | None, key: str = "protocols") -
 
 
 def split_settings(settings: Sequence[str], experiment: str) -> tuple[list[str], list[str]]:
-    """Separate top-level settings from an experiment's (``objective.weight``, ``recipe.steps``), and qualify those."""
+    """Separate top-level settings from an experiment's, such as ``recipe.steps``, and qualify those."""
     from pipeline_lib.config import experiments
     from pipeline_lib.config.overrides import split
     from pipeline_lib.config.root import Config

@@ -28,7 +28,7 @@ def train(
 ) -> int:
     """Train one run of an experiment whose inputs exist.
 
-    --set also takes the experiment's own keys, such as recipe.steps=20 or objective.weight=1.
+    --set also takes the experiment's own keys, such as recipe.steps=20 or objective.distill_weight=1.
     With --set or --overfit the result goes to trials/ in the output root.
     """
     from pipeline_lib.cli import stages

@@ -48,9 +48,9 @@ def generate(
     """Render a synthetic dataset's videos and annotations, and with --flow its ground-truth flow."""
     from pipeline_lib.data.synthetic import stage
 
-    if specification.dataset.generated is None:
-        raise UserError(f"dataset {specification.name}: the section `generated` is missing. It may be empty.")
-    stage.generate(specification.name, specification.dataset.generated, output, threads, flow)
+    if specification.dataset.synthetic is None:
+        raise UserError(f"dataset {specification.name}: the section `synthetic` is missing. It may be empty.")
+    stage.generate(specification.name, specification.dataset.synthetic, output, threads, flow)
 
 
 def manifest(specification: Json[specs.ManifestSpec], output: Path, threads: int = 1) -> None:

@@ -24,11 +24,11 @@ MAX_AUTO_SHARDS = 256
 """Upper bound on the number of shards when it is chosen automatically."""
 
 
-class Generated(Section):
+class SyntheticConfig(Section):
     """Parameters of the synthetic dataset (pipeline_lib/data/synthetic/videos.py)."""
 
     family: Literal["directions", "motions", "trajectories"] = "motions"
-    """Set of classes and textures (docs/generated.md)."""
+    """Set of classes and textures (docs/synthetic.md)."""
     num_train: int = Field(default=320, ge=1)
     num_validation: int = Field(default=160, ge=1)
     num_frames: int = Field(default=20, ge=4)
@@ -98,7 +98,7 @@ class DatasetConfig(Section):
     validation_fraction: float = Field(default=0.2, ge=0.0, lt=1.0)
     """Fraction of each class held out for validation. Used when ``num_splits`` is 1 and the annotations define no
     validation subset (formats ``folder`` and ``table``)."""
-    generated: Generated | None = None
+    synthetic: SyntheticConfig | None = None
     fps: float | None = Field(default=None, gt=0)
     """Frame rate of a dataset stored as image directories. If null, it is the format's default (12 for
     Something-Something v1) or unknown."""
@@ -181,7 +181,7 @@ class DatasetConfig(Section):
     @property
     def has_boxes(self) -> bool:
         """Whether the dataset has keyframes annotated with boxes."""
-        return FORMATS[self.format].has_boxes or (self.generated is not None and self.generated.num_objects > 1)
+        return FORMATS[self.format].has_boxes or (self.synthetic is not None and self.synthetic.num_objects > 1)
 
     def inherit_from(self, whole: "DatasetConfig") -> "DatasetConfig":
         """Return this dataset with the settings it inherits from its parent ``whole`` filled in."""
@@ -189,7 +189,7 @@ class DatasetConfig(Section):
         return whole.model_copy(update={"filter": Filter()} | overrides)
 
     @property
-    def is_generated(self) -> bool:
+    def is_synthetic(self) -> bool:
         """Whether the dataset is synthetic."""
         return FORMATS[self.format].importer is None
 

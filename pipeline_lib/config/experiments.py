@@ -39,8 +39,8 @@ class Experiment(Section):
     extends: str | None = None
     """Experiment whose settings this one inherits and overrides."""
     sweep: dict[str, list[Any]] = {}
-    """Values to try by dotted key, e.g. ``{objective.weight: [1, 10]}``. Makes the experiments ``NAME_weight_1`` and
-    ``NAME_weight_10``, and a target ``NAME`` that compares them."""
+    """Values to try by dotted key, e.g. ``{objective.distill_weight: [1, 10]}``. Makes one experiment per value,
+    such as ``NAME_distill_weight_10``, and a target ``NAME`` that compares them."""
     description: str
     stage: Literal["train_teacher", "train_baseline", "pretrain", "distill", "finetune"]
     """Snakemake rule that runs the training."""

@@ -26,14 +26,14 @@ class Format(NamedTuple):
     @property
     def module(self) -> str:
         """Module of the importer."""
-        assert self.importer is not None, "generated datasets are read as the table that `generate` wrote"
+        assert self.importer is not None, "synthetic datasets are read as the table that `generate` wrote"
         return self.importer.partition(":")[0]
 
 
 _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc]) or the crawler's JSON"
 
 FORMATS: dict[str, Format] = {
-    "generated": Format(None),
+    "synthetic": Format(None),
     "kinetics": Format("pipeline_lib.data.datasets.kinetics:read", {"train": _KINETICS, "validation": _KINETICS}),
     "ucf101": Format(
         "pipeline_lib.data.datasets.ucf101_hmdb51:read_ucf101",

@@ -72,7 +72,7 @@ class InferenceConfig(Section):
     def from_training(cls, spec: TrainingSpec, classes: Sequence[str], frame_format: Mapping[str, Any] | None) -> Self:
         """Extract the config of the model that a training produces."""
         objective, head = spec.objective, None
-        if objective.ending is not None:
+        if objective.aux_head is not None:
             options = objective.model_dump(mode="json", include=_HEADS[objective.name][1])
             head = ModelConfig(name=options.pop("name"), options=options)
         uses_flow = "flow" in eval_modalities(objective.task or "classification", spec.modality)

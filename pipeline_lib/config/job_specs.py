@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import Field, model_validator
 
 from pipeline_lib.config.base import Section, non_default
-from pipeline_lib.config.data import DatasetConfig, FrameFormat, Generated, Motion
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import Objective
@@ -138,7 +138,7 @@ class EvaluationSpec(Section):
     training: TrainingSpec
     protocol_name: str
     protocol: EvalConfig
-    generated: Generated | None = None
+    synthetic: SyntheticConfig | None = None
     """The generator's settings, if the dataset is synthetic and the task needs them."""
 
     @property

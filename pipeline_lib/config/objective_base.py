@@ -51,7 +51,7 @@ class ObjectiveSettings(Section):
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
     """Supported input modalities."""
     unsuited: ClassVar[dict[str, str]] = {}
-    """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixing``), each with the reason."""
+    """Unsupported augmentations (``rand_augment``, ``random_erasing``, ``mixup``), each with the reason."""
 
     @property
     def task(self) -> str | None:
@@ -59,10 +59,10 @@ class ObjectiveSettings(Section):
         return "classification"
 
     @property
-    def ending(self) -> str | None:
+    def aux_head(self) -> str | None:
         """Module of the auxiliary head that is trained and saved with the model, or None.
 
-        Its ``complete(network, config)`` sets ``network.ending``. The task's module must import it too, so that
+        Its ``complete(network, config)`` sets ``network.aux_head``. The task's module must import it too, so that
         editing it invalidates the evaluations.
         """
         return None
@@ -155,7 +155,7 @@ class ObjectiveSettings(Section):
         if recipe.precise_bn_batches and self.is_frozen:
             yield "precise_bn_batches", "a frozen backbone keeps its BatchNorm statistics; set 0"
         for name, reason in self.unsuited.items():
-            if name == "mixing" and recipe.mixing is not None:
-                yield "mixing", f"the objective `{self.name}` {reason}; leave it out"
+            if name == "mixup" and recipe.mixup is not None:
+                yield "mixup", f"the objective `{self.name}` {reason}; leave it out"
             elif getattr(recipe.sampling, name, None) is not None:
                 yield "sampling", f"{name}: the objective `{self.name}` {reason}; leave it out"

@@ -23,22 +23,22 @@ class Classification(ObjectiveSettings):
     module: ClassVar[str] = "pipeline_lib.objectives.classification"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
-    frozen: bool = False
+    freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
-    """With ``frozen``: normalize each feature by its batch mean and standard deviation before the classifier (MAE's
-    linear probe, He et al. 2022, appendix A.1). The normalization is folded into the final linear layer."""
+    """With ``freeze_backbone``: normalize each feature by its batch mean and standard deviation before the classifier
+    (MAE's linear probe, He et al. 2022, appendix A.1). The normalization is folded into the final linear layer."""
 
     @model_validator(mode="after")
     def _check_standardized(self) -> "Classification":
-        if self.normalize_features and not self.frozen:
-            raise ValueError("normalize_features: it needs a frozen trunk; set frozen to true too")
+        if self.normalize_features and not self.freeze_backbone:
+            raise ValueError("normalize_features: it needs a frozen backbone; set freeze_backbone to true too")
         return self
 
     @property
     def is_frozen(self) -> bool:
         """True for linear probing."""
-        return self.frozen
+        return self.freeze_backbone
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Also reject feature normalization over a micro-batch of one clip."""
@@ -53,7 +53,7 @@ class Classification(ObjectiveSettings):
 
 
 class Distillation(ObjectiveSettings):
-    """Knowledge distillation: cross-entropy + weight · distance(student, teacher) (D3D, equations 1 and 2)."""
+    """Knowledge distillation: cross-entropy + λ · distance(student, teacher) (D3D, equations 1 and 2)."""
 
     name: Literal["distillation"] = "distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.distillation"
@@ -66,7 +66,7 @@ class Distillation(ObjectiveSettings):
     """How to handle student and teacher features of different shapes. ``auto`` trains a 1×1×1 convolution from the
     student's to the teacher's channels and resamples its output to the teacher's T×H×W; it is not saved in the final
     weights. ``none`` raises an error. Logits and features of equal shape never use an adapter."""
-    weight: float = Field(default=1.0, ge=0)
+    distill_weight: float = Field(default=1.0, ge=0)
     """Weight of the distillation loss (λ in equation 1)."""
     distance: Annotated[str, WithJsonSchema({"type": "string", "enum": list(get_args(BuiltinDistance))})] = "mse"
     """Distillation loss. ``mse`` averages over all elements; ``mse_literal`` follows equation 2 literally (sum / (N −
@@ -118,7 +118,7 @@ class FlowRegression(ObjectiveSettings):
     needs_flow: ClassVar[bool] = True
     unsuited: ClassVar[dict[str, str]] = {
         "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",
-        "mixing": "predicts the flow of one clip, which is undefined for mixed clips",
+        "mixup": "predicts the flow of one clip, which is undefined for mixed clips",
     }
     endpoint: str = "MaxPool_3a_3x3"
     """Layer that feeds the decoder. The flow rows of Table 6 use the paper's layer 3A."""
@@ -132,23 +132,23 @@ class FlowRegression(ObjectiveSettings):
     (20 px for ``tvl1``). The paper gives no unit for the loss but reports end-point errors in pixels (Table 1: 2.92 for
     zero flow). The initial flow loss is 3.8 in pixels and 0.056 in units of the bound, against a cross-entropy of 5.99,
     so with ``bound`` a weight of 1 has almost no effect."""
-    weight: float = Field(default=1.0, ge=0)
+    flow_weight: float = Field(default=1.0, ge=0)
     """Weight of the flow loss."""
     ce_weight: float = Field(default=1.0, ge=0)
     """Weight of the cross-entropy. If 0, the model is trained and evaluated on flow only and keeps its decoder.
     Otherwise it is evaluated on classification, as in Table 6, and the decoder is discarded."""
-    freeze: bool = False
+    freeze_backbone: bool = False
     """Freeze the backbone and train only the decoder, to probe the features for motion information (section 3.2)."""
 
     @model_validator(mode="after")
     def _check_trainable(self) -> "FlowRegression":
         if self.endpoint == "logits":
             raise ValueError("endpoint: logits have no spatial grid, which a flow decoder needs")
-        if self.freeze and self.decoder == "none":
-            raise ValueError("freeze: without a decoder (decoder: none) nothing would be trained")
-        if self.freeze and self.ce_weight:
+        if self.freeze_backbone and self.decoder == "none":
+            raise ValueError("freeze_backbone: without a decoder (decoder: none) nothing would be trained")
+        if self.freeze_backbone and self.ce_weight:
             raise ValueError(
-                "freeze: true trains the decoder alone, which is thrown away beside an action loss (ce_weight: "
+                "freeze_backbone: true trains the decoder alone, which is discarded with an action loss (ce_weight: "
                 f"{self.ce_weight:g}); set ce_weight to 0"
             )
         return self
@@ -159,7 +159,7 @@ class FlowRegression(ObjectiveSettings):
         return "flow" if self.ce_weight == 0 else super().task
 
     @property
-    def ending(self) -> str | None:
+    def aux_head(self) -> str | None:
         """Module of the flow decoder if flow is evaluated, otherwise None."""
         return "pipeline_lib.tasks.flow_probe.head" if self.task == "flow" else None
 
@@ -171,7 +171,7 @@ class FlowRegression(ObjectiveSettings):
     @property
     def is_frozen(self) -> bool:
         """Whether only the decoder is trained."""
-        return self.freeze
+        return self.freeze_backbone
 
 
 class MotionDistillation(ObjectiveSettings):
@@ -182,7 +182,7 @@ class MotionDistillation(ObjectiveSettings):
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
     unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
-        ("rand_augment", "random_erasing", "mixing"),
+        ("rand_augment", "random_erasing", "mixup"),
         "changes its two views by `sampling.color_jitter` alone, as its paper does",
     )
     losses: list[Literal["visual", "motion", "cross"]] = Field(default=["visual", "motion", "cross"], min_length=1)
@@ -287,7 +287,7 @@ class PluginObjective(ObjectiveSettings):
     model_config = ConfigDict(extra="allow")
     module: ClassVar[str] = "pipeline_lib.objectives.plugin"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
-    unsuited: ClassVar[dict[str, str]] = {"mixing": "gets one label per clip"}
+    unsuited: ClassVar[dict[str, str]] = {"mixup": "gets one label per clip"}
 
     @field_validator("name")
     @classmethod

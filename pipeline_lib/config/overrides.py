@@ -38,7 +38,7 @@ def split(setting: str) -> tuple[Key, str]:
     names = tuple(key.strip().split("."))
     if not sign or not all(names):
         raise UserError(
-            f"{SET} {setting}: write KEY=VALUE, for example experiments.d3d_demo.objective.weight=10. "
+            f"{SET} {setting}: write KEY=VALUE, for example experiments.d3d_demo.objective.distill_weight=10. "
             "docs/configuration.md has every key."
         )
     return names, text

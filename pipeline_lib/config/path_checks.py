@@ -12,7 +12,7 @@ DOCUMENT = "docs/configuration.md (section “Your own data”)"
 
 def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
     """Return one message for each required path of ``dataset`` that is unset or does not exist."""
-    if dataset.is_generated:
+    if dataset.is_synthetic:
         return []
     # A dataset with `subset_of` inherits these keys, so point to the parent.
     key = f"datasets.{dataset.subset_of or name}"

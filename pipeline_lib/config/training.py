@@ -117,24 +117,24 @@ class Erasing(Section):
         return self
 
 
-class Mixing(Section):
+class MixupConfig(Section):
     """MixUp (Zhang et al. 2018) and CutMix (Yun et al. 2019) as in torchvision.
 
     Each clip is mixed with its predecessor in the global batch, using one λ per step. The loss is λ · loss(label) + (1
     − λ) · loss(other label). A teacher receives the same mixed input as the student.
     """
 
-    mixup: float = Field(default=0.0, ge=0)
+    mixup_alpha: float = Field(default=0.0, ge=0)
     """MixUp α, with λ ~ Beta(α, α). 0 disables MixUp."""
-    cutmix: float = Field(default=0.0, ge=0)
+    cutmix_alpha: float = Field(default=0.0, ge=0)
     """CutMix α. 0 disables CutMix. If both are enabled, each step picks one with equal probability."""
     probability: float = Field(default=1.0, gt=0, le=1)
     """Probability of mixing a batch."""
 
     @model_validator(mode="after")
-    def _mixes(self) -> "Mixing":
-        if not (self.mixup or self.cutmix):
-            raise ValueError("mixup: 0 and cutmix 0 mix nothing; set one above 0, or leave `mixing` out")
+    def _mixes(self) -> "MixupConfig":
+        if not (self.mixup_alpha or self.cutmix_alpha):
+            raise ValueError("mixup_alpha: 0 and cutmix_alpha: 0 mix nothing; set one above 0, or leave `mixup` out")
         return self
 
 
@@ -264,7 +264,7 @@ class Recipe(Section):
     """Freeze the BatchNorm statistics and affine parameters of the initial weights, as is common for detectors with
     small per-device batches."""
     sampling: SamplingConfig
-    mixing: Mixing | None = None
+    mixup: MixupConfig | None = None
     """MixUp and CutMix. Null disables them."""
     dropout: float = Field(default=0.2, ge=0, lt=1)
     """Dropout probability before the classifier."""
@@ -342,10 +342,10 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_mixing_batch_size(self) -> "Recipe":
-        if self.mixing is not None and self.global_batch_size < 2:
+    def _check_mixup_batch_size(self) -> "Recipe":
+        if self.mixup is not None and self.global_batch_size < 2:
             raise ValueError(
-                "mixing: a clip is mixed with another of its batch, and global_batch_size is 1; set at least 2"
+                "mixup: a clip is mixed with another of its batch, and global_batch_size is 1; set at least 2"
             )
         return self
 
@@ -430,7 +430,7 @@ def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tup
         yield (
             "sampling",
             "rand_augment: flow has no colors, and turned or stretched flow would need other vectors; leave it out, "
-            "or use `random_erasing` and `mixing`, which suit flow",
+            "or use `random_erasing` and `mixup`, which suit flow",
         )
     elif (beside or "flow" in streams(modality)) and rand_augment.operations == "all":
         yield (

@@ -103,10 +103,10 @@ def _subset_problems(configuration: Config, given: Mapping[str, Any]) -> Iterato
 
 def _problems(configuration: Config, networks: Networks | None) -> Iterator[Problem]:
     for name, dataset in configuration.datasets.items():
-        if dataset.is_generated != (dataset.generated is not None):
+        if dataset.is_synthetic != (dataset.synthetic is not None):
             yield (
-                ("datasets", name, "generated"),
-                "a dataset has this section exactly when its format is `generated`.",
+                ("datasets", name, "synthetic"),
+                "a dataset has this section exactly when its format is `synthetic`.",
             )
         if dataset.format == "folder" and any(dataset.annotations.values()):
             yield (

@@ -45,7 +45,9 @@ def _slug(value: Any) -> str:
 
 def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> None:
     if not isinstance(sweep, dict) or not all(isinstance(values, list) and values for values in sweep.values()):
-        raise _error(sources, name, "sweep", "expected lists of values by key, such as {objective.weight: [1, 10]}.")
+        raise _error(
+            sources, name, "sweep", "expected lists of values by key, such as {objective.distill_weight: [1, 10]}."
+        )
     if name in sources.values.get("targets", {}):
         raise _error(sources, name, "sweep", "a sweep is a target, and there is already one of this name.")
     origin, names = sources.origin(("experiments", name, "sweep")), []

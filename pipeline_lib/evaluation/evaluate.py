@@ -65,7 +65,7 @@ class Evaluator:
         self.task.check(self.trained.classes, index, f"{self.weights} on {training.dataset}")
         if training.objective.proposes_boxes:
             index = index.with_whole_frames()
-        return replace(index, generated=self.specification.generated)
+        return replace(index, synthetic=self.specification.synthetic)
 
     @property
     def weights(self) -> Path:

@@ -72,13 +72,13 @@ class VideoNetwork(nn.Module, ABC):
             after the backbone, because random initialization follows module order.
         input_scale, input_shift: Buffers of shape (C,), applied as clip · scale + shift. They are the identity unless
             pretrained weights expect a normalization other than [-1, 1], and are saved in the state dict.
-        ending: Optional task head attached to an endpoint (``ObjectiveSettings.ending``). It is dropped when another
-            run is initialized from these weights.
+        aux_head: Optional task head attached to an endpoint (``ObjectiveSettings.aux_head``). It is dropped when
+            another run is initialized from these weights.
         added_parts: Key prefixes that may be missing from the initial weights. Those tensors keep their random init.
     """
 
     head: nn.Module
-    ending: nn.Module
+    aux_head: nn.Module
 
     def __init__(self, endpoints: Iterable[str], input: ClipInput, num_classes: int) -> None:
         super().__init__()

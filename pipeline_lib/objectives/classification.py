@@ -64,8 +64,8 @@ class ClassificationObjective:
         self.modalities = streams(modality)
 
     def attach(self, network: nn.Module) -> TrainModule:
-        """Wrap the model, freezing its backbone if ``frozen`` is set."""
-        if not self.settings.frozen:
+        """Wrap the model, freezing its backbone if ``freeze_backbone`` is set."""
+        if not self.settings.freeze_backbone:
             return TrainModule(network)
         return LinearProbe(network, self.settings.normalize_features)
 

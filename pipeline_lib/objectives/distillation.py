@@ -171,7 +171,7 @@ class DistillationObjective:
         ce_loss = cross_entropy(logits, batch)
         distill_loss = distance(settings.distance, features, target, settings.temperature)
         return {
-            "total": settings.ce_weight * ce_loss + settings.weight * distill_loss,
+            "total": settings.ce_weight * ce_loss + settings.distill_weight * distill_loss,
             "action": ce_loss.detach(),
             "distillation": distill_loss.detach(),
             "top1": batch_top1(logits, batch),

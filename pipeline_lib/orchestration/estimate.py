@@ -123,8 +123,8 @@ def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
         accepted = content.status.get("accepted", 0)
         train = content.subsets.get("subset_1", {}).get("train", {}).get("accepted", accepted)
         return accepted, train, "the manifest"
-    if section.generated is not None:
-        synthetic = section.generated
+    if section.synthetic is not None:
+        synthetic = section.synthetic
         return synthetic.num_train + synthetic.num_validation, synthetic.num_train, "the configuration"
     if section.has_boxes and any(section.annotations.values()):
         # Detection annotations have one line per box, so lines cannot be counted.
@@ -162,8 +162,8 @@ def _stored_fps(plan: Plan, dataset: str, frame_format: str) -> float:
 def frames_per_video(plan: Plan, dataset: str, frame_format: str) -> float:
     """Estimate the mean number of stored frames per video."""
     section = plan.configuration.datasets[dataset]
-    if section.generated is not None:
-        return float(section.generated.num_frames)
+    if section.synthetic is not None:
+        return float(section.synthetic.num_frames)
     fps = _stored_fps(plan, dataset, frame_format)
     summary = plan.layout.summary(dataset)
     mean_seconds = read_summary(summary).mean_seconds if summary.exists() else None
@@ -186,8 +186,8 @@ def keyframes_per_video(plan: Plan, dataset: str) -> float:
     if summary.exists():
         content = read_summary(summary)
         return sum(content.keyframes.values()) / max(1, content.status.get("accepted", 0))
-    if section.generated is not None:
-        return section.generated.num_frames / KEYFRAME_GAP
+    if section.synthetic is not None:
+        return section.synthetic.num_frames / KEYFRAME_GAP
     total, _, keyframes = _listed_keyframes(section.model_dump_json())
     return keyframes / max(1, total)
 

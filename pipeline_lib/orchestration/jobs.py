@@ -124,7 +124,7 @@ class Jobs:
         return [Input(self.name(pattern), CONTENT, count) for pattern in patterns]
 
     def _generate(self, name: str, dataset: str) -> Planned:
-        _require(dataset, self.plan.generated_names)
+        _require(dataset, self.plan.synthetic_names)
         spec = self.plan.generate(dataset)
         job = Job(name, "generate", ("pipeline_lib.data.synthetic.stage",), non_default(spec))
         return job, _command("generate", spec, output=self.layout.media_folder(dataset), threads=THREADS)
@@ -136,8 +136,8 @@ class Jobs:
         parameters, inputs, source = non_default(spec), [], spec.dataset
         if source.subset_of is not None:
             inputs = self._listed(source.subset_of, EVERYTHING)
-        elif dataset in self.plan.generated_names:
-            inputs = self._inputs([self.layout.generated(dataset)])
+        elif dataset in self.plan.synthetic_names:
+            inputs = self._inputs([self.layout.synthetic(dataset)])
         else:
             are_folders = FORMATS[source.format].folders_of_frames
             parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)

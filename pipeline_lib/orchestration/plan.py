@@ -88,10 +88,10 @@ class Plan:
         return [name for name, entry in self.configuration.experiments.items() if entry.stage in stages]
 
     @cached_property
-    def generated_names(self) -> list[str]:
+    def synthetic_names(self) -> list[str]:
         """Names of the synthetic datasets."""
         datasets = self.configuration.datasets.items()
-        return [name for name, dataset in datasets if dataset.is_generated and dataset.subset_of is None]
+        return [name for name, dataset in datasets if dataset.is_synthetic and dataset.subset_of is None]
 
     @cached_property
     def report_names(self) -> list[str]:
@@ -228,7 +228,7 @@ class Plan:
     def generate(self, name: str) -> ManifestSpec:
         """Return the spec of a ``generate`` job, with only the settings that affect the videos."""
         dataset = self.configuration.datasets[name]
-        return ManifestSpec(name=name, dataset=DatasetConfig(format="generated", generated=dataset.generated))
+        return ManifestSpec(name=name, dataset=DatasetConfig(format="synthetic", synthetic=dataset.synthetic))
 
     def dataset(self, name: str) -> DatasetConfig:
         """Return the dataset config for the manifest stage. A synthetic one points to its generated files."""
@@ -239,14 +239,14 @@ class Plan:
             return DatasetConfig(
                 subset_of=dataset.subset_of, own_shards=dataset.own_shards, filter=dataset.filter, **kept
             )
-        if dataset.generated is None:
+        if dataset.synthetic is None:
             return dataset
         return dataset.model_copy(
             update={
-                "format": "table" if dataset.generated.num_objects == 1 else "boxes",
+                "format": "table" if dataset.synthetic.num_objects == 1 else "boxes",
                 "annotations": {subset: str(self.layout.media_list(name, subset)) for subset in SUBSETS},
                 "videos": [str(self.layout.media_folder(name))],
-                "generated": None,
+                "synthetic": None,
             }
         )
 

@@ -42,7 +42,7 @@ class Decision:
 
 
 def differences(old: Any, new: Any, key: str = "") -> Iterator[str]:
-    """Yield each value that differs between two nested mappings, as in ``objective.weight: 100.0 → 1.0``."""
+    """Yield each value that differs between two nested mappings, as in ``objective.distill_weight: 100.0 → 1.0``."""
     if isinstance(old or {}, Mapping) and isinstance(new or {}, Mapping) and (old or new):
         for name in sorted({*(old or {}), *(new or {})}):
             yield from differences((old or {}).get(name, _UNSET), (new or {}).get(name, _UNSET), f"{key}.{name}")

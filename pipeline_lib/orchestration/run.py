@@ -369,7 +369,7 @@ class Run:
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
         """Return the spec for evaluation, retrieval and the report's Grad-CAM."""
-        generated, training = self.configuration.datasets[self.dataset].generated, self.training
+        synthetic, training = self.configuration.datasets[self.dataset].synthetic, self.training
         # The drawn flow is that from each frame to the next.
         kind = training.motion_kind
         needs_render_parameters = (
@@ -380,7 +380,7 @@ class Run:
             training=training,
             protocol_name=protocol,
             protocol=self.configuration.protocols[protocol],
-            generated=generated if needs_render_parameters else None,
+            synthetic=synthetic if needs_render_parameters else None,
         )
 
     def stored_features(self, protocol: str, endpoints: list[str] | None = None) -> FeaturesSpec:

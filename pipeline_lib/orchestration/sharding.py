@@ -34,7 +34,7 @@ def shards_for(num_videos: int) -> int:
 def listed_videos(dataset: DatasetConfig, whole: DatasetConfig | None = None) -> list[ListedVideo] | None:
     """List a dataset's videos after the filters of its parent ``whole`` and its own; None if not yet known."""
     # What is absent or malformed is said when something needs it.
-    if dataset.is_generated or missing_data("", dataset):
+    if dataset.is_synthetic or missing_data("", dataset):
         return None
     try:
         videos = read_listing(dataset).videos
@@ -44,8 +44,8 @@ def listed_videos(dataset: DatasetConfig, whole: DatasetConfig | None = None) ->
 
 
 def _num_listed(dataset: DatasetConfig) -> int | None:
-    if dataset.generated is not None:
-        return dataset.generated.num_train + dataset.generated.num_validation
+    if dataset.synthetic is not None:
+        return dataset.synthetic.num_train + dataset.synthetic.num_validation
     videos = listed_videos(dataset)
     return None if videos is None else len(videos)
 

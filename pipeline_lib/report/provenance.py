@@ -12,7 +12,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import GENERATED, METRICS, RETRIEVAL, SCORES, SUMMARY, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import METRICS, RETRIEVAL, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.records import (
     Record,
     code_label,
@@ -30,7 +30,7 @@ NUM_NAMED = 5
 """Maximum number of a folder's files to name in a message."""
 
 # What a folder's chain begins with.
-HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, GENERATED)
+HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, SYNTHETIC)
 
 
 @dataclass

@@ -15,12 +15,12 @@ from pathlib import Path
 
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import (
-    GENERATED,
     MANIFEST,
     METRICS,
     SCORES,
     SPECIFICATION,
     SUMMARY,
+    SYNTHETIC,
     TRAINING_LOG,
     WEIGHTS,
     Layout,
@@ -168,7 +168,7 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
     companions: dict[Path, str] = {}
     for path in paths:
         is_sidecar = path.name.endswith(_SIDECAR)
-        if is_sidecar or path.name == GENERATED:
+        if is_sidecar or path.name == SYNTHETIC:
             try:
                 named = read_sealed_json(path).get("files", {})
             except UserError:

@@ -104,7 +104,7 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
     """
     tensors, metadata = load_weights(path)
     # The source run's task head does not transfer.
-    tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("ending.")}
+    tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("aux_head.")}
     config = InferenceConfig.from_metadata(metadata, path) if "config" in metadata else None
     is_image = config is not None and config.two_dimensional
     if is_image:
@@ -170,7 +170,7 @@ def load_network(path: Path) -> tuple[VideoNetwork, InferenceConfig]:
     if not config.has_classifier:
         network.remove_classifier()
     if (head := config.head_settings) is not None:
-        importlib.import_module(str(head.ending)).complete(network, config)
+        importlib.import_module(str(head.aux_head)).complete(network, config)
     load_state(network, tensors, path)
     network.eval().requires_grad_(False)
     return network, config

@@ -116,7 +116,7 @@ def training_clips(
             reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch_size, boxes, whole_frames
         )
     return TrainingClips(
-        reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixing, recipe.global_batch_size
+        reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixup, recipe.global_batch_size
     )
 
 

@@ -125,7 +125,7 @@ def train(
         network = first_network(specification, layout, index.classes, ranks)
         module = objective.attach(network)
         for attribute, path in further_starts(specification, layout).items():
-            initialize(getattr(network.ending, attribute), path)
+            initialize(getattr(network.aux_head, attribute), path)
             ranks.say(f"{attribute} started from {path}")
         module = prepare_module(module, recipe, device)
         teacher = (

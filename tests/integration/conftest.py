@@ -28,7 +28,7 @@ def with_small_overlay(folder: Path, repository: Path) -> Project:
     project = copy_sources(repository, folder)
     (project.folder / "small.yaml").write_text(SMALL)
     specification = (
-        '{"name": "generated", "dataset": {"format": "generated", "generated": {"family": "motions", "num_train": 17, '
+        '{"name": "synthetic", "dataset": {"format": "synthetic", "synthetic": {"family": "motions", "num_train": 17, '
         '"num_validation": 8, "num_frames": 10, "short_side": 48, "seed": 1}}}'
     )
     subprocess.run(

@@ -22,14 +22,14 @@ SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", 
 # The demo in small: the same experiments, a network of the least width, a few steps.
 SMALL = """
 datasets:
-  generated:
+  synthetic:
     format: table
-    generated: null
+    synthetic: null
     annotations: {train: data/train.csv, validation: data/validation.csv}
     videos: [data]
     num_shards: 2
-  generated_transfer:
-    generated: {family: trajectories, num_train: 12, num_validation: 6, num_frames: 10, short_side: 48, seed: 2}
+  synthetic_transfer:
+    synthetic: {family: trajectories, num_train: 12, num_validation: 6, num_frames: 10, short_side: 48, seed: 2}
     num_shards: 2
 frame_formats:
   short64_native: {short_side: 48, jpeg_quality: 90}

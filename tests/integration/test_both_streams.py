@@ -14,7 +14,7 @@ BOTH = """
   both:
     description: The spatial and the temporal stream together
     stage: train_teacher
-    dataset: generated
+    dataset: synthetic
     frame_format: short64_native
     modality: rgb+flow
     motion: tvl1_small
@@ -27,7 +27,7 @@ BOTH = """
   taught_by_both:
     description: Learns what both know
     stage: distill
-    dataset: generated
+    dataset: synthetic
     frame_format: short64_native
     model: {name: s3dg_slim, options: {depth_multiplier: 0.0625}}
     recipe: demo_rgb

@@ -10,8 +10,8 @@ pytestmark = pytest.mark.slow
 
 SMALL = """
 datasets:
-  generated_boxes:
-    generated: {num_train: 6, num_validation: 3, num_frames: 12, short_side: 48}
+  synthetic_boxes:
+    synthetic: {num_train: 6, num_validation: 3, num_frames: 12, short_side: 48}
     num_shards: 1
 frame_formats:
   short96_native: {short_side: 48, jpeg_quality: 90}

@@ -2,7 +2,7 @@
 
 What stands for the reader's machine: the demo is the small project's; ``my.yaml`` holds what the document shows, after
 docs/configuration.md's; ``/data`` and ``/scratch`` lie in a temporary folder and have the lists and folders that
-my.yaml names; ``my_video.mp4`` and ``videos/CLASS/…`` are generated videos. Snakemake plans (``--dry-run``) unless the
+my.yaml names; ``my_video.mp4`` and ``videos/CLASS/…`` are synthetic videos. Snakemake plans (``--dry-run``) unless the
 document asks for something that trains nothing, and make only prints what it would do.
 """
 

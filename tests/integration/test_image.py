@@ -16,8 +16,8 @@ pytestmark = pytest.mark.slow
 SMALL = """
 debug_scale: 0.01
 datasets:
-  generated: {generated: {num_train: 16, num_validation: 8}}
-  generated_transfer: {generated: {num_train: 16, num_validation: 8}}
+  synthetic: {synthetic: {num_train: 16, num_validation: 8}}
+  synthetic_transfer: {synthetic: {num_train: 16, num_validation: 8}}
 """
 
 

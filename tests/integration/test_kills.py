@@ -15,12 +15,12 @@ from small_project import Project, program, wait_for, workers
 pytestmark = pytest.mark.slow
 
 TEACHER = "output/experiments/teacher_demo/1-0/weights.safetensors"
-FRAMES = "output/frames/generated/short64_native/000.h5"
-MOTION = "output/motion/generated/short64_native/tvl1_small/000.h5"
+FRAMES = "output/frames/synthetic/short64_native/000.h5"
+MOTION = "output/motion/synthetic/short64_native/tvl1_small/000.h5"
 COMMANDS = {FRAMES: "extract-frames", MOTION: "extract-motion", TEACHER: "train"}
 LOGS = {
-    FRAMES: "frames/generated/short64_native/000",
-    MOTION: "motion/generated/short64_native/tvl1_small/000",
+    FRAMES: "frames/synthetic/short64_native/000",
+    MOTION: "motion/synthetic/short64_native/tvl1_small/000",
     TEACHER: "train/teacher_demo/1-0",
 }
 
@@ -158,7 +158,7 @@ def test_a_run_ends_with_its_minutes(project: Project, script: str) -> None:
 
 def test_who_runs_out_of_memory_is_told_so(sources: Project, tmp_path: Path) -> None:
     project = sources.copy(tmp_path / "project")
-    with project.start("output/manifests/generated_transfer/summary.json", cold=True) as snakemake:
+    with project.start("output/manifests/synthetic_transfer/summary.json", cold=True) as snakemake:
         wait_for(lambda: workers(project, "generate"))
         # As the kernel does where memory is full.
         for worker in workers(project, "generate"):

@@ -43,7 +43,7 @@ experiments:
     model: {{options: {{depth_multiplier: 0.125}}}}
     protocols: [all_frames_250, memorized]
     # At λ = 1 the student takes over what a teacher of nine clips confuses.
-    objective: {{weight: 0.1}}
+    objective: {{distill_weight: 0.1}}
 """
 
 

@@ -27,7 +27,7 @@ def test_a_lock_is_removed_without_a_number_of_cores(machine: Project) -> None:
 
 
 def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
-    shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(2)]
+    shards = [f"output/motion/synthetic/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(2)]
     outcome = machine.succeed(*shards)
     assert outcome.jobs["extract_motion"] == 2 and "Provided resources: gpu_permille=" in outcome.text
     logs = [path.read_text() for path in (machine.output / "logs" / "motion").rglob("*.log")]
@@ -64,7 +64,7 @@ def test_no_gpu_waits_until_all_frames_are_extracted(machine: Project, monkeypat
     overlay.write_text(overlay.read_text().replace("num_shards: 2", "num_shards: 4", 1))
     # A job with the only GPU needs both cores.
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
-    shards = [f"output/motion/generated/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(4)]
+    shards = [f"output/motion/synthetic/short64_native/tvl1_small/{shard:03d}.h5" for shard in range(4)]
     text = machine.succeed(*shards).text
     rules = re.findall(r"^(?:local)?rule (extract_\w+):$", text, re.MULTILINE)
     assert rules == ["extract_frames", "extract_motion"] * 4
@@ -87,7 +87,7 @@ def test_all_cores_are_those_of_the_container(sources: Project, tmp_path: Path) 
     (tmp_path / "cpu.max").write_text("100000 100000\n")
     project.edit("pipeline_lib/utils/gpu.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
     command = [sys.executable, "-m", "snakemake", "--cores", "all", "--configfile", "small.yaml", "-np", "--"]
-    summary = "output/manifests/generated/summary.json"
+    summary = "output/manifests/synthetic/summary.json"
     done = subprocess.run([*command, summary], cwd=project.folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     # The job reserves all cores that Snakemake counts, and uses one.

@@ -15,8 +15,8 @@ SMALL = """
 motions:
   flow_back5: {method: tvl1, frame_offset: -5, bound: 60.0, parameters: {num_warps: 3, iterations: 20}}
 datasets:
-  generated_long:
-    generated: {family: motions, num_train: 12, num_validation: 8, num_frames: 18, short_side: 48, seed: 3}
+  synthetic_long:
+    synthetic: {family: motions, num_train: 12, num_validation: 8, num_frames: 18, short_side: 48, seed: 3}
     num_shards: 1
 frame_formats:
   short64_native: {short_side: 48, jpeg_quality: 90}
@@ -62,7 +62,7 @@ def test_the_demo_of_pretraining_runs_and_knows_what_an_edit_concerns(repository
     # What else somebody wants of the same flow is made in the same pass.
     shutil.rmtree(project.output / "motion")
     edges, flow = (
-        f"output/motion/generated_long/short64_native/{kind}/000.h5" for kind in ("flow_edges_small", "flow_back5")
+        f"output/motion/synthetic_long/short64_native/{kind}/000.h5" for kind in ("flow_edges_small", "flow_back5")
     )
     project.succeed(flow, edges, options=("--set-threads", "extract_motion=2"))
     pairs = [read_sidecar(project.folder / path)["figures"]["pairs"] for path in (edges, flow)]

@@ -42,7 +42,7 @@ def test_three_commands_lead_from_a_folder_to_a_prediction(repository: Path, med
 
 
 def test_a_missing_video_that_arrives_is_found(sources: Project, tmp_path: Path) -> None:
-    project, summary = sources.copy(tmp_path / "project"), "output/manifests/generated/summary.json"
+    project, summary = sources.copy(tmp_path / "project"), "output/manifests/synthetic/summary.json"
     project.edit("small.yaml", "    videos: [data]\n", "    videos: [data]\n    max_reject_fraction: 1.0\n")
     video = min((project.folder / "data/train").rglob("*.mp4"))
     video.rename(tmp_path / video.name)

@@ -35,7 +35,7 @@ def links(link: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: Project, project: Project) -> None:
     # The copy's sidecar names the lists where the original lies: the copy gets lists of its own.
-    sidecar = project.output / "manifests/generated/summary.json.run.json"
+    sidecar = project.output / "manifests/synthetic/summary.json.run.json"
     moved = json.loads(sidecar.read_text().replace(str(finished.folder), str(project.folder)))
     write_sealed_json(sidecar, moved)
     status, text = provenance(project, METRICS, "--json")
@@ -49,9 +49,9 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
         "evaluations/teacher_demo/1-0/two_clips/scores.h5",
         "experiments/baseline_demo/1-0/weights.safetensors",
         "experiments/teacher_demo/1-0/weights.safetensors",
-        "motion/generated/short64_native/tvl1_small/*.h5",
-        "frames/generated/short64_native/*.h5",
-        "manifests/generated/summary.json",
+        "motion/synthetic/short64_native/tvl1_small/*.h5",
+        "frames/synthetic/short64_native/*.h5",
+        "manifests/synthetic/summary.json",
     ):
         assert name in found, sorted(found)
     # The end of the chain is the user's own file.
@@ -59,8 +59,8 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
         path = project.folder / "data" / file
         assert found[str(path)]["facts"] == [f"sha256 {file_digest(path)}"]
 
-    manifest = json.loads((project.output / "manifests/generated/summary.json").read_text())
-    summary = {"manifests/generated/summary.json": manifest["digest"]}
+    manifest = json.loads((project.output / "manifests/synthetic/summary.json").read_text())
+    summary = {"manifests/synthetic/summary.json": manifest["digest"]}
     for name, link in found.items():
         room = name.split("/")[0]
         if name.endswith("metrics.json") or "/shards/" in name or room == "":
@@ -96,9 +96,9 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
     assert status == 1
     assert f"{project.folder / 'data/train.csv'}   !! changed since" in text
     # Another video in the manifest, made again alone: the frames and all that follows are of the earlier one.
-    path = project.output / "manifests/generated/shards/001.json"
-    write_shard_list(path, "generated", "001", read_shard_list(path)[1:])
-    assert "manifests/generated/shards/*.json (2 files)   !! changed since: 001.json" in provenance(project, METRICS)[1]
+    path = project.output / "manifests/synthetic/shards/001.json"
+    write_shard_list(path, "synthetic", "001", read_shard_list(path)[1:])
+    assert "manifests/synthetic/shards/*.json (2 files)   !! changed since: 001.json" in provenance(project, METRICS)[1]
     # A report leads to all that it shows.
     status, text = provenance(project, "output/report/demo.html")
     assert status == 1 and "evaluations/rgb_flow_demo/1-0/two_clips/scores.h5" in text

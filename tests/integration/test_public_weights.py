@@ -22,7 +22,7 @@ experiments:
   from_public:
     description: S3D from torchvision's weights
     stage: finetune
-    dataset: generated_transfer
+    dataset: synthetic_transfer
     frame_format: short64_native
     model: {name: torchvision/s3d}
     recipe: demo_finetune
@@ -43,7 +43,7 @@ experiments:
     overrides: {sampling: {num_frames: 8, crop: 48, short_side: [48, 48]}}
     protocols: [two_clips]
 """
-EVAL_ONLY = "datasets:\n  eval_set: {subset_of: generated_transfer, own_shards: true, filter: {total: {train: 0}}}\n"
+EVAL_ONLY = "datasets:\n  eval_set: {subset_of: synthetic_transfer, own_shards: true, filter: {total: {train: 0}}}\n"
 
 
 @pytest.fixture

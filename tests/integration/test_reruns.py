@@ -22,8 +22,8 @@ TEACHER, STUDENT, BASELINE = (
     f"output/experiments/{name}_demo/1-0/weights.safetensors" for name in ("teacher", "d3d", "baseline")
 )
 STUDENT_METRICS = "output/evaluations/d3d_demo/1-0/two_clips/metrics.json"
-FRAMES = "output/frames/generated/short64_native"
-FLOW = "output/motion/generated/short64_native/tvl1_small"
+FRAMES = "output/frames/synthetic/short64_native"
+FLOW = "output/motion/synthetic/short64_native/tvl1_small"
 DEMO = "workflow/experiments/demo.yaml"
 STUDENT_AND_FOLLOWERS = {
     "experiments/d3d_demo/1-0",
@@ -100,7 +100,7 @@ def change_what_does_not_matter(project: Project) -> None:
     """Apply an upstream refactoring, edit docstrings and runtime options, and update a library."""
     project.edit("pipeline_lib/training/trainer.py", "\nclass Trainer", "\nREFACTORED = True\n\n\nclass Trainer")
     append(project, "pipeline_lib/data/video/shards.py", "\nREFACTORED = True\n")
-    project.edit("pipeline_lib/config/training.py", "\n    mixing:", "\n    new_option: int = 3\n    mixing:")
+    project.edit("pipeline_lib/config/training.py", "\n    mixup:", "\n    new_option: int = 3\n    mixup:")
     project.edit(
         "pipeline_lib/models/options.py",
         "\n    depth_multiplier:",
@@ -154,7 +154,7 @@ def test_a_parameter_reruns_what_depends_on_it_and_reverting_it_computes_nothing
     project.edit(DEMO, "weight: 100.0", "weight: 50.0")
     outcome = project.plan("demo")
     assert outcome.folders == STUDENT_AND_FOLLOWERS
-    assert "objective.weight: 100.0 → 50.0" in outcome.text
+    assert "objective.distill_weight: 100.0 → 50.0" in outcome.text
     assert computed(project, STUDENT_METRICS) == {STUDENT, STUDENT_METRICS.replace("metrics.json", "scores.h5")}
     assert (project.folder / STUDENT).read_bytes() != original[STUDENT]
 
@@ -166,7 +166,9 @@ def test_a_parameter_reruns_what_depends_on_it_and_reverting_it_computes_nothing
     stored = list(project.output.glob("experiments/d3d_demo/1-0/.versions/*/*/weights.safetensors"))
     assert len(stored) == 1
     (project.folder / "other.yaml").write_text(
-        (project.folder / "small.yaml").read_text().replace("  d3d_demo: {", "  d3d_demo: {objective: {weight: 50.0}, ")
+        (project.folder / "small.yaml")
+        .read_text()
+        .replace("  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 50.0}, ")
     )
     command(project, "gc", "--configfile", "small.yaml", "--keep", "other.yaml", "--yes")
     assert str(stored[0].parent.relative_to(project.folder)) in command(project, "gc", "--configfile", "small.yaml")
@@ -259,12 +261,12 @@ def test_moved_videos_and_a_corrected_validation_label_keep_all_trainings(projec
 def test_a_corrected_training_label_trains_again_and_keeps_the_shards(project: Project) -> None:
     rows = (project.folder / "data/train.csv").read_text().splitlines()
     project.edit("data/train.csv", rows[1], f"{rows[1].split(',')[0]},{rows[2].split(',')[1]}")
-    assert computed(project, TEACHER) == {"output/manifests/generated/summary.json", TEACHER}
+    assert computed(project, TEACHER) == {"output/manifests/synthetic/summary.json", TEACHER}
 
 
 @pytest.mark.slow
 def test_a_video_that_moves_to_the_training_subset_gets_the_motion_that_only_training_reads(project: Project) -> None:
-    shards = [f"output/motion/generated/short64_native/frame_difference/00{shard}.h5" for shard in (0, 1)]
+    shards = [f"output/motion/synthetic/short64_native/frame_difference/00{shard}.h5" for shard in (0, 1)]
     train, validation = (project.folder / "data" / f"{name}.csv" for name in ("train", "validation"))
 
     def assert_motion_of_training_videos() -> None:
@@ -353,7 +355,7 @@ def test_a_cancelled_forcerun_is_undone(project: Project) -> None:
 def test_a_shard_that_comes_back_with_other_videos_reruns_what_reads_it(project: Project) -> None:
     frames, flow = f"{FRAMES}/000.h5", f"{FLOW}/000.h5"
     (project.folder / frames).unlink()
-    listed = read_shard_list(project.output / "manifests/generated/shards/000.json")
+    listed = read_shard_list(project.output / "manifests/synthetic/shards/000.json")
     video, away = project.folder / listed[0]["path"], project.folder / "away"
     with project.start(frames) as snakemake:
         # After planning has seen the video, and before the job reads it.

@@ -38,7 +38,7 @@ def test_a_run_prints_a_line_per_job_and_ends_with_the_results(project: Project)
 @pytest.mark.slow
 def test_a_failed_job_shows_its_error(project: Project) -> None:
     (project.folder / STUDENT).unlink()
-    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {weight: 1.0e+38}, ")
+    project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 1.0e+38}, ")
     done = run(project, STUDENT)
     assert done.returncode != 0 and re.search(r"^failed +experiments/d3d_demo/1-0", done.stdout, re.MULTILINE)
     assert "error: experiment d3d_demo" in done.stdout

@@ -27,8 +27,8 @@ from pipeline_lib.orchestration.plan import load_plan
 
 OVERLAY = """
 datasets:
-  generated: {generated: {num_train: 8, num_validation: 8, num_frames: 10, short_side: 48}, num_shards: 1}
-  generated_boxes: {generated: {num_train: 2, num_validation: 1, num_frames: 8, short_side: 48}, num_shards: 1}
+  synthetic: {synthetic: {num_train: 8, num_validation: 8, num_frames: 10, short_side: 48}, num_shards: 1}
+  synthetic_boxes: {synthetic: {num_train: 2, num_validation: 1, num_frames: 8, short_side: 48}, num_shards: 1}
 frame_formats:
   short64_native: {short_side: 48}
 recipes:
@@ -43,7 +43,7 @@ experiments:
   rgb: &rgb
     description: RGB baseline
     stage: train_baseline
-    dataset: generated
+    dataset: synthetic
     frame_format: short64_native
     model: {name: r2plus1d_18, options: {width: 8}}
     recipe: smoke
@@ -81,10 +81,10 @@ class Case:
 
 JOB = "--root output --num-workers 0"
 FRAMES, MOTION, TRAINED, EVALUATED = ("job extract-frames",), ("job extract-motion",), ("job train",), ("job evaluate",)
-GENERATED = ("job generate",)
+SYNTHETIC = ("job generate",)
 CASES = {
     "job generate": Case("--specification {generate} --output {media}", writes="{video}"),
-    "job manifest": Case("--specification {manifest} --output {manifest_dir}", GENERATED, "{shard_list}"),
+    "job manifest": Case("--specification {manifest} --output {manifest_dir}", SYNTHETIC, "{shard_list}"),
     "job extract-frames": Case(
         "--specification {frames} --videos {shard_list} --output {frames_shard}", ("job manifest",), "{frames_shard}"
     ),
@@ -117,7 +117,7 @@ CASES = {
     ),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
-    "init": Case("{media} --list {media}/train.csv --name mine -o mine.yaml", GENERATED, "mine.yaml"),
+    "init": Case("{media} --list {media}/train.csv --name mine -o mine.yaml", SYNTHETIC, "mine.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
     "estimate": Case(f"rgb {CONFIG}", prints="train"),
     "results": Case(f"rgb {CONFIG}", EVALUATED, prints="rgb"),
@@ -135,9 +135,9 @@ CASES = {
     "analyze export-predictions": Case("{scores} -o predictions.csv", EVALUATED, "predictions.csv"),
     "analyze features": Case(f"{RUN} --endpoint conv3_x -o features.parquet", TRAINED, "features.parquet"),
     "analyze retrieval": Case(f"{RUN} --protocol two_clips -o retrieval.json", TRAINED, "retrieval.json"),
-    "visualize flow": Case("{video} --method farneback --max-frames 3 -o flow.mp4", GENERATED, "flow.mp4"),
+    "visualize flow": Case("{video} --method farneback --max-frames 3 -o flow.mp4", SYNTHETIC, "flow.mp4"),
     "visualize compare-flow": Case(
-        "{video} --methods farneback,frame_difference --max-frames 3 -o methods.png", GENERATED, "methods.png"
+        "{video} --methods farneback,frame_difference --max-frames 3 -o methods.png", SYNTHETIC, "methods.png"
     ),
     "visualize predicted-flow": Case(
         "{video} --experiment probe --num-columns 2 -o probe.png",
@@ -172,16 +172,16 @@ class Project:
         (folder / "urls.txt").write_text(f"{url}\n")
         self.environment = os.environ | {"PYTHONPATH": str(repository), "HF_HUB_CACHE": str(folder / "hub")}
         plan = load_plan(folder, [folder / "smoke.yaml"])
-        layout, run, frames = plan.layout, plan.run("rgb"), ("generated", "short64_native")
+        layout, run, frames = plan.layout, plan.run("rgb"), ("synthetic", "short64_native")
         specs = {
-            "generate": plan.generate("generated"),
-            "generate_boxes": plan.generate("generated_boxes"),
-            "manifest": plan.manifest("generated"),
-            "manifest_boxes": plan.manifest("generated_boxes"),
+            "generate": plan.generate("synthetic"),
+            "generate_boxes": plan.generate("synthetic_boxes"),
+            "manifest": plan.manifest("synthetic"),
+            "manifest_boxes": plan.manifest("synthetic_boxes"),
             "frames": plan.frames(*frames),
-            "frames_boxes": plan.frames("generated_boxes", "short64_native"),
+            "frames_boxes": plan.frames("synthetic_boxes", "short64_native"),
             "motion": plan.motion(*frames, "farneback"),
-            "proposals": plan.proposals("generated_boxes", "short64_native", "jittered"),
+            "proposals": plan.proposals("synthetic_boxes", "short64_native", "jittered"),
             "ensemble": plan.run("both").ensemble("two_clips"),
             "report": plan.report("rgb"),
             "training": run.training,
@@ -190,11 +190,11 @@ class Project:
         }
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),
-            "media": layout.media_folder("generated"),
-            "media_boxes": layout.media_folder("generated_boxes"),
-            "video": layout.media_folder("generated") / video_path("train", 0),
-            "manifest_dir": layout.manifest_folder("generated"),
-            "shard_list": layout.shard_list("generated", "000"),
+            "media": layout.media_folder("synthetic"),
+            "media_boxes": layout.media_folder("synthetic_boxes"),
+            "video": layout.media_folder("synthetic") / video_path("train", 0),
+            "manifest_dir": layout.manifest_folder("synthetic"),
+            "shard_list": layout.shard_list("synthetic", "000"),
             "frames_shard": layout.frames(*frames, "000"),
             "motion_shard": layout.motion(*frames, "farneback", "000"),
             "run_folder": run.folder,

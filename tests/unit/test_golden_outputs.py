@@ -37,7 +37,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 import pipeline_lib
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig, FrameFormat, Generated, Motion
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import (
     EvaluationSpec,
@@ -141,9 +141,9 @@ OBJECTIVES: dict[str, dict[str, Any]] = {
     "classification": {"name": "classification"},
     "classification_r2plus1d": {"name": "classification", "label_smoothing": 0.1},
     "distillation_logits": {"name": "distillation"},
-    "distillation_mixed_4f": {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0},
+    "distillation_mixed_4f": {"name": "distillation", "endpoint": "Mixed_4f", "distill_weight": 100.0},
     "distillation_kl": {"name": "distillation", "distance": "kl", "temperature": 2.0},
-    "distillation_pooled": {"name": "distillation", "endpoint": "Mixed_5c", "pooled": True, "weight": 50.0},
+    "distillation_pooled": {"name": "distillation", "endpoint": "Mixed_5c", "pooled": True, "distill_weight": 50.0},
     "without_action_loss": {"name": "distillation", "ce_weight": 0.0},
     "flow_regression": {"name": "flow_regression", "unit": "bound", "decoder_width": 0.25},
     "modist": {"name": "modist"},
@@ -303,7 +303,9 @@ def test_evaluate(case, packed, boxes, teacher, tmp_path):
 
 @pytest.mark.parametrize(("family", "num_objects"), [("directions", 1), ("trajectories", 1), ("motions", 2)])
 def test_generate(family, num_objects, tmp_path):
-    config = Generated(family=family, num_objects=num_objects, num_train=2, num_validation=1, num_frames=6, seed=1)
+    config = SyntheticConfig(
+        family=family, num_objects=num_objects, num_train=2, num_validation=1, num_frames=6, seed=1
+    )
     generate("golden", config, tmp_path / "videos")
     output = {path.name: path.read_text().splitlines() for path in sorted((tmp_path / "videos").glob("*.csv"))}
     for path in sorted(tmp_path.rglob("*.mp4")):

@@ -114,7 +114,7 @@ def test_an_objectives_options_are_part_of_the_training(example: Example) -> Non
         ({"objective": {"name": "attention"}}, "objective.name"),
         ({"objective": {"name": "distillation", "distance": "cosin"}}, "objective.distance"),
         ({"objective": {"name": "distillation", "endpoint": "stage9"}}, "objective.endpoint"),
-        ({"overrides": {"mixing": {"mixup": 0.2}}}, "overrides.mixing"),
+        ({"overrides": {"mixup": {"mixup_alpha": 0.2}}}, "overrides.mixup"),
         ({"teacher": None}, "teacher"),
     ],
 )

@@ -7,61 +7,61 @@ _differences: &differences
   name: s3dg_slim
   options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}
 
-# On generated videos, of which only motion tells the classes.
-_generated: &generated
+# On synthetic videos, of which only motion tells the classes.
+_synthetic: &synthetic
   <<: *common
-  dataset: generated
+  dataset: synthetic
   frame_format: short64_native
-  recipe: claim_generated
+  recipe: claim_synthetic
   protocols: [two_clips]
 
-generated_teacher:
-  <<: *generated
+synthetic_teacher:
+  <<: *synthetic
   description: Temporal stream (TV-L1 flow), the teacher
   stage: train_teacher
   modality: flow
   motion: tvl1_small
 
-generated_baseline:
-  <<: *generated
+synthetic_baseline:
+  <<: *synthetic
   description: Spatial stream (RGB), trained on the labels alone
   stage: train_baseline
 
-generated_baseline_differences:
-  <<: *generated
+synthetic_baseline_differences:
+  <<: *synthetic
   description: The baseline with a stem that starts as differences of frames
   stage: train_baseline
   model: *differences
 
-generated_two_stream:
+synthetic_two_stream:
   description: "Two-stream: spatial + temporal"
-  members: [generated_baseline, generated_teacher]
+  members: [synthetic_baseline, synthetic_teacher]
   protocols: [two_clips]
 
-_generated_student: &generated_student
-  <<: *generated
+_synthetic_student: &synthetic_student
+  <<: *synthetic
   stage: distill
-  teacher: generated_teacher
+  teacher: synthetic_teacher
 
-generated_d3d_mixed4f:
-  <<: *generated_student
+synthetic_d3d_mixed4f:
+  <<: *synthetic_student
   description: "D3D at Mixed_4f, λ = 100"
-  objective: &mixed4f {name: distillation, endpoint: Mixed_4f, weight: 100.0}
+  objective: &mixed4f {name: distillation, endpoint: Mixed_4f, distill_weight: 100.0}
 
-generated_d3d_logits:
-  <<: *generated_student
+synthetic_d3d_logits:
+  <<: *synthetic_student
   description: "D3D at the logits, λ = 1"
   objective: &logits {name: distillation}
 
-generated_hinton:
-  <<: *generated_student
+synthetic_hinton:
+  <<: *synthetic_student
   description: Hinton's loss on softened predictions
   objective: &hinton {name: distillation, distance: kl, temperature: 4.0}
 
-generated_mars:
-  <<: *generated_student
+synthetic_mars:
+  <<: *synthetic_student
   description: "MARS: distillation of the pooled features"
-  objective: &mars {name: distillation, endpoint: Mixed_5c, pooled: true, weight: 50.0}
+  objective: &mars {name: distillation, endpoint: Mixed_5c, pooled: true, distill_weight: 50.0}
 
 # On real ones: ten gestures that a finger draws before a head-worn camera.
 _egogestar: &egogestar
@@ -207,7 +207,7 @@ _jhmdb_student: &jhmdb_student
 jhmdb_d3d_res4:
   <<: *jhmdb_student
   description: "D3D at res4, λ = 10"
-  objective: &res4 {name: distillation, endpoint: res4, weight: 10.0}
+  objective: &res4 {name: distillation, endpoint: res4, distill_weight: 10.0}
 
 # Is it the flow, or would any teacher do? The baseline is the best RGB teacher that there is.
 jhmdb_res4_of_rgb:
@@ -270,7 +270,7 @@ jhmdb_imagenet_d3d_res4:
   description: "D3D at res4, λ = 1"
   stage: distill
   teacher: jhmdb_imagenet_teacher
-  objective: {name: distillation, endpoint: res4, weight: 1.0}
+  objective: {name: distillation, endpoint: res4, distill_weight: 1.0}
 
 # A teacher that sees both: the two streams as one network, without a training of its own.
 jhmdb_imagenet_both:

@@ -54,7 +54,7 @@ _egogestar_linear: &egogestar_linear
   <<: *egogestar
   recipe: claim_linear
   overrides: {}
-  objective: &linear {name: classification, frozen: true, normalize_features: true}
+  objective: &linear {name: classification, freeze_backbone: true, normalize_features: true}
 
 egogestar_modist_linear:
   <<: *egogestar_linear

@@ -28,7 +28,7 @@ d3d_october2018_rgb:
   stage: distill
   dataset: kinetics400_october2018
   teacher: teacher_october2018
-  objective: {name: distillation, endpoint: logits, weight: 1.0}   # λ = 1 (section 5.3)
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}   # λ = 1 (section 5.3)
 
 two_stream_october2018:
   description: S3D-G two-stream on Kinetics-400 of October 2018

@@ -16,17 +16,17 @@ _student_k400: &student_k400 {<<: *k400, stage: distill, teacher: teacher_k400}
 _student_k600: &student_k600 {<<: *k600, stage: distill, teacher: teacher_k600}
 _student_mini: &student_mini {<<: *mini, stage: distill, teacher: teacher_mini}
 
-_conv2c: &conv2c {name: distillation, endpoint: Conv2d_2c_3x3, weight: 1.0}
+_conv2c: &conv2c {name: distillation, endpoint: Conv2d_2c_3x3, distill_weight: 1.0}
 d3d_conv2c_k400: {<<: *student_k400, description: D3D distilled at layer 2C, objective: *conv2c}
 d3d_conv2c_k600: {<<: *student_k600, description: "D3D distilled at layer 2C, on Kinetics-600", objective: *conv2c}
 d3d_conv2c_mini: {<<: *student_mini, description: "D3D distilled at layer 2C, on Mini-Kinetics-200", objective: *conv2c}
 
-_mixed4c: &mixed4c {name: distillation, endpoint: Mixed_4c, weight: 1.0}
+_mixed4c: &mixed4c {name: distillation, endpoint: Mixed_4c, distill_weight: 1.0}
 d3d_mixed4c_k400: {<<: *student_k400, description: D3D distilled at layer 4C, objective: *mixed4c}
 d3d_mixed4c_k600: {<<: *student_k600, description: "D3D distilled at layer 4C, on Kinetics-600", objective: *mixed4c}
 d3d_mixed4c_mini: {<<: *student_mini, description: "D3D distilled at layer 4C, on Mini-Kinetics-200", objective: *mixed4c}
 
-_mixed4f: &mixed4f {name: distillation, endpoint: Mixed_4f, weight: 100.0}
+_mixed4f: &mixed4f {name: distillation, endpoint: Mixed_4f, distill_weight: 100.0}
 d3d_mixed4f_k400: {<<: *student_k400, description: "D3D distilled at layer 4F, λ = 100", objective: *mixed4f}
 d3d_mixed4f_k600: {<<: *student_k600, description: "D3D distilled at layer 4F, λ = 100, on Kinetics-600", objective: *mixed4f}
 d3d_mixed4f_mini:
@@ -51,7 +51,7 @@ d3d_kl_k600:
 d3d_kl_mini:
   {<<: *student_mini, description: "Hinton's distillation from the flow teacher, T = 4, on Mini-Kinetics-200", objective: *kl}
 
-_mars: &mars {name: distillation, endpoint: Mixed_5c, pooled: true, weight: 50.0}
+_mars: &mars {name: distillation, endpoint: Mixed_5c, pooled: true, distill_weight: 50.0}
 mars_k400:
   <<: *student_k400
   description: "MARS: mean squared error of pooled features, weight 50 (Crasto et al. 2019)"
@@ -133,7 +133,7 @@ _flow_mini: &flow_mini {<<: *mini, stage: pretrain, motion: tvl1}
 _finite: &finite {overrides: {optimizer: {max_grad_norm: 5.0}}}
 _loss_pwc: &loss_pwc
   <<: *finite
-  objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, weight: 0.01}
+  objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, flow_weight: 0.01}
 s3dg_flow_loss_k400: {<<: [*loss_pwc, *flow_k400], description: S3D-G with a flow loss at layer 3A (PWC decoder)}
 s3dg_flow_loss_k600:
   {<<: [*loss_pwc, *flow_k600], description: "S3D-G with a flow loss at layer 3A (PWC decoder), on Kinetics-600"}
@@ -142,7 +142,7 @@ s3dg_flow_loss_mini:
 
 _loss_simple: &loss_simple
   <<: *finite
-  objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, weight: 0.01}
+  objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, flow_weight: 0.01}
 s3dg_flow_loss_simple_k400: {<<: [*loss_simple, *flow_k400], description: S3D-G with a flow loss at layer 3A (Simple decoder)}
 s3dg_flow_loss_simple_k600:
   {<<: [*loss_simple, *flow_k600], description: "S3D-G with a flow loss at layer 3A (Simple decoder), on Kinetics-600"}
@@ -242,8 +242,8 @@ i3d_two_stream_mini:
 # How much motion features hold at 3A; on Kinetics-400 and at every layer: flow_probes.yaml.
 _probe_k600: &probe_k600 {<<: *flow_k600, recipe: d3d_flow_probe, protocols: [one_clip]}
 _probe_mini: &probe_mini {<<: *flow_mini, recipe: d3d_flow_probe, protocols: [one_clip]}
-_read_simple: &read_simple {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, ce_weight: 0.0, freeze: true}
-_read_pwc: &read_pwc {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, ce_weight: 0.0, freeze: true}
+_read_simple: &read_simple {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: simple, ce_weight: 0.0, freeze_backbone: true}
+_read_pwc: &read_pwc {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, ce_weight: 0.0, freeze_backbone: true}
 
 baseline_flow_probe_simple_k600:
   <<: *probe_k600

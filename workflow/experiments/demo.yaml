@@ -1,7 +1,7 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# The whole chain on generated videos: minutes on two CPU cores.
+# The whole chain on synthetic videos: minutes on two CPU cores.
 _demo: &demo
-  dataset: generated
+  dataset: synthetic
   frame_format: short64_native
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   protocols: [two_clips]
@@ -35,14 +35,14 @@ d3d_demo:
   seeds: [0, 1]
   teacher: teacher_demo
   # λ = 100 is D3D's at Mixed_4f (its Table 6). Logits are the paper's best place, after 140,000 steps.
-  objective: {name: distillation, endpoint: Mixed_4f, weight: 100.0}
+  objective: {name: distillation, endpoint: Mixed_4f, distill_weight: 100.0}
   features: *features
 
 d3d_demo_transfer:
   <<: *demo
-  description: D3D fine-tuned on the second generated set
+  description: D3D fine-tuned on the second synthetic set
   stage: finetune
-  dataset: generated_transfer
+  dataset: synthetic_transfer
   recipe: demo_finetune
   init_from: d3d_demo
 

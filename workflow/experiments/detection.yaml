@@ -5,7 +5,7 @@
 # recognize them.
 _demo: &demo
   stage: finetune
-  dataset: generated_boxes
+  dataset: synthetic_boxes
   frame_format: short96_native
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random, stem_init: differences}}
   recipe: demo_boxes

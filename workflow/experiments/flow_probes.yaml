@@ -9,7 +9,7 @@ _probe: &probe
   motion: tvl1
   recipe: d3d_flow_probe
   protocols: [one_clip]   # 64 frames, as in training; the paper does not say on which clips it measures
-_at_3a: &at_3a {name: flow_regression, endpoint: MaxPool_3a_3x3, ce_weight: 0.0, freeze: true}
+_at_3a: &at_3a {name: flow_regression, endpoint: MaxPool_3a_3x3, ce_weight: 0.0, freeze_backbone: true}
 
 # Table 1: three decoders at 3A, and PWC on the flow stream, which sees the flow that it decodes.
 baseline_flow_probe_simple_k400:
@@ -40,8 +40,8 @@ teacher_flow_probe_pwc_k400:
 # Figure 4: the PWC decoder at each layer.
 _s3dg: &s3dg {<<: *probe, init_from: baseline_k400}
 _d3d: &d3d {<<: *probe, init_from: d3d_k400}
-_frozen: &frozen {name: flow_regression, decoder: pwc, ce_weight: 0.0, freeze: true}
-_tuned: &tuned {name: flow_regression, decoder: pwc, ce_weight: 0.0, freeze: false}
+_frozen: &frozen {name: flow_regression, decoder: pwc, ce_weight: 0.0, freeze_backbone: true}
+_tuned: &tuned {name: flow_regression, decoder: pwc, ce_weight: 0.0, freeze_backbone: false}
 
 baseline_flow_probe_pwc_1a_k400:
   {<<: *s3dg, description: "S3D-G's features at 1A, PWC decoder, frozen", objective: {<<: *frozen, endpoint: Conv2d_1a_7x7}}

@@ -3,14 +3,14 @@
 # The decoder is as narrow as the networks (docs/probes.md).
 _probe: &probe
   stage: finetune
-  dataset: generated
+  dataset: synthetic
   frame_format: short64_native
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   motion: tvl1_small
   recipe: demo_probe
   seeds: [0, 1, 2]   # 0 and 1 read the networks of these seeds; 2 reads the first with another decoder
   protocols: [two_clips]
-_read: &read {name: flow_regression, decoder: pwc, decoder_width: 0.25, ce_weight: 0.0, freeze: true}
+_read: &read {name: flow_regression, decoder: pwc, decoder_width: 0.25, ce_weight: 0.0, freeze_backbone: true}
 
 baseline_flow_probe_3a_demo:
   <<: *probe

@@ -28,7 +28,7 @@ d3d_k400:
   stage: distill
   dataset: kinetics400
   teacher: teacher_k400
-  objective: {name: distillation, endpoint: logits, weight: 1.0}   # λ = 1 (section 5.3)
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}   # λ = 1 (section 5.3)
 
 two_stream_k400:
   description: S3D-G two-stream on Kinetics-400
@@ -60,7 +60,7 @@ d3d_k600:
   stage: distill
   dataset: kinetics600
   teacher: teacher_k600
-  objective: {name: distillation, endpoint: logits, weight: 1.0}
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}
 
 two_stream_k600:
   description: S3D-G two-stream on Kinetics-600
@@ -95,7 +95,7 @@ d3d_mini:
   description: D3D on Mini-Kinetics-200
   stage: distill
   teacher: teacher_mini
-  objective: {name: distillation, endpoint: logits, weight: 1.0}
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}
 
 two_stream_mini:
   description: S3D-G two-stream on Mini-Kinetics-200

@@ -1,10 +1,10 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # MoDist (Xiao et al. 2021): pre-training without labels, and tests of its features. Percent, top-1, split 1.
 
-# The demo: minutes on two cores, generated videos, flow edges from TV-L1. So small a network leaves the start of zero γ and of wide
+# The demo: minutes on two cores, synthetic videos, flow edges from TV-L1. So small a network leaves the start of zero γ and of wide
 # heads, which the release has, too late for so short a training: it has neither.
 _demo: &demo
-  dataset: generated_long
+  dataset: synthetic_long
   frame_format: short64_native
   model: &small {name: modist_r18, options: {width: 16, zero_init_final_norm: false}}
 
@@ -45,7 +45,7 @@ _demo_linear: &demo_linear
   <<: *demo
   stage: finetune
   recipe: demo_linear
-  objective: {name: classification, frozen: true, normalize_features: true}
+  objective: {name: classification, freeze_backbone: true, normalize_features: true}
   protocols: [two_clips]
   retrieval: two_clips
 
@@ -160,7 +160,7 @@ _linear_8: &linear_8
   model: {name: modist_r50}
   recipe: modist_linear
   overrides: {sampling: {num_frames: 8}}
-  objective: {name: classification, frozen: true}
+  objective: {name: classification, freeze_backbone: true}
   protocols: [thirty_views]
   retrieval: ten_clips
 _ucf101_8: &ucf101_8 {<<: *linear_8, dataset: ucf101}
@@ -217,7 +217,7 @@ _linear: &linear
   frame_format: short256_native
   model: {name: modist_r50}
   recipe: modist_linear
-  objective: {name: classification, frozen: true}
+  objective: {name: classification, freeze_backbone: true}
   protocols: [thirty_views]
   retrieval: ten_clips
 
@@ -328,7 +328,7 @@ modist_ssv2_linear:
   description: Linear classifier on Something-Something V2, from modist_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: modist_k400
-  objective: {name: classification, frozen: true}
+  objective: {name: classification, freeze_backbone: true}
 
 rgb_only_ssv2_full:
   <<: *ssv2
@@ -340,7 +340,7 @@ rgb_only_ssv2_linear:
   description: Linear classifier on Something-Something V2, from rgb_only_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: rgb_only_k400
-  objective: {name: classification, frozen: true}
+  objective: {name: classification, freeze_backbone: true}
 
 scratch_ssv2_full:
   <<: *ssv2
@@ -376,7 +376,7 @@ supervised_ssv2_linear:
   description: Linear classifier on Something-Something V2, from supervised_k400
   overrides: {precise_bn_batches: 0}   # a frozen backbone keeps its statistics
   init_from: supervised_k400
-  objective: {name: classification, frozen: true}
+  objective: {name: classification, freeze_backbone: true}
 
 # Table 6: the full protocol on a share of UCF101's training videos; the steps shrink with the share, to 3,000 at least.
 _ucf101: &ucf101 {<<: *full, dataset: ucf101}

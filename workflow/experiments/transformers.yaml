@@ -48,14 +48,14 @@ d3d_mvit_v2_s_k400:
   description: MViTv2-S distilled from flow at the logits, on Kinetics-400
   stage: distill
   teacher: teacher_16x4_k400
-  objective: {name: distillation, endpoint: logits, weight: 1.0}
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}
 
 d3d_mvit_v2_s_blocks13_k400:
   <<: *mvit
   description: MViTv2-S distilled from flow at its third stage, through an adapter to Mixed_4f, on Kinetics-400
   stage: distill
   teacher: teacher_16x4_k400
-  objective: {name: distillation, endpoint: blocks.13, teacher_endpoint: Mixed_4f, weight: 100.0}
+  objective: {name: distillation, endpoint: blocks.13, teacher_endpoint: Mixed_4f, distill_weight: 100.0}
 
 swin3d_t_k400:
   <<: *swin
@@ -67,4 +67,4 @@ d3d_swin3d_t_k400:
   description: Video Swin-T distilled from flow at the logits, on Kinetics-400
   stage: distill
   teacher: teacher_32x2_k400
-  objective: {name: distillation, endpoint: logits, weight: 1.0}
+  objective: {name: distillation, endpoint: logits, distill_weight: 1.0}

@@ -1,29 +1,29 @@
 # yaml-language-server: $schema=../schemas/config.json
 datasets:
   # Classes that only motion tells apart, made by `generate`. A mirrored clip belongs to another class.
-  generated:
-    format: generated
-    generated: {family: directions, num_train: 480, num_validation: 160, num_frames: 16, short_side: 64, seed: 1}
+  synthetic:
+    format: synthetic
+    synthetic: {family: directions, num_train: 480, num_validation: 160, num_frames: 16, short_side: 64, seed: 1}
     horizontal_flip: forbidden
     num_shards: 2
   # The same, 40 frames long, for pre-training without labels: two clips of 15 frames from the same video share how the
   # object moves, and little else.
-  generated_long:
-    format: generated
-    generated: {family: motions, num_train: 480, num_validation: 160, num_frames: 40, short_side: 64, seed: 1}
+  synthetic_long:
+    format: synthetic
+    synthetic: {family: motions, num_train: 480, num_validation: 160, num_frames: 40, short_side: 64, seed: 1}
     horizontal_flip: forbidden
     num_shards: 2
   # Other classes and textures: the demo fine-tunes on it, as the papers do on UCF101.
-  generated_transfer:
-    format: generated
-    generated: {family: trajectories, num_train: 60, num_validation: 40, num_frames: 16, short_side: 64, seed: 2}
+  synthetic_transfer:
+    format: synthetic
+    synthetic: {family: trajectories, num_train: 60, num_validation: 40, num_frames: 16, short_side: 64, seed: 2}
     horizontal_flip: forbidden
     num_shards: 2
 
   # Videos with two or three objects, each with a motion and a box of its own: for action detection.
-  generated_boxes:
-    format: generated
-    generated: {family: motions, num_objects: 3, num_train: 240, num_validation: 60, num_frames: 24, short_side: 96, seed: 3}
+  synthetic_boxes:
+    format: synthetic
+    synthetic: {family: motions, num_objects: 3, num_train: 240, num_validation: 60, num_frames: 24, short_side: 96, seed: 3}
     horizontal_flip: forbidden
     num_shards: 2
 

@@ -5,7 +5,7 @@ motions:
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # For videos of 64 px that move little. A bound of 8 px keeps 8 bits precise; a fifth of the work has the same error
-  # against the generated videos' true flow (docs/flow.md).
+  # against the synthetic videos' true flow (docs/flow.md).
   tvl1_small:
     method: tvl1
     frame_offset: 1

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the generated set on two CPU cores."
+source: "Chosen for the synthetic set on two CPU cores."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.001, warmup_steps: 20}
 steps: 120

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the generated set on two CPU cores: a linear classifier on frozen features."
+source: "Chosen for the synthetic set on two CPU cores: a linear classifier on frozen features."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 0.0}
 schedule: {name: cosine, lr: 0.1}
 steps: 300

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the generated set on two CPU cores; the shape is MoDist's (SGD, cosine, two clips of each video)."
+source: "Chosen for the synthetic set on two CPU cores; the shape is MoDist's (SGD, cosine, two clips of each video)."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-5}
 schedule: {name: cosine, lr: 0.06, warmup_steps: 50}
 steps: 600

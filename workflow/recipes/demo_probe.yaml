@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the generated set on two CPU cores: a flow decoder on frozen features."
+source: "Chosen for the synthetic set on two CPU cores: a flow decoder on frozen features."
 optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7, max_grad_norm: 1.0}
 schedule: {name: cosine, lr: 0.02, warmup_steps: 20}
 steps: 120

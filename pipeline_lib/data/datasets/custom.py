@@ -213,5 +213,5 @@ def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
                 if suffix in VIDEO_SUFFIXES:
                     counts["not directly in a class folder"] += 1
                 else:
-                    counts[f"ending {suffix}" if suffix else "no ending"] += 1
+                    counts[f"suffix {suffix}" if suffix else "no suffix"] += 1
     return dict(sorted(counts.items()))

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import torch
 
-from pipeline_lib.config.training import Erasing, Mixing, RandAugment
-from pipeline_lib.data.loading.sampling import ERASING, MIXING, RAND_AUGMENT, generator
+from pipeline_lib.config.training import Erasing, MixupConfig, RandAugment
+from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 
 if TYPE_CHECKING:
     from torchvision.transforms import v2
@@ -87,20 +87,20 @@ class Mixture(NamedTuple):
     box: tuple[int, int, int, int] | None
 
 
-def sample_mixup(settings: Mixing, side: int, seed: int, step: int) -> Mixture | None:
+def sample_mixup(settings: MixupConfig, side: int, seed: int, step: int) -> Mixture | None:
     """Sample the MixUp or CutMix parameters of a step, or return None if the step is not mixed.
 
     All micro-batches and ranks of a step get the same parameters. ``side`` is the crop size in pixels.
     """
     from torchvision.transforms import v2
 
-    with seeded(seed, MIXING, step):
+    with seeded(seed, MIXUP, step):
         if torch.rand(1) >= settings.probability:
             return None
-        uses_cutmix = bool(settings.cutmix) and (not settings.mixup or bool(torch.rand(1) < 0.5))
+        uses_cutmix = bool(settings.cutmix_alpha) and (not settings.mixup_alpha or bool(torch.rand(1) < 0.5))
         if not uses_cutmix:
-            return Mixture(v2.MixUp(alpha=settings.mixup).make_params([])["lam"], None)
-        params = v2.CutMix(alpha=settings.cutmix).make_params([torch.empty(1, side, side)])
+            return Mixture(v2.MixUp(alpha=settings.mixup_alpha).make_params([])["lam"], None)
+        params = v2.CutMix(alpha=settings.cutmix_alpha).make_params([torch.empty(1, side, side)])
         return Mixture(params["lam_adjusted"], params["box"])
 
 

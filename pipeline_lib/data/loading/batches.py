@@ -79,7 +79,7 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
     """
     batch = decoded(batch, device)
     inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items()}
-    erased, mixing, partners = (inputs.pop(name, None) for name in ("erased", "mixing", "partners"))
+    erased, mixup, partners = (inputs.pop(name, None) for name in ("erased", "mixup", "partners"))
     flip = inputs.pop("flip")
     any_flip = bool(batch["flip"].any())
     scale = inputs.get("flow_scale")
@@ -112,10 +112,10 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         if erased is not None:
             inputs[name] = erase(inputs[name], batch["erased"].tolist())
         if partners is not None:
-            inputs[name] = mix(inputs[name], partners, _mixture(batch["mixing"]))
-    if mixing is not None and partners is not None:
+            inputs[name] = mix(inputs[name], partners, _mixture(batch["mixup"]))
+    if mixup is not None and partners is not None:
         inputs["other_labels"] = inputs["labels"][partners]
-        inputs["share"] = mixing[0].to(torch.float32)
+        inputs["share"] = mixup[0].to(torch.float32)
         for name in ("labels", "videos", "samples"):
             inputs[name] = inputs[name][: len(partners)]
     return inputs

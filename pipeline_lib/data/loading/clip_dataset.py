@@ -56,7 +56,7 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
     Example:
         >>> from torch.utils.data import DataLoader
         >>> from pipeline_lib import ClipDataset
-        >>> dataset = ClipDataset("generated", modality="flow", num_frames=8, short_side=64, crop=56)
+        >>> dataset = ClipDataset("synthetic", modality="flow", num_frames=8, short_side=64, crop=56)
         >>> clips, labels = next(iter(DataLoader(dataset, batch_size=4, shuffle=True)))
         >>> clips.shape, labels.shape
         (torch.Size([4, 2, 8, 56, 56]), torch.Size([4]))

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from pipeline_lib.config.training import Mixing, SamplingConfig
+from pipeline_lib.config.training import MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
 from pipeline_lib.data.loading.class_names import as_words
 from pipeline_lib.data.loading.color_jitter import sample_colors
@@ -206,8 +206,8 @@ class TrainingClips(Dataset[Batch]):
         seed: Random seed.
         horizontal_flip: Whether to flip clips at random.
         no_flip_labels: Labels whose clips are never flipped (see ``directional_labels``).
-        mixing: MixUp and CutMix options, or None to disable them.
-        global_batch_size: Global batch size, used for ``mixing``.
+        mixup: MixUp and CutMix options, or None to disable them.
+        global_batch_size: Global batch size, used for ``mixup``.
     """
 
     def __init__(
@@ -217,11 +217,11 @@ class TrainingClips(Dataset[Batch]):
         seed: int,
         horizontal_flip: bool,
         no_flip_labels: frozenset[int] = frozenset(),
-        mixing: Mixing | None = None,
+        mixup: MixupConfig | None = None,
         global_batch_size: int = 1,
     ) -> None:
         self.reader, self.sampling, self.seed = reader, sampling, seed
-        self.mixing, self.global_batch_size = mixing, global_batch_size
+        self.mixup, self.global_batch_size = mixup, global_batch_size
         self.horizontal_flip, self.no_flip_labels = horizontal_flip, no_flip_labels
         self.orders = EpochOrders(seed, len(reader.index))
 
@@ -249,7 +249,7 @@ class TrainingClips(Dataset[Batch]):
             - ``erased``: int64 (B, 4) as (top, left, height, width).
             - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
                 micro-batches are appended after the B clips.
-            - ``mixing``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
+            - ``mixup``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
         """
         mix_params = self._mixed(samples)
         partners = mix_params.pop("partners", None)
@@ -282,16 +282,16 @@ class TrainingClips(Dataset[Batch]):
 
         As in torchvision, partners are the global batch rolled by one, so a micro-batch needs at most one extra clip.
         """
-        if self.mixing is None:
+        if self.mixup is None:
             return {}
         size = self.global_batch_size
         step = samples[0] // size
-        mixture = sample_mixup(self.mixing, self.sampling.crop, self.seed, step)
+        mixture = sample_mixup(self.mixup, self.sampling.crop, self.seed, step)
         if mixture is None:
             return {}
         partners = [step * size + (sample - step * size - 1) % size for sample in samples]
         values = [mixture.share, *(mixture.box or (-1, -1, -1, -1))]
-        return {"partners": torch.tensor(partners), "mixing": torch.tensor(values, dtype=torch.float64)}
+        return {"partners": torch.tensor(partners), "mixup": torch.tensor(values, dtype=torch.float64)}
 
 
 class MicroBatchSampler(Sampler[list[int]]):

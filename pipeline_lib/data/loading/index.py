@@ -17,7 +17,7 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.records import contents_digest
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.columns import Labels, SharedArrays, Texts
 from pipeline_lib.data.loading.sampling import StoredVideo
 from pipeline_lib.data.video.shards import Shard
@@ -96,7 +96,7 @@ class ClipIndex:
     """Keyframes and their boxes, if they were read."""
     frame_format: dict[str, Any] | None = None
     """How the frames were scaled and stored, as the shards record it."""
-    generated: Generated | None = None
+    synthetic: SyntheticConfig | None = None
     """The generator's settings, if the videos are synthetic and their ground-truth flow is needed."""
     in_memory: Mapping[Path, FrameSource] | None = None
     """Sources to read instead of the files at ``frames_paths`` and ``motion_paths``."""

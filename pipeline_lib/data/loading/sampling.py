@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 
 # RNG stream IDs. Each gives an independent stream for the same seed.
 ORDER, AUGMENTATION, DROPOUT, INITIALIZATION, COLORS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
-RAND_AUGMENT, ERASING, MIXING, BOX_JITTER, ANCHORS = 8, 9, 10, 11, 12
+RAND_AUGMENT, ERASING, MIXUP, BOX_JITTER, ANCHORS = 8, 9, 10, 11, 12
 
 # Attempts before falling back to a center crop, as in torchvision's RandomResizedCrop.
 CROP_ATTEMPTS = 10

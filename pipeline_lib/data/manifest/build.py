@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import GENERATED, MANIFEST, SHARD_LISTS, SUMMARY, Layout, shard_names
+from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY, SYNTHETIC, Layout, shard_names
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json, write_sealed_json
@@ -327,18 +327,18 @@ def _shard_video(
     return video
 
 
-def _check_generated(dataset: DatasetConfig) -> None:
+def _check_synthetic(dataset: DatasetConfig) -> None:
     """Raise ``CorruptFileError`` for corrupt synthetic videos, which would otherwise just be rejected.
 
     Only videos below an output root are checked. The user may edit those generated elsewhere.
     """
-    for marker in (Path(folder) / GENERATED for folder in dataset.videos):
+    for marker in (Path(folder) / SYNTHETIC for folder in dataset.videos):
         layout = Layout.above(marker)
-        if marker.is_file() and layout is not None and layout.generated(marker.parent.name) == marker.absolute():
+        if marker.is_file() and layout is not None and layout.synthetic(marker.parent.name) == marker.absolute():
             for name, expected in read_sealed_json(marker)["files"].items():
                 path = marker.parent / name
                 if not path.is_file() or file_digest(path) != expected:
-                    raise CorruptFileError(path, f"it is not the file that {GENERATED} names")
+                    raise CorruptFileError(path, f"it is not the file that {SYNTHETIC} names")
 
 
 def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
@@ -348,7 +348,7 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
         UserError: If the annotations or videos are not configured, missing or malformed.
     """
     check_data(f"The manifest of {name}", [name], {name: dataset})
-    _check_generated(dataset)
+    _check_synthetic(dataset)
     listing = read_listing(dataset)
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")

@@ -31,8 +31,8 @@ def is_hidden(name: str) -> bool:
 
 def split_suffix(name: str) -> tuple[str, str]:
     """Split a file name into its stem and lowercase suffix, like ``os.path.splitext`` but faster."""
-    stem, dot, ending = name.rpartition(".")
-    return (stem, dot + ending.lower()) if stem and "/" not in ending else (name, "")
+    stem, dot, suffix = name.rpartition(".")
+    return (stem, dot + suffix.lower()) if stem and "/" not in suffix else (name, "")
 
 
 def _is_folder(entry: "os.DirEntry[str]") -> bool:
@@ -44,8 +44,8 @@ def _is_folder(entry: "os.DirEntry[str]") -> bool:
 
 
 def _is_no_frame(entry: "os.DirEntry[str]") -> bool:
-    stem, ending = split_suffix(entry.name)
-    return ending not in (".jpg", ".jpeg", ".png") or not stem[-1].isdecimal()
+    stem, suffix = split_suffix(entry.name)
+    return suffix not in (".jpg", ".jpeg", ".png") or not stem[-1].isdecimal()
 
 
 def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:

@@ -14,18 +14,18 @@ import numpy.typing as npt
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
 from pipeline_lib.artifacts.digest import file_digest
-from pipeline_lib.artifacts.layout import GENERATED
+from pipeline_lib.artifacts.layout import SYNTHETIC
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.videos import SUBSETS, Scene, render, sample_scene, true_flow
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.tasks.detection.datasets.synthetic import HEADER, keyframe_rows
 from pipeline_lib.utils.errors import UserError
 
-MARKER = GENERATED
+MARKER = SYNTHETIC
 """Written last, with the digest of every other file. A folder without it is incomplete."""
 MODULES = ("pipeline_lib.data.synthetic.stage",)
 """The modules in this stage's fingerprint."""
@@ -76,7 +76,7 @@ def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, e
             temporary.write_bytes(frames.tobytes())
         temporary.unlink()
         raise UserError(
-            f"{executable} could not encode {path}: {result.stderr.decode(errors='replace').strip()}. The generated "
+            f"{executable} could not encode {path}: {result.stderr.decode(errors='replace').strip()}. The synthetic "
             "dataset needs an ffmpeg with libx264; the one that the package imageio-ffmpeg brings has it. "
             "If the environment variable IMAGEIO_FFMPEG_EXE names another, remove it."
         )
@@ -98,15 +98,17 @@ def video_path(subset: str, index: int) -> str:
     return f"{subset}/{subset}_{index:06d}.mp4"
 
 
-def generate(name: str, generated: Generated, output: Path, num_threads: int = 1, flow: bool = False) -> dict[str, Any]:
-    """Generate a synthetic dataset and return the content of ``generated.json``.
+def generate(
+    name: str, synthetic: SyntheticConfig, output: Path, num_threads: int = 1, flow: bool = False
+) -> dict[str, Any]:
+    """Generate a synthetic dataset and return the content of ``synthetic.json``.
 
     Writes ``train/*.mp4`` and ``validation/*.mp4``, then ``train.csv`` and ``validation.csv`` (a relative ``path`` and
-    a ``label``; one row per box for multi-object videos), and finally ``generated.json`` with all their digests.
+    a ``label``; one row per box for multi-object videos), and finally ``synthetic.json`` with all their digests.
 
     Args:
         name: Dataset name, for messages.
-        generated: The generator's settings.
+        synthetic: The generator's settings.
         output: Output folder.
         num_threads: Number of videos rendered in parallel. It does not affect the output.
         flow: Also write the ground-truth flow to ``flow/{subset}/*.npz``.
@@ -116,12 +118,12 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
     """
     _check_ours(output)
     executable = ffmpeg_executable()
-    sizes = {"train": generated.num_train, "validation": generated.num_validation}
+    sizes = {"train": synthetic.num_train, "validation": synthetic.num_validation}
     lists = {subset: output / f"{subset}.csv" for subset in SUBSETS}
     cv2.setNumThreads(1)
 
     def make(subset: str, index: int) -> tuple[list[str], dict[str, str]]:
-        scene = sample_scene(generated, subset, index)
+        scene = sample_scene(synthetic, subset, index)
         path = video_path(subset, index)
         encode(render(scene), scene.fps, scene.rotated, output / path, executable)
         digests = {path: file_digest(output / path)}
@@ -129,15 +131,15 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
             flow_path = f"flow/{Path(path).with_suffix('.npz')}"
             write_flow(scene, output / flow_path)
             digests[flow_path] = file_digest(output / flow_path)
-        if generated.num_objects == 1:
+        if synthetic.num_objects == 1:
             return [f"{path},{scene.label}"], digests
         return keyframe_rows(
-            scene, path, np.random.default_rng([generated.seed, SUBSETS.index(subset), index])
+            scene, path, np.random.default_rng([synthetic.seed, SUBSETS.index(subset), index])
         ), digests
 
     with Stage("generate", MODULES, output / MARKER, lists.values()) as stage:
         if stage.reuse(
-            generated.model_dump(mode="json") | {"flow": flow},
+            synthetic.model_dump(mode="json") | {"flow": flow},
             {},
             {"ffmpeg": ffmpeg_version()} | distribution_versions(["numpy", "opencv-contrib-python-headless"]),
         ):
@@ -147,7 +149,7 @@ def generate(name: str, generated: Generated, output: Path, num_threads: int = 1
         for stale in (output / MARKER, *lists.values()):
             stale.unlink(missing_ok=True)
         digests: dict[str, str] = {}
-        rows = {subset: ["path,label" if generated.num_objects == 1 else HEADER] for subset in SUBSETS}
+        rows = {subset: ["path,label" if synthetic.num_objects == 1 else HEADER] for subset in SUBSETS}
         jobs = [(subset, index) for subset in SUBSETS for index in range(sizes[subset])]
         pool = ThreadPoolExecutor(num_threads)
         try:

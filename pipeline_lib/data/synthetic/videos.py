@@ -11,7 +11,7 @@ import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.motion_classes import CLASSES, SPEEDS, pose
 from pipeline_lib.data.synthetic.objects import MovingObject, centers, layer, sample_objects, sample_sprite
 from pipeline_lib.data.synthetic.textures import PATTERNS, Floats, colorize, pattern
@@ -71,61 +71,61 @@ def _even(value: float) -> int:
     return 2 * round(value / 2)
 
 
-def label_index(generated: Generated, index: int) -> int:
+def label_index(synthetic: SyntheticConfig, index: int) -> int:
     """Return a video's label. Labels are assigned round-robin to keep each subset balanced."""
-    return index % len(CLASSES[generated.family])
+    return index % len(CLASSES[synthetic.family])
 
 
-def sample_scene(generated: Generated, subset: str, index: int) -> Scene:
+def sample_scene(synthetic: SyntheticConfig, subset: str, index: int) -> Scene:
     """Sample the scene of one video, deterministically from the dataset seed, subset and index.
 
     Raises:
         ValueError: If ``subset`` is not ``train`` or ``validation``.
     """
-    classes = CLASSES[generated.family]
+    classes = CLASSES[synthetic.family]
     generator = np.random.default_rng(
-        [generated.seed, list(CLASSES).index(generated.family), SUBSETS.index(subset), index, 20]
+        [synthetic.seed, list(CLASSES).index(synthetic.family), SUBSETS.index(subset), index, 20]
     )
-    label = label_index(generated, index)
-    short = _even(generated.short_side * ENLARGEMENTS[generator.integers(len(ENLARGEMENTS))])
+    label = label_index(synthetic, index)
+    short = _even(synthetic.short_side * ENLARGEMENTS[generator.integers(len(ENLARGEMENTS))])
     long = _even(short * ASPECTS[generator.integers(len(ASPECTS))])
     height, width = (short, long) if generator.integers(2) else (long, short)
     fps = FRAME_RATES[generator.integers(len(FRAME_RATES))]
     rotated = bool(generator.random() < ROTATED_FRACTION)
 
-    patterns = PATTERNS[generated.family]
+    patterns = PATTERNS[synthetic.family]
     hue, saturation = generator.random(), generator.uniform(0.2, 0.4)
-    has_spurious_cue = generator.random() < generated.misleading_fraction and subset == "train"
+    has_spurious_cue = generator.random() < synthetic.misleading_fraction and subset == "train"
     cue = (label + 0.15 * generator.standard_normal()) / len(classes)
     values = (generator.uniform(0.04, 0.1), generator.uniform(0.16, 0.26))
     kind = patterns[generator.integers(len(patterns))]
     gray = pattern(kind, height + 2 * _MARGIN, width + 2 * _MARGIN, short * generator.uniform(0.12, 0.25), generator)
     background = colorize(gray, cue if has_spurious_cue else hue, saturation, values)
 
-    single_object = generated.num_objects == 1
+    single_object = synthetic.num_objects == 1
     size = float(short) if single_object else MULTI_OBJECT_SCALE * short
-    sprite, sprite_radius = sample_sprite(generated.family, size, generator)
+    sprite, sprite_radius = sample_sprite(synthetic.family, size, generator)
 
     unit = short / 64
     # Camera shake is a stationary AR(1) process, so it reverts to the center and rarely reaches the margin.
-    steps = generator.standard_normal((generated.num_frames, 2))
+    steps = generator.standard_normal((synthetic.num_frames, 2))
     camera = np.empty_like(steps)
     camera[0] = steps[0] * _SHAKE / np.sqrt(1 - 0.8**2)
-    for frame in range(1, generated.num_frames):
+    for frame in range(1, synthetic.num_frames):
         camera[frame] = 0.8 * camera[frame - 1] + _SHAKE * steps[frame]
     camera = np.clip(camera * unit, 1 - _MARGIN, _MARGIN - 1)
     slope = generator.uniform(-0.15, 0.15, size=2)
     light = 1 + slope[0] * np.linspace(-1, 1, height)[:, None] + slope[1] * np.linspace(-1, 1, width)
-    gain = generator.uniform(0.8, 1.05) * (1 + 0.01 * generator.standard_normal(generated.num_frames))
-    speed = SPEEDS[generated.family]
-    trajectory = pose(classes[label], generated.num_frames, height, width, speed, generator, size)
+    gain = generator.uniform(0.8, 1.05) * (1 + 0.01 * generator.standard_normal(synthetic.num_frames))
+    speed = SPEEDS[synthetic.family]
+    trajectory = pose(classes[label], synthetic.num_frames, height, width, speed, generator, size)
     objects: tuple[MovingObject, ...] = (MovingObject((classes[label],), sprite, sprite_radius, trajectory),)
-    present = np.ones(generated.num_frames, np.bool_)
+    present = np.ones(synthetic.num_frames, np.bool_)
     if not single_object:
-        objects = sample_objects(generated.family, objects[0], generated.num_objects, size, height, width, generator)
+        objects = sample_objects(synthetic.family, objects[0], synthetic.num_objects, size, height, width, generator)
         if generator.random() < ABSENT_FRACTION:
             # The objects appear late or disappear early.
-            third = generated.num_frames // 3
+            third = synthetic.num_frames // 3
             present[slice(third) if generator.integers(2) else slice(-third, None)] = False
     return Scene(
         objects=objects,

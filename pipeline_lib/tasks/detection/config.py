@@ -19,7 +19,7 @@ class Detection(ObjectiveSettings):
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     unsuited: ClassVar[dict[str, str]] = {
         "rand_augment": "has boxes, which do not follow the pixels that it moves",
-        "mixing": "has boxes, and those of two clips do not fit one image",
+        "mixup": "has boxes, and those of two clips do not fit one image",
     }
     endpoint: str = "res5"
     """Backbone layer that feeds the RoI head. It should have a spatial stride of 16: ``res5`` of a Slow network with
@@ -40,7 +40,7 @@ class Detection(ObjectiveSettings):
         return "detection"
 
     @property
-    def ending(self) -> str | None:
+    def aux_head(self) -> str | None:
         """Module of the RoI head."""
         return "pipeline_lib.tasks.detection.roi_head"
 
@@ -89,7 +89,7 @@ class JointDetection(Detection):
     """Train on whole frames of size ``sampling.resize`` instead of square crops."""
 
     @property
-    def ending(self) -> str | None:
+    def aux_head(self) -> str | None:
         """Module of the keyframe ResNet, the region proposal network and the RoI head."""
         return "pipeline_lib.tasks.detection.rcnn_head"
 

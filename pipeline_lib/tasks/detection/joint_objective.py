@@ -62,7 +62,7 @@ class RCNNModule(TrainModule):
     @property
     def head(self) -> RCNNHead:
         """The detection head."""
-        return cast(RCNNHead, self.network.ending)
+        return cast(RCNNHead, self.network.aux_head)
 
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
         """Compute the losses of a ``TrainingKeyframes`` batch. See ``JointDetectionObjective.losses``."""

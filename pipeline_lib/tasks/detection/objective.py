@@ -24,7 +24,7 @@ def with_head(network: nn.Module, specification: TrainingSpec, head: type[RoIHea
     """
     assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
     check_endpoint(network, specification.objective.endpoint, "network")
-    network.ending = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
+    network.aux_head = head(network, specification.objective, network.num_classes, specification.recipe.dropout)
     # Otherwise an untrained clip classifier would be saved.
     network.remove_classifier()
     return network
@@ -34,7 +34,7 @@ def freeze_after(network: VideoNetwork, endpoint: str) -> None:
     """Train the task head and the layers up to ``endpoint``, and freeze all later layers."""
     trainable = network.parameters_before(endpoint)
     for name, parameter in network.named_parameters():
-        parameter.requires_grad_(name in trainable or name.startswith("ending."))
+        parameter.requires_grad_(name in trainable or name.startswith("aux_head."))
 
 
 class RoIModule(TrainModule):

@@ -229,7 +229,7 @@ def detect(network: VideoNetwork, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[
     """Score the actions in given boxes or, if the model has an RPN, detect boxes and actions.
 
     Args:
-        network: Model whose ``ending`` is a ``RoIHead``.
+        network: Model whose ``aux_head`` is a ``RoIHead``.
         clip_BCTHW: Float clips in [-1, 1].
         boxes_N5: Rows of (batch index, x1, y1, x2, y2) in input pixels. Ignored if the model has an RPN.
 
@@ -246,4 +246,4 @@ def complete(network: VideoNetwork, config: InferenceConfig) -> None:
     """Attach the proposal network and RoI head that ``config`` describes."""
     settings = config.head_settings
     assert isinstance(settings, JointDetection)
-    network.ending = RCNNHead(network, settings, network.num_classes, dropout=0.0)
+    network.aux_head = RCNNHead(network, settings, network.num_classes, dropout=0.0)

@@ -89,7 +89,7 @@ class RoIHead(nn.Module):
 
 def roi_head_of(network: nn.Module) -> RoIHead:
     """Return a detector's RoI head."""
-    head = network.ending
+    head = network.aux_head
     assert isinstance(head, RoIHead)
     return head
 
@@ -103,4 +103,4 @@ def complete(network: VideoNetwork, config: InferenceConfig) -> None:
     """Attach the RoI head that ``config`` describes."""
     settings = config.head_settings
     assert isinstance(settings, Detection)
-    network.ending = RoIHead(network, settings, network.num_classes, dropout=0.0)
+    network.aux_head = RoIHead(network, settings, network.num_classes, dropout=0.0)

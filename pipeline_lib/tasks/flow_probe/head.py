@@ -55,14 +55,14 @@ def predicted_flow(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
     """Predict optical flow for a batch of clips.
 
     Args:
-        network: Model whose ``ending`` is a ``FlowHead``.
+        network: Model whose ``aux_head`` is a ``FlowHead``.
         clip_BCTHW: Float clips in [-1, 1].
 
     Returns:
         (magnitude, sin θ, cos θ) as float32 (B, 3, T', H', W') at the endpoint's resolution. The magnitude is in input
             pixels.
     """
-    readout = network.ending
+    readout = network.aux_head
     assert isinstance(readout, FlowHead)
     features = network.forward_features(clip_BCTHW, [readout.endpoint])[readout.endpoint]
     return longer(readout(features).float(), readout.pixels)
@@ -72,4 +72,4 @@ def complete(network: VideoNetwork, config: InferenceConfig) -> None:
     """Attach the flow decoder that ``config`` describes."""
     settings = config.head_settings
     assert isinstance(settings, FlowRegression) and config.motion is not None
-    network.ending = FlowHead(network, settings, config.motion.bound)
+    network.aux_head = FlowHead(network, settings, config.motion.bound)

@@ -19,7 +19,7 @@ PREDICTION = "predicted_flow"
 
 
 class FlowModule(TrainModule):
-    """Training wrapper that attaches a ``FlowHead`` as the model's ``ending``.
+    """Training wrapper that attaches a ``FlowHead`` as the model's ``aux_head``.
 
     When training on flow alone, the flow head is exported and the layers after the endpoint are frozen, since they
     never run. With a classification loss, the flow head is discarded after training. ``bound`` is the flow clipping
@@ -29,25 +29,25 @@ class FlowModule(TrainModule):
     def __init__(self, network: VideoNetwork, settings: FlowRegression, bound: float) -> None:
         super().__init__(network)
         self.settings = settings
-        if settings.freeze:
+        if settings.freeze_backbone:
             network.requires_grad_(False)
         elif settings.ce_weight == 0:
             trainable = network.parameters_before(settings.endpoint)
             for name, parameter in network.named_parameters():
                 parameter.requires_grad_(name in trainable)
-        network.ending = FlowHead(network, settings, bound)
+        network.aux_head = FlowHead(network, settings, bound)
 
     @property
     def readout(self) -> FlowHead:
         """The flow head."""
-        readout = self.network.ending
+        readout = self.network.aux_head
         assert isinstance(readout, FlowHead)
         return readout
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode, keeping a frozen backbone in eval mode so that its BatchNorm statistics stay fixed."""
         super().train(mode)
-        if self.settings.freeze:
+        if self.settings.freeze_backbone:
             self.network.eval()
             self.readout.train(mode)
         return self
@@ -59,8 +59,8 @@ class FlowModule(TrainModule):
 
     def finished(self) -> nn.Module:
         """Return the model, keeping the flow head only if it will be evaluated."""
-        if self.settings.ending is None:
-            del self.network.ending
+        if self.settings.aux_head is None:
+            del self.network.aux_head
         return self.network
 
 
@@ -82,7 +82,7 @@ def flow_loss(predicted: torch.Tensor, flow: torch.Tensor) -> tuple[torch.Tensor
 
 
 class FlowRegressionObjective:
-    """Weighted sum ce_weight · cross-entropy + weight · flow loss (the flow rows of D3D's Table 6).
+    """Weighted sum ce_weight · cross-entropy + flow_weight · flow loss (the flow rows of D3D's Table 6).
 
     Args:
         settings: Endpoint, decoder, unit and loss weights.
@@ -123,7 +123,7 @@ class FlowRegressionObjective:
             # Flow predicted inside the model is normalized by the bound.
             predicted = longer(predicted, self.bound / self.pixels)
         flow, epe = flow_loss(predicted, batch["flow"] * (self.bound / self.pixels))
-        losses = {"total": settings.weight * flow, "flow": flow.detach(), "endpoint_error": epe}
+        losses = {"total": settings.flow_weight * flow, "flow": flow.detach(), "endpoint_error": epe}
         if settings.ce_weight:
             logits = outputs[LOGITS].float()
             ce_loss = F.cross_entropy(logits, batch["labels"])
@@ -140,6 +140,6 @@ def build(specification: TrainingSpec) -> FlowRegressionObjective:
     """
     settings, motion = specification.objective, specification.motion_kind
     assert isinstance(settings, FlowRegression)
-    if motion is None and (settings.unit == "pixels" or settings.ending is not None):
+    if motion is None and (settings.unit == "pixels" or settings.aux_head is not None):
         raise UserError("objective.unit: pixels need the motion kind's bound; the specification has no motion_kind")
     return FlowRegressionObjective(settings, specification.modality, 1.0 if motion is None else motion.bound)

@@ -23,7 +23,7 @@ def predict_flow(trained: TrainedNetwork, index: ClipIndex, protocol: EvalConfig
         UserError: If the model has no flow decoder.
     """
     config, model = trained.config, trained.network
-    readout = getattr(model, "ending", None)
+    readout = getattr(model, "aux_head", None)
     if not isinstance(readout, FlowHead) or config.motion is None:
         raise UserError(
             f"{trained.name} has no flow decoder. Use a flow probe: an experiment with "

@@ -69,14 +69,14 @@ class Flow:
 
     def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
         """Build the dataset of evaluation clips, with ground-truth flow for synthetic videos."""
-        if index.generated is None:
+        if index.synthetic is None:
             return ProtocolClips(index, *arguments, **options)
-        return TrueFlowClips(index.generated, index, *arguments, **options)
+        return TrueFlowClips(index.synthetic, index, *arguments, **options)
 
     def forward(self, network: nn.Module, seen: str) -> Forward:
         """Return a function that computes a ``ClipErrors`` per clip, on the CPU."""
         assert isinstance(network, VideoNetwork)
-        readout = network.ending
+        readout = network.aux_head
         assert isinstance(readout, FlowHead)
 
         def clip_errors(batch: dict[str, torch.Tensor]) -> list[ClipErrors]:

@@ -7,7 +7,7 @@ import cv2
 import numpy as np
 import torch
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.dataset import Batch
 from pipeline_lib.data.loading.decoding import cut
 from pipeline_lib.data.loading.eval_clips import Place, ProtocolClips
@@ -18,7 +18,7 @@ TRUE_FLOW = "true_flow"
 _ID = re.compile(r"(?P<subset>train|validation)_(?P<number>\d+)$")
 
 
-def stored_flow(generated: Generated, id: str, num_frames: int, height: int, width: int) -> np.ndarray | None:
+def stored_flow(synthetic: SyntheticConfig, id: str, num_frames: int, height: int, width: int) -> np.ndarray | None:
     """Compute the ground-truth forward flow of a synthetic video at its stored resolution.
 
     The last frame repeats the previous flow, as in motion shards. Flow is defined everywhere, including at points that
@@ -29,9 +29,9 @@ def stored_flow(generated: Generated, id: str, num_frames: int, height: int, wid
             video or the frames were stored at a different frame rate.
     """
     match = _ID.search(id)
-    if match is None or num_frames != generated.num_frames:
+    if match is None or num_frames != synthetic.num_frames:
         return None
-    scene = sample_scene(generated, match["subset"], int(match["number"]))
+    scene = sample_scene(synthetic, match["subset"], int(match["number"]))
     fields = np.stack([displacement(scene, frame)[0] for frame in range(num_frames - 1)]).astype(np.float32)
     scale = np.array([width / scene.width, height / scene.height], np.float32)
     if (height, width) != (scene.height, scene.width):
@@ -43,9 +43,9 @@ def stored_flow(generated: Generated, id: str, num_frames: int, height: int, wid
 class TrueFlowClips(ProtocolClips):
     """``ProtocolClips`` with ``true_flow``: float32 (B, 2, T, H, W) in stored-frame pixels, NaN if unknown."""
 
-    def __init__(self, generated: Generated, *arguments: object, **options: object) -> None:
+    def __init__(self, synthetic: SyntheticConfig, *arguments: object, **options: object) -> None:
         super().__init__(*arguments, **options)  # type: ignore[arg-type]
-        self.generated = generated
+        self.synthetic = synthetic
         self._flow: tuple[int, np.ndarray | None] = (-1, None)
 
     def __getitems__(self, places: Sequence[Place]) -> Batch:
@@ -61,7 +61,7 @@ class TrueFlowClips(ProtocolClips):
         # Clips of a video are consecutive, so cache one video.
         if self._flow[0] != row:
             video = self.index.video(row)
-            video_flow = stored_flow(self.generated, video.id, video.num_frames, video.height, video.width)
+            video_flow = stored_flow(self.synthetic, video.id, video.num_frames, video.height, video.width)
             self._flow = row, video_flow
         flow = self._flow[1]
         out = np.full((request.num_frames, *request.size, 2), np.nan, np.float32)

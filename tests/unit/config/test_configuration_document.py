@@ -44,7 +44,9 @@ def literals(annotation: Any) -> set[str]:
     return set() if get_origin(annotation) is dict else {one for part in get_args(annotation) for one in literals(part)}
 
 
-@pytest.mark.parametrize("model", [data.Generated, data.DatasetConfig, experiments.Experiment, experiments.Ensemble])
+@pytest.mark.parametrize(
+    "model", [data.SyntheticConfig, data.DatasetConfig, experiments.Experiment, experiments.Ensemble]
+)
 def test_a_table_has_no_other_keys_and_all_their_values(repository: Path, model: type[BaseModel]) -> None:
     tables = re.findall(r"(?:^\|.*\|\n)+", document(repository).replace("\\|", "/"), re.MULTILINE)
     rows = [dict(re.findall(r"^\| `(\w+)` \| (.*?) \|", table, re.MULTILINE)) for table in tables]

@@ -92,7 +92,7 @@ def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.Capt
     def names(*words: str) -> list[str]:
         return [entry["name"] for entry in listed(repository, capsys, *words)]
 
-    assert names("--stage", "pretrain", "--dataset", "generated_long") == ["modist_demo", "rgb_only_demo"]
+    assert names("--stage", "pretrain", "--dataset", "synthetic_long") == ["modist_demo", "rgb_only_demo"]
     # A name stands for itself, or for a target's experiments; other words are looked for in the whole line.
     assert names("demo", "AT MIXED_4F") == ["d3d_demo"]
     assert "baseline_demo" in names("spatial stream (rgb), trained")

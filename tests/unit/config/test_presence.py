@@ -67,7 +67,7 @@ def test_mini_kinetics_needs_no_list_and_october_2018_asks_for_its_own(planned: 
     assert "october" not in message(planned(), "distill_k400")
 
 
-def test_generated_data_are_always_there(planned: Any) -> None:
+def test_synthetic_data_are_always_there(planned: Any) -> None:
     plan = planned()
     check_data("The target demo", plan.datasets_behind("demo"), plan.configuration.datasets)
 

@@ -29,7 +29,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     # unknown keys
     ({"debug_scael": 0.5}, "debug_scael", ("`debug_scale`",)),
     ({"frame_formats": {"short64_native": {"short_sid": 64}}}, "short_sid", ("`short_side`",)),
-    (demo(objective={"wieght": 2.0}), "experiments.d3d_demo.objective.wieght", ("`weight`",)),
+    (demo(objective={"distill_wieght": 2.0}), "experiments.d3d_demo.objective.distill_wieght", ("`distill_weight`",)),
     (demo(overrides={"stpes": 3}), "experiments.d3d_demo.overrides.stpes", ("`steps`",)),
     (
         demo(overrides={"sampling": {"num_frame": 3}}),
@@ -49,13 +49,17 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     ({"motions": {"tvl1": {"bound": -1}}}, "motions.tvl1.bound", ("-1", "0")),
     ({"motions": {"tvl1": {"frame_offset": 0}}}, "motions.tvl1.frame_offset", ("0", "1")),
     (
-        {"datasets": {"generated": {"horizontal_flip": "never"}}},
+        {"datasets": {"synthetic": {"horizontal_flip": "never"}}},
         "horizontal_flip",
         ("'never'", "allowed, by_label, forbidden"),
     ),
     ({"datasets": {"my set": {"format": "folder"}}}, "datasets.my set", ()),
     (demo(objective={"name": "distilation"}), "objective.name", ("'distilation'", "`distillation`")),
-    (one("baseline_demo", objective={"frozen": True}), "experiments.baseline_demo.objective.name", ("required",)),
+    (
+        one("baseline_demo", objective={"freeze_backbone": True}),
+        "experiments.baseline_demo.objective.name",
+        ("required",),
+    ),
     (demo(stage="distil"), "experiments.d3d_demo.stage", ("'distil'", "`distill`")),
     (demo(overrides={"steps": "3"}), "experiments.d3d_demo.overrides.steps", ("'3'", "integer")),
     (
@@ -163,7 +167,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         {
             "experiments": {
-                "baseline_demo": {"dataset": "generated_boxes", "protocols": ["one_clip"]},
+                "baseline_demo": {"dataset": "synthetic_boxes", "protocols": ["one_clip"]},
                 "d3d_demo_boxes": {"protocols": ["one_clip"]},
                 "rgb_rgb_demo": {"members": ["baseline_demo@0", "d3d_demo_boxes"], "protocols": ["one_clip"]},
             }
@@ -214,7 +218,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
                 "flow_mvit": {
                     "description": "A teacher for 16 frames of 224 pixels",
                     "stage": "train_teacher",
-                    "dataset": "generated",
+                    "dataset": "synthetic",
                     "frame_format": "short64_native",
                     "modality": "flow",
                     "motion": "tvl1_small",
@@ -293,7 +297,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one(
             "baseline_demo",
-            objective={"name": "classification", "frozen": True},
+            objective={"name": "classification", "freeze_backbone": True},
             overrides={"precise_bn_batches": 5},
         ),
         "experiments.baseline_demo.overrides.precise_bn_batches",
@@ -302,12 +306,12 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         one("baseline_demo", objective={"name": "classification", "normalize_features": True}),
         "experiments.baseline_demo.objective",
-        ("normalize_features", "frozen"),
+        ("normalize_features", "freeze_backbone"),
     ),
     (
         one(
             "baseline_demo",
-            objective={"name": "classification", "frozen": True, "normalize_features": True},
+            objective={"name": "classification", "freeze_backbone": True, "normalize_features": True},
             recipe="demo_linear",
         ),
         "experiments.baseline_demo.objective.normalize_features",
@@ -329,7 +333,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
             "baseline_demo",
             modality="rgb+flow",
             motion="tvl1_small",
-            objective={"name": "classification", "frozen": True},
+            objective={"name": "classification", "freeze_backbone": True},
             overrides={"precise_bn_batches": 0},
         ),
         "experiments.baseline_demo.modality",
@@ -398,7 +402,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
         ("endpoint",),
     ),
     (
-        one("baseline_demo", motion="tvl1_small", objective={"name": "flow_regression", "freeze": True}),
+        one("baseline_demo", motion="tvl1_small", objective={"name": "flow_regression", "freeze_backbone": True}),
         "experiments.baseline_demo.objective",
         ("ce_weight", "0"),
     ),
@@ -568,7 +572,7 @@ def test_what_the_user_did_not_touch_is_refused_when_it_is_asked_for(tmp_path: P
 
 def test_an_ensemble_that_lost_a_member_is_refused_when_it_is_asked_for(planned: Any) -> None:
     plan = planned(one("baseline_demo", seeds=[0], protocols=["ten_clips"]))
-    assert plan.datasets_behind("baseline_demo") == ["generated"]
+    assert plan.datasets_behind("baseline_demo") == ["synthetic"]
     with pytest.raises(UserError, match=r"baseline_demo@1.*\[0\]") as problem:
         plan.datasets_behind("rgb_rgb_demo")
     assert str(problem.value).count("ten_clips") == 1

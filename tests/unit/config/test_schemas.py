@@ -64,7 +64,7 @@ def test_a_mistake_is_marked(repository: Path, schema: str, document: Any) -> No
 def test_an_overlay_may_give_a_single_key_of_an_experiment(repository: Path) -> None:
     overlay = {
         "experiments": {
-            "d3d_k400": {"objective": {"name": "distillation", "weight": 10.0}},
+            "d3d_k400": {"objective": {"name": "distillation", "distill_weight": 10.0}},
             "two_stream_k400": {"members": ["baseline_k400", "teacher_k400"]},
         },
         "datasets": {"kinetics400": {"videos": ["/data/k400"]}},

@@ -12,7 +12,7 @@ from pipeline_lib.config.overrides import of_snakemake
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 
-WEIGHT = "experiments.d3d_demo.objective.weight"
+WEIGHT = "experiments.d3d_demo.objective.distill_weight"
 
 
 @pytest.mark.slow
@@ -21,11 +21,11 @@ def test_a_dotted_key_of_the_commands_and_of_snakemake_is_the_same(repository: P
     by_set = load_plan(repository, settings=settings).configuration
     experiment = by_set.experiments["d3d_demo"]
     # The schema has a number, a list of whole numbers and a text there.
-    assert (experiment.objective.weight, experiment.seeds, by_set.output) == (10.0, [0, 1], "2024")
+    assert (experiment.objective.distill_weight, experiment.seeds, by_set.output) == (10.0, [0, 1], "2024")
     # As Snakemake itself reads its command line: one key `set`, or its own nested values, whose types it loses.
     for words in (
         [f"set={settings[0]} {settings[1]} {settings[2]}"],
-        ["experiments={'d3d_demo': {'objective': {'weight': 10}, 'seeds': [0, 1]}}", "output=2024"],
+        ["experiments={'d3d_demo': {'objective': {'distill_weight': 10}, 'seeds': [0, 1]}}", "output=2024"],
     ):
         assert load_plan(repository, (), parse_config(words)).configuration == by_set
     # It hands its values on to the jobs of a cluster as text; that is read alike.
@@ -37,19 +37,19 @@ def test_a_dotted_key_of_the_commands_and_of_snakemake_is_the_same(repository: P
 
 def test_settings_go_over_overlays_and_the_last_one_counts(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
-    overlay.write_text("experiments: {d3d_demo: {objective: {weight: 3}}}")
+    overlay.write_text("experiments: {d3d_demo: {objective: {distill_weight: 3}}}")
     plan = load_plan(repository, [overlay], {"set": f"{WEIGHT}=4"}, [f"{WEIGHT}=5", f"{WEIGHT}=6"])
-    assert plan.configuration.experiments["d3d_demo"].objective.weight == 6.0
+    assert plan.configuration.experiments["d3d_demo"].objective.distill_weight == 6.0
 
 
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
         (
-            "experiments.d3d_demo.objective.wieght=1",
-            "d3d_demo.objective.wieght:",
+            "experiments.d3d_demo.objective.distill_wieght=1",
+            "d3d_demo.objective.distill_wieght:",
         ),
-        ("experiments.d3d_dem.objective.weight=1", "`d3d_demo`"),
+        ("experiments.d3d_dem.objective.distill_weight=1", "`d3d_demo`"),
         ("frame_formats.short64_native.short_side=1", "short64_native.short_side:"),
         (f"{WEIGHT}=heavy", f"--set: {WEIGHT}:"),
         (

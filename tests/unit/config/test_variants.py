@@ -10,12 +10,12 @@ from pipeline_lib.utils.errors import UserError
 def test_extends_merges_deeply_and_leaves_the_parent_alone(planned: Any) -> None:
     experiments = {
         "grandchild": {"extends": "child", "model": {"options": {"depth_multiplier": 0.5}}},
-        "child": {"extends": "d3d_demo", "objective": {"weight": 3}},
+        "child": {"extends": "d3d_demo", "objective": {"distill_weight": 3}},
         "other": {"extends": "child", "objective": {"name": "classification"}, "teacher": None},
     }
     plan = planned({"experiments": experiments}, {"set": "experiments.d3d_demo.seeds=[7]"})
     parent, grandchild, other = (plan.configuration.experiments[name] for name in ("d3d_demo", "grandchild", "other"))
-    assert grandchild.objective == parent.objective.model_copy(update={"weight": 3.0}) != parent.objective
+    assert grandchild.objective == parent.objective.model_copy(update={"distill_weight": 3.0}) != parent.objective
     assert grandchild.model.options == parent.model.options | {"depth_multiplier": 0.5} != parent.model.options
     assert grandchild.seeds == [7]
     assert other.objective.name == "classification"
@@ -23,14 +23,14 @@ def test_extends_merges_deeply_and_leaves_the_parent_alone(planned: Any) -> None
 
 def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any) -> None:
     experiments = {
-        "lam": {"extends": "d3d_demo", "sweep": {"objective.weight": [0.5, 10, 100.0]}},
+        "lam": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [0.5, 10, 100.0]}},
         "single": {"extends": "lam"},
         "grid": {"extends": "lam", "sweep": {"objective.pooled": [True], "overrides.schedule.lr": [1e-5, 0.1]}},
     }
     plan = planned({"experiments": experiments})
-    names = ["lam_weight_0p5", "lam_weight_10", "lam_weight_100"]
+    names = ["lam_distill_weight_0p5", "lam_distill_weight_10", "lam_distill_weight_100"]
     assert plan.experiments_of("lam") == names
-    assert [plan.run(name).training.objective.weight for name in names] == [0.5, 10, 100]
+    assert [plan.run(name).training.objective.distill_weight for name in names] == [0.5, 10, 100]
     assert plan.report("lam").pairs == [(names[1], names[0]), (names[2], names[0])]
     assert plan.experiments_of("single") == ["single"]
     assert plan.experiments_of("grid") == ["grid_pooled_True_lr_1em05", "grid_pooled_True_lr_0p1"]
@@ -43,10 +43,10 @@ def test_a_sweep_makes_experiments_and_a_target_that_compares_them(planned: Any)
         ({"a": {"extends": "d3d_dmeo"}}, "a.extends"),
         ({"a": {"extends": ["d3d_demo"]}}, "a.extends"),
         ({"a": {"extends": "b"}, "b": {"extends": "a"}}, "b.extends"),
-        ({"a": {"extends": "d3d_demo", "sweep": {"objective.weight": 1}}}, "a.sweep"),
-        ({"a": {"extends": "d3d_demo", "sweep": {"objective.weight": [1, 1.0]}}}, "a.sweep"),
+        ({"a": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": 1}}}, "a.sweep"),
+        ({"a": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [1, 1.0]}}}, "a.sweep"),
         ({"a": {"extends": "d3d_demo", "sweep": {"objective.wieght": [1]}}}, "a_wieght_1.objective.wieght"),
-        ({"demo": {"extends": "d3d_demo", "sweep": {"objective.weight": [1]}}}, "demo.sweep"),
+        ({"demo": {"extends": "d3d_demo", "sweep": {"objective.distill_weight": [1]}}}, "demo.sweep"),
     ],
 )
 def test_a_mistake_is_one_message_with_its_key(planned: Any, experiments: dict[str, Any], key: str) -> None:

@@ -8,12 +8,12 @@ from packed_set import PackedSet, make_packed_set, tiny_training
 from torchvision.transforms import v2
 from torchvision.tv_tensors import Video
 
-from pipeline_lib.config.training import Erasing, Mixing, RandAugment, SamplingConfig
+from pipeline_lib.config.training import Erasing, MixupConfig, RandAugment, SamplingConfig
 from pipeline_lib.data.loading.augmentations import erase, mix, rand_augment, sample_erasing, sample_mixup
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips
 from pipeline_lib.data.loading.index import build_index
-from pipeline_lib.data.loading.sampling import ERASING, MIXING, RAND_AUGMENT, generator
+from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
 from pipeline_lib.training.signals import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train
@@ -73,16 +73,19 @@ def test_erasing_takes_torchvisions_rectangle_and_the_same_one_in_all_frames_and
 
 @pytest.mark.parametrize(
     ("settings", "transform"),
-    [(Mixing(mixup=0.8), v2.MixUp(alpha=0.8, num_classes=5)), (Mixing(cutmix=1.0), v2.CutMix(num_classes=5))],
+    [
+        (MixupConfig(mixup_alpha=0.8), v2.MixUp(alpha=0.8, num_classes=5)),
+        (MixupConfig(cutmix_alpha=1.0), v2.CutMix(num_classes=5)),
+    ],
 )
 def test_clips_and_labels_are_mixed_as_torchvision_mixes_them(settings, transform):
     labels, logits = torch.tensor([0, 3, 3, 1]), torch.randn((4, 5), generator=RANDOM)
     for step in range(5):
-        seed_torch(MIXING, step)
+        seed_torch(MIXUP, step)
         torch.rand(1)
         clips, shares = transform(Video(INPUT), labels)
         mixture = sample_mixup(settings, 16, 7, step)
-        assert mixture is not None and (mixture.box is None) == (settings.mixup > 0)
+        assert mixture is not None and (mixture.box is None) == (settings.mixup_alpha > 0)
         partners = torch.tensor([3, 0, 1, 2])
         assert torch.equal(mix(INPUT.clone(), partners, mixture), clips.as_subclass(torch.Tensor))
         batch = {"labels": labels, "other_labels": labels[partners], "share": torch.tensor(mixture.share)}
@@ -95,7 +98,10 @@ def test_clips_and_labels_are_mixed_as_torchvision_mixes_them(settings, transfor
 
 
 def test_both_kinds_take_turns_and_the_probability_is_that_of_a_step():
-    drawn = [sample_mixup(Mixing(mixup=0.2, cutmix=1.0, probability=0.5), 16, 0, step) for step in range(400)]
+    drawn = [
+        sample_mixup(MixupConfig(mixup_alpha=0.2, cutmix_alpha=1.0, probability=0.5), 16, 0, step)
+        for step in range(400)
+    ]
     mixed = [one for one in drawn if one is not None]
     assert abs(len(mixed) / 400 - 0.5) < 0.08
     assert abs(sum(one.box is None for one in mixed) / len(mixed) - 0.5) < 0.1
@@ -108,9 +114,9 @@ def clips_of(packed: PackedSet, **recipe: object) -> TrainingClips:
     return TrainingClips(ClipReader(index, ("rgb", "flow")), sampling, 7, True, global_batch_size=8, **recipe)
 
 
-@pytest.mark.parametrize("mixing", [Mixing(mixup=0.8), Mixing(cutmix=1.0), None])
-def test_a_step_is_the_same_however_it_is_divided_into_passes(packed, mixing):
-    clips = clips_of(packed, mixing=mixing)
+@pytest.mark.parametrize("mixup", [MixupConfig(mixup_alpha=0.8), MixupConfig(cutmix_alpha=1.0), None])
+def test_a_step_is_the_same_however_it_is_divided_into_passes(packed, mixup):
+    clips = clips_of(packed, mixup=mixup)
 
     def network_input(samples: range) -> Batch:
         return to_model_input(clips.__getitems__(list(samples)), CPU)
@@ -119,15 +125,15 @@ def test_a_step_is_the_same_however_it_is_divided_into_passes(packed, mixing):
     assert len(whole["rgb"]) == len(whole["flow"]) == len(whole["labels"]) == 8
     for first, last in ((8, 9), (9, 12), (12, 16)):
         part = network_input(range(first, last))
-        for name in ("rgb", "flow", "labels", "samples", *(["other_labels"] if mixing else [])):
+        for name in ("rgb", "flow", "labels", "samples", *(["other_labels"] if mixup else [])):
             assert torch.equal(part[name], whole[name][first - 8 : last - 8]), name
 
 
 def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed):
-    mixing = Mixing(cutmix=1.0)
+    mixup = MixupConfig(cutmix_alpha=1.0)
     plain = to_model_input(clips_of(packed).__getitems__(list(range(8))), CPU)
-    mixed = to_model_input(clips_of(packed, mixing=mixing).__getitems__(list(range(8))), CPU)
-    mixture = sample_mixup(mixing, 32, 7, 0)
+    mixed = to_model_input(clips_of(packed, mixup=mixup).__getitems__(list(range(8))), CPU)
+    mixture = sample_mixup(mixup, 32, 7, 0)
     assert mixture is not None and mixture.box is not None
     left, top, right, bottom = mixture.box
     inside = torch.zeros(32, 32, dtype=torch.bool)
@@ -144,7 +150,12 @@ def test_student_and_teacher_see_the_same_rectangle_and_the_same_mixture(packed)
 @pytest.mark.slow
 def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packed, tmp_path, monkeypatch):
     sampling = {"rand_augment": {}, "random_erasing": {"probability": 0.5}}
-    recipe = {"steps": 4, "mixing": {"mixup": 0.8, "cutmix": 1.0}, "micro_batch_size": 2, "sampling": sampling}
+    recipe = {
+        "steps": 4,
+        "mixup": {"mixup_alpha": 0.8, "cutmix_alpha": 1.0},
+        "micro_batch_size": 2,
+        "sampling": sampling,
+    }
     specification = tiny_training(packed, recipe=recipe)
     whole, stopped, plain = (tmp_path / name for name in ("whole", "stopped", "plain"))
     train(specification, packed.root, whole, 0)
@@ -179,11 +190,11 @@ def test_an_interrupted_training_ends_with_the_bytes_of_an_undisturbed_one(packe
             "operations: `all`",
         ),
         (
-            {"objective": {"name": "flow_regression"}, "motion": "exact", "recipe": {"mixing": {"mixup": 1.0}}},
-            "mixing: .*flow_regression",
+            {"objective": {"name": "flow_regression"}, "motion": "exact", "recipe": {"mixup": {"mixup_alpha": 1.0}}},
+            "mixup: .*flow_regression",
         ),
-        ({"recipe": {"mixing": {}}}, "mix nothing"),
-        ({"recipe": {"mixing": {"mixup": 1.0}, "global_batch_size": 1}}, "mixing"),
+        ({"recipe": {"mixup": {}}}, "mix nothing"),
+        ({"recipe": {"mixup": {"mixup_alpha": 1.0}, "global_batch_size": 1}}, "mixup"),
         ({"recipe": {"sampling": {"random_erasing": {}, "augmentation": "none"}}}, "random_erasing:"),
         ({"recipe": {"sampling": {"random_erasing": {"area": [0.4, 0.2]}}}}, "area"),
     ],

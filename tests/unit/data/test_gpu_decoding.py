@@ -12,7 +12,7 @@ from packed_set import PackedSet, make_packed_set
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.training import Colors, Erasing, Mixing, SamplingConfig
+from pipeline_lib.config.training import Colors, Erasing, MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader, MicroBatchSampler, TrainingClips, clip_loader
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
@@ -70,7 +70,7 @@ def test_training_clips_pass_through_processes_with_their_augmentation(packed: P
     places = [(0, 3), (3, 3)]
     batches = []
     for reader, num_workers in zip(readers(packed), (0, 2), strict=True):
-        clips = TrainingClips(reader, sampling, 0, True, mixing=Mixing(mixup=0.8), global_batch_size=6)
+        clips = TrainingClips(reader, sampling, 0, True, mixup=MixupConfig(mixup_alpha=0.8), global_batch_size=6)
         loaded = clip_loader(clips, MicroBatchSampler(0, 2, 6, places), num_workers)
         batches.append([to_model_input(batch, torch.device("cpu")) for batch in loaded])
     assert len(batches[0]) == 4

@@ -272,7 +272,7 @@ GARBAGE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("content", [*GARBAGE, "folder"])
-@pytest.mark.parametrize("format", sorted(set(FORMATS) - {"folder", "generated"}))
+@pytest.mark.parametrize("format", sorted(set(FORMATS) - {"folder", "synthetic"}))
 def test_whatever_the_lists_hold_the_user_gets_a_message(tmp_path: Path, format: str, content: str) -> None:
     annotations: dict[str, str | None] = {}
     for key in FORMATS[format].lists or FORMATS[format].any_list or {"train": ""}:

@@ -188,15 +188,15 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
         "subset_1": {"train": {"Abseiling": "abseiling"}, "validation": {"abseiling": "Abseiling"}}
     }
     assert summary["skipped_files"] == {
-        "ending .dat": 1,
-        "ending .txt": 1,
-        "no ending": 1,
+        "suffix .dat": 1,
+        "suffix .txt": 1,
+        "no suffix": 1,
         "not directly in a class folder": 2,
     }
     lines = [
         "subset_1: 1 class has no train clip: Abseiling (there is abseiling)",
         "subset_1: 1 class has no validation clip: abseiling (there is Abseiling)",
-        "5 files are skipped: 1 × ending .dat, 1 × ending .txt, 1 × no ending, 2 × not directly in a class folder",
+        "5 files are skipped: 1 × suffix .dat, 1 × suffix .txt, 1 × no suffix, 2 × not directly in a class folder",
     ]
     said, table = capsys.readouterr().err, check_table(output)
     for line in lines:

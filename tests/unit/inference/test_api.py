@@ -42,7 +42,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     layout = make_tree(tmp_path_factory.mktemp("api") / "output", motion=True)
     make_run(layout, training_specification("d3d_demo"))
     for folder in ("manifests", "frames", "motion"):
-        (layout.root / folder / "generated").symlink_to("tiny")
+        (layout.root / folder / "synthetic").symlink_to("tiny")
     write_video(FRAMES, 25.0, layout.root.parent / "video.mp4")
     return layout.root
 

@@ -11,7 +11,7 @@ import pytest
 from small_tree import make_run, training_specification
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.stage import generate
 
 NOTEBOOK = "docs/notebooks/first_look.ipynb"
@@ -36,8 +36,8 @@ def test_the_notebook_runs_and_is_kept_without_outputs(repository: Path, tmp_pat
     (tmp_path / "docs/notebooks").mkdir(parents=True)
     (tmp_path / "Snakefile").touch()
     layout = Layout(tmp_path / "output")
-    media = layout.root / "media/generated"
-    generate("generated", Generated(num_train=8, num_validation=8, num_frames=12, short_side=64), media, 1)
+    media = layout.root / "media/synthetic"
+    generate("synthetic", SyntheticConfig(num_train=8, num_validation=8, num_frames=12, short_side=64), media, 1)
     for name in ("d3d_demo", "baseline_demo"):
         make_run(layout, training_specification(name))
     shutil.copyfile(repository / NOTEBOOK, tmp_path / NOTEBOOK)

@@ -251,7 +251,7 @@ def wider(**options: Any) -> dict[str, Any]:
 def test_students_of_another_width_learn_through_an_adapter_too(
     packed: PackedSet, teacher: TrainingSpec, tmp_path: Path
 ) -> None:
-    settings = {"endpoint": "Mixed_4f", "weight": 100.0}
+    settings = {"endpoint": "Mixed_4f", "distill_weight": 100.0}
     specification = student(packed, teacher, wider(), **settings)
     assert train(specification, packed.root, tmp_path / "auto", 0) == 0
     assert [line["step"] for line in log(tmp_path / "auto")] == list(range(1, 7))

@@ -16,7 +16,7 @@ from flow_fixtures import moving_frames, read_flo, specification, textured, writ
 from ledger_entries import decide, run_jobs
 from torchvision.models.optical_flow.raft import CorrBlock
 
-from pipeline_lib.config.data import Generated, Motion
+from pipeline_lib.config.data import Motion, SyntheticConfig
 from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.data.synthetic.motion_classes import CLASSES, Pose
 from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene, true_flow
@@ -158,9 +158,9 @@ def test_compiled_is_the_same_flow(
 
 
 def every_fifth_frame(label: str) -> Scene:
-    """A generated scene at five times its speed: the true flow is exact, some 10–40 px."""
-    generated = Generated(num_frames=6, short_side=128, seed=5)
-    scene = sample_scene(generated, "validation", CLASSES["motions"].index(label))
+    """A synthetic scene at five times its speed: the true flow is exact, some 10–40 px."""
+    synthetic = SyntheticConfig(num_frames=6, short_side=128, seed=5)
+    scene = sample_scene(synthetic, "validation", CLASSES["motions"].index(label))
     only, kept = scene.objects[0], slice(None, None, 5)
     pose = only.pose
     fast = Pose(pose.x[kept], pose.y[kept], pose.angle[kept], pose.radius[kept])
@@ -306,9 +306,9 @@ def test_other_weights_in_the_same_file_make_the_motion_again(planned: Any, tmp_
     raft = {"model": "small", "weights": str(file), "iterations": 1}
     kind = {"method": "flow_edges", "parameters": {"source": "raft", "source_parameters": raft}}
     videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
-    datasets = {"generated": {"generated": videos, "num_shards": 1}}
+    datasets = {"synthetic": {"synthetic": videos, "num_shards": 1}}
     plan = planned({"output": str(tmp_path / "output"), "motions": {"mine": kind}, "datasets": datasets})
-    motion = plan.layout.motion("generated", "short64_native", "mine", "000")
+    motion = plan.layout.motion("synthetic", "short64_native", "mine", "000")
     run_jobs(plan, motion)
     assert decide(plan, motion).action == "done"
     torch.save(dict(reversed(state.items())), file)

@@ -14,7 +14,7 @@ from flow_fixtures import defined_tvl1, moving_frames, read_flo, textured
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.data.synthetic.videos import render, sample_scene, true_flow
 from pipeline_lib.motion.endpoint_error import endpoint_error, summarize
@@ -93,11 +93,11 @@ def test_error_against_flying_chairs_is_opencvs(media: Path, index: int) -> None
 
 
 @pytest.mark.slow
-def test_error_against_the_generated_sets_true_flow_is_opencvs() -> None:
+def test_error_against_the_synthetic_sets_true_flow_is_opencvs() -> None:
     """One pair of each of eight videos: the sums of the errors, since a single small pair is a matter of luck."""
     errors = {"reference": 0.0, "opencv": 0.0, "fixed": 0.0}
     for index in range(8):
-        scene = sample_scene(Generated(), "validation", index)
+        scene = sample_scene(SyntheticConfig(), "validation", index)
         video = render(scene)[3:5]
         truth, valid = true_flow(scene)
         true, mask = truth[3].transpose(2, 0, 1), valid[3]
@@ -116,7 +116,7 @@ def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
     motion = yaml.safe_load((REPOSITORY / "workflow/presets/motions.yaml").read_text())["motions"]["tvl1_small"]
     errors = {"whole": 0.0, "shorter": 0.0}
     for index in range(6):
-        scene = sample_scene(Generated(num_frames=10), "train", index)
+        scene = sample_scene(SyntheticConfig(num_frames=10), "train", index)
         truth, valid = true_flow(scene)
         moving = valid & (np.hypot(*np.moveaxis(truth, -1, 0)) > 0.5)
         video = [cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in render(scene)]

@@ -45,7 +45,7 @@ def test_every_distance_that_can_be_asked_for_is_one_of_its_own():
 def test_equation_1_weighs_the_parts_and_only_the_student_learns(weight, ce_weight):
     student, teacher = STUDENT.clone().requires_grad_(), TEACHER.clone().requires_grad_()
     labels = torch.tensor([2, 0, 1])
-    objective = DistillationObjective(Distillation(weight=weight, ce_weight=ce_weight), "rgb", "flow")
+    objective = DistillationObjective(Distillation(distill_weight=weight, ce_weight=ce_weight), "rgb", "flow")
     batch = {"rgb": torch.zeros(3), "flow": torch.zeros(3), "labels": labels}
     losses = objective.losses(fixed(logits=student), batch, fixed(logits=teacher))
     cross_entropy = F.cross_entropy(STUDENT, labels).item()
@@ -61,7 +61,7 @@ def test_equation_1_weighs_the_parts_and_only_the_student_learns(weight, ce_weig
 
 
 def test_an_endpoint_is_distilled_where_the_shapes_agree():
-    settings = Distillation(endpoint="Mixed_4f", weight=100.0)
+    settings = Distillation(endpoint="Mixed_4f", distill_weight=100.0)
     objective = DistillationObjective(settings, "rgb", "flow")
     batch = {"rgb": torch.zeros(3), "flow": torch.zeros(3), "labels": torch.tensor([0, 1, 2])}
     own, target = torch.randn(3, 8, 2, 4, 4), torch.randn(3, 8, 2, 4, 4)

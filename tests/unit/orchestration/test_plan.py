@@ -58,17 +58,17 @@ def test_another_device_computes_nothing_again_that_needs_none(planned: Any) -> 
     first, second = planned(), planned({"hardware": {"device": "cpu"}})
     kinds = {key.rpartition(" ")[2] for key in differing(shards(first), shards(second))}
     assert "tvl1" in kinds and not {"farneback", "frame_difference"} & kinds
-    place = ("generated_boxes", "short64_native")
+    place = ("synthetic_boxes", "short64_native")
     assert first.proposals(*place, "jittered") == second.proposals(*place, "jittered")
     assert first.proposals(*place, "persons") != second.proposals(*place, "persons")
 
 
 def test_only_flow_to_the_next_frame_is_compared_with_the_drawn_one(planned: Any) -> None:
     name = "d3d_flow_probe_3a_demo"
-    assert planned().run(name, 1, 0).evaluation("one_clip").generated is not None
+    assert planned().run(name, 1, 0).evaluation("one_clip").synthetic is not None
     of_all_videos = {"motions": {"raft_back5": {"training_videos_only": False}}}
     changed = planned({"experiments": {name: {"motion": "raft_back5"}}} | of_all_videos)
-    assert changed.run(name, 1, 0).evaluation("one_clip").generated is None
+    assert changed.run(name, 1, 0).evaluation("one_clip").synthetic is None
 
 
 def test_a_trial_has_another_identity_and_so_does_not_replace_the_full_training(planned: Any) -> None:
@@ -85,7 +85,7 @@ def test_a_detector_is_not_evaluated_backwards(planned: Any) -> None:
 def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: Any) -> None:
     specification = planned().run("d3d_demo", 1, 0).training
     assert specification.stage == "distill"
-    assert specification.dataset == "generated"
+    assert specification.dataset == "synthetic"
     assert specification.horizontal_flip == "forbidden"
     assert (specification.modality, specification.motion) == ("rgb", "tvl1_small")
     assert specification.motion_kind.bound == 8.0
@@ -93,7 +93,7 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
     # The catalog's options of the name beside the experiment's own.
     assert specification.model.options["gates"] == "branches"
     assert specification.model.options["depth_multiplier"] == 0.25
-    assert (specification.objective.endpoint, specification.objective.weight) == ("Mixed_4f", 100.0)
+    assert (specification.objective.endpoint, specification.objective.distill_weight) == ("Mixed_4f", 100.0)
     assert specification.teacher.experiment == "teacher_demo"
     assert specification.teacher.modality == "flow"
     assert specification.recipe.steps == planned().configuration.recipes["demo_rgb"].steps
@@ -101,7 +101,7 @@ def test_the_specification_of_a_distillation_holds_all_that_shapes_it(planned: A
 
 def test_one_weight_changes_its_own_distillation_alone(planned: Any) -> None:
     before = planned()
-    after = planned({"experiments": {"d3d_k400": {"objective": {"weight": 10.0}}}})
+    after = planned({"experiments": {"d3d_k400": {"objective": {"distill_weight": 10.0}}}})
     assert differing(trainings(before), trainings(after)) == {"d3d_k400/1-0"}
     # What starts from its weights has them as inputs, and runs again when they change; its own text stays.
     assert after.run("d3d_ucf101", 1, 0).source_weights == [after.run("d3d_k400", 1, 0).weights]
@@ -128,20 +128,20 @@ def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> No
 
 def test_flips_reach_the_trainer_and_no_earlier_stage(planned: Any) -> None:
     before = planned()
-    after = planned({"datasets": {"generated": {"horizontal_flip": "allowed"}}})
+    after = planned({"datasets": {"synthetic": {"horizontal_flip": "allowed"}}})
     assert differing(shards(before), shards(after)) == set()
     changed = {run.split("/")[0] for run in differing(trainings(before), trainings(after))}
     entries = after.configuration.experiments
     assert changed >= {"teacher_demo", "baseline_demo", "d3d_demo"}
-    assert changed == {name for name in trained_names(after) if entries[name].dataset == "generated"}
+    assert changed == {name for name in trained_names(after) if entries[name].dataset == "synthetic"}
 
 
 @pytest.mark.parametrize(
     ("overlay", "expected"),
     [
-        ({"motions": {"tvl1_small": {"bound": 16.0}}}, "motion generated short64_native tvl1_small"),
-        ({"frame_formats": {"short64_native": {"jpeg_quality": 80}}}, "frames generated short64_native"),
-        ({"datasets": {"generated": {"min_frames": 9}}}, "manifest generated"),
+        ({"motions": {"tvl1_small": {"bound": 16.0}}}, "motion synthetic short64_native tvl1_small"),
+        ({"frame_formats": {"short64_native": {"jpeg_quality": 80}}}, "frames synthetic short64_native"),
+        ({"datasets": {"synthetic": {"min_frames": 9}}}, "manifest synthetic"),
     ],
 )
 def test_a_stages_value_changes_that_stage_alone(planned: Any, overlay: dict[str, Any], expected: str) -> None:
@@ -254,7 +254,7 @@ def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> No
 
 def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(planned: Any) -> None:
     assert planned().datasets_behind("finetune_ucf101") == ["ucf101", "kinetics400"]
-    assert planned().datasets_behind("demo") == ["generated", "generated_transfer"]
+    assert planned().datasets_behind("demo") == ["synthetic", "synthetic_transfer"]
 
 
 def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(

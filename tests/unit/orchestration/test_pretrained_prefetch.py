@@ -55,7 +55,7 @@ def test_they_are_fetched_once_for_what_is_still_to_be_computed(planned: Any, tm
 @pytest.mark.slow
 def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: Any, tmp_path: Path) -> None:
     videos = {"family": "directions", "num_train": 1, "num_validation": 1, "num_frames": 8, "short_side": 32}
-    overlay = {"datasets": {"generated": {"generated": videos, "num_shards": 1}}}
+    overlay = {"datasets": {"synthetic": {"synthetic": videos, "num_shards": 1}}}
     overlay |= {"experiments": {"teacher_demo": {"motion": "farneback"}}}
     plan = planned(overlay, {"output": str(tmp_path / "output")})
     run = plan.run("teacher_demo")

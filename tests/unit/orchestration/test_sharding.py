@@ -39,7 +39,7 @@ def test_twelve_videos_are_two_jobs_a_stage_unless_it_is_set(planned: Any, tmp_p
     assert planned(overlay(tmp_path, 12, num_shards=7)).configuration.datasets["mine"].shards == 7
     filtered = overlay(tmp_path, 30, filter={"per_class": {"train": 2}, "largest_classes": 1}, validation_fraction=0.0)
     assert planned(filtered).configuration.datasets["mine"].shards == 1
-    assert planned().configuration.datasets["generated"].shards == 2
+    assert planned().configuration.datasets["synthetic"].shards == 2
 
 
 def test_more_videos_do_not_change_a_number_that_was_used(planned: Any, tmp_path: Path) -> None:

@@ -76,5 +76,5 @@ def test_jobs_in_conda_environments_find_the_library_from_any_folder(
     (programs / "conda").chmod(0o755)
     monkeypatch.setenv("PATH", f"{programs}:{os.environ['PATH']}")
     snakefile = str(repository / "Snakefile")
-    snakemake(tmp_path, "--sdm", "conda", "--snakefile", snakefile, "--", "output/media/generated/train.csv")
+    snakemake(tmp_path, "--sdm", "conda", "--snakefile", snakefile, "--", "output/media/synthetic/train.csv")
     assert (tmp_path / "found").read_text() == f"{repository}\n"

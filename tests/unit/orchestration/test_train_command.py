@@ -37,12 +37,12 @@ def test_a_name_stands_for_what_the_rules_give(repository: Path, monkeypatch: py
 def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
     settings = ["recipe.steps=20", "recipe.schedule.lr=1e-3"]
     settings += ["recipe.schedule.name=step", "recipe.schedule.milestones=[5, 10]"]
-    settings += ["objective.weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
+    settings += ["objective.distill_weight=7", "model.options.depth_multiplier=0.5", "description=Some words"]
     run = named_run(repository, "d3d_demo", settings)
     training = run.training
     assert (training.recipe.steps, training.recipe.schedule.lr) == (20, 0.001)
     assert training.recipe.schedule.milestones == [5, 10]
-    assert training.objective.weight == 7.0 and training.objective.endpoint == "Mixed_4f"
+    assert training.objective.distill_weight == 7.0 and training.objective.endpoint == "Mixed_4f"
     assert training.model.options["depth_multiplier"] == 0.5
     # Others start from it as it is, and its teacher stays.
     assert training.teacher == load_plan(repository).run("d3d_demo").training.teacher
@@ -53,7 +53,10 @@ def test_settings_have_the_types_of_the_configuration(repository: Path) -> None:
     [
         ("recipe.stepz=20", r"^--set recipe\.stepz: unknown key\. Did you mean `steps`"),
         ("recipe.steps=many", r"^--set recipe\.steps: the value 'many' is not valid"),
-        ("objective.wieght=1", r"^--set objective\.wieght: unknown key\. Did you mean `weight`"),
+        (
+            "objective.distill_wieght=1",
+            r"^--set objective\.distill_wieght: unknown key\. Did you mean `distill_weight`",
+        ),
         ("model.options.depth_multiplyer=1", r"^--set model\.options\.depth_multiplyer: .*`depth_multiplier`"),
         ("recipe.steps", "write KEY=VALUE"),
         ("recipe.steps=[1", "neither JSON nor YAML"),
@@ -88,9 +91,9 @@ def test_settings_of_the_whole_configuration_are_told_from_the_experiments_own()
 
 
 def test_a_trial_takes_settings_of_the_configuration_too(repository: Path) -> None:
-    settings = ["experiments.d3d_demo.objective.weight=7", "recipe.steps=20", "hardware.num_threads=3"]
+    settings = ["experiments.d3d_demo.objective.distill_weight=7", "recipe.steps=20", "hardware.num_threads=3"]
     training = named_run(repository, "d3d_demo", settings).training
-    assert (training.objective.weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
+    assert (training.objective.distill_weight, training.recipe.steps, training.hardware.num_threads) == (7.0, 20, 3)
 
 
 def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Path) -> None:

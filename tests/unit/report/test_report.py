@@ -167,10 +167,10 @@ def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
     assert rows["baseline"].spread["video_top1"] is not None
     assert rows["teacher"].marks == []
     assert rows["rgb_flow"].modality == "RGB + Flow"
-    shortened = of_one("distill", [printed("D3D, Table 2", differs="generated videos", video_top1=75.9)])
+    shortened = of_one("distill", [printed("D3D, Table 2", differs="synthetic videos", video_top1=75.9)])
     assert result_tables(collect(shortened, tree.root))[0].rows[0].compared == "video_top1"
     ((_, note),) = result_tables(collect(shortened, tree.root))[0].notes
-    assert note.startswith("Differs from the paper: generated videos; ")
+    assert note.startswith("Differs from the paper: synthetic videos; ")
 
 
 def of_one(stage: str, numbers: list[dict[str, object]], **more: object) -> ReportSpec:

@@ -46,7 +46,7 @@ pytestmark = pytest.mark.slow
 
 OVERLAY = """
 datasets:
-  generated: {generated: {num_train: 6, num_validation: 4, num_frames: 10, short_side: 32}, num_shards: 1}
+  synthetic: {synthetic: {num_train: 6, num_validation: 4, num_frames: 10, short_side: 32}, num_shards: 1}
 frame_formats:
   short64_native: {short_side: 32, jpeg_quality: 90}
 motions:
@@ -75,7 +75,7 @@ class Project:
     plan: Plan
 
     def index(self) -> object:
-        return build_index(self.layout, "generated", "short64_native", "farneback", 1, 1, "train", True)
+        return build_index(self.layout, "synthetic", "short64_native", "farneback", 1, 1, "train", True)
 
 
 def make_project(root: Path) -> Project:
@@ -83,12 +83,12 @@ def make_project(root: Path) -> Project:
     overlay.write_text(yaml.safe_dump({**yaml.safe_load(OVERLAY), "output": str(root / "output")}))
     plan = load_plan(Path(__file__).parents[3], [overlay])
     layout = plan.layout
-    dataset = plan.configuration.datasets["generated"]
-    generate("generated", dataset.generated, layout.media_folder("generated"), 2)  # type: ignore[arg-type]
-    build_manifest(plan.manifest("generated"), layout.manifest_folder("generated"), 1)
-    frames = layout.frames("generated", "short64_native", "000")
-    extract_frames(plan.frames("generated", "short64_native"), layout.shard_list("generated", "000"), frames, 2)
-    place = ("generated", "short64_native", "farneback", "000")
+    dataset = plan.configuration.datasets["synthetic"]
+    generate("synthetic", dataset.synthetic, layout.media_folder("synthetic"), 2)  # type: ignore[arg-type]
+    build_manifest(plan.manifest("synthetic"), layout.manifest_folder("synthetic"), 1)
+    frames = layout.frames("synthetic", "short64_native", "000")
+    extract_frames(plan.frames("synthetic", "short64_native"), layout.shard_list("synthetic", "000"), frames, 2)
+    place = ("synthetic", "short64_native", "farneback", "000")
     extract_motion(plan.motion(*place[:3]), frames, layout.motion(*place), 1)
     measure_strength(layout.motion(*place), layout.strength(*place))
     run = plan.run("teacher_demo")
@@ -108,15 +108,15 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Project:
 
 
 RUN = ("teacher_demo", "1", "0")
-PLACE = ("generated", "short64_native", "farneback", "000")
+PLACE = ("synthetic", "short64_native", "farneback", "000")
 # Every kind of artifact: where it lies, and what the stages behind it read of it.
 KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], object] | None]] = {
     "frames": (lambda at: at.frames(*PLACE[:2], "000"), lambda _, path: Shard(path).verify()),
     "motion": (lambda at: at.motion(*PLACE), lambda _, path: Shard(path).verify()),
     "strength": (lambda at: at.strength(*PLACE), lambda _, path: check_table(path)),
-    "manifest": (lambda at: at.manifest("generated"), lambda project, _: project.index()),
-    "summary": (lambda at: at.summary("generated"), lambda project, _: project.index()),
-    "shard list": (lambda at: at.shard_list("generated", "000"), lambda _, path: read_shard_list(path)),
+    "manifest": (lambda at: at.manifest("synthetic"), lambda project, _: project.index()),
+    "summary": (lambda at: at.summary("synthetic"), lambda project, _: project.index()),
+    "shard list": (lambda at: at.shard_list("synthetic", "000"), lambda _, path: read_shard_list(path)),
     "weights": (lambda at: at.weights(*RUN), lambda _, path: load_weights(path)),
     "log": (
         lambda at: at.training_log(*RUN),
@@ -132,15 +132,15 @@ KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], objec
     "gradcam": (lambda at: at.gradcam(*RUN, "two_clips"), lambda _, path: read_gradcams(path)),
     "report": (lambda at: at.report("one"), lambda _, path: check_page(path)),
     "checkpoint": (lambda at: at.experiment(*RUN) / "checkpoints/step_000000001.pt", None),
-    "generated video": (
-        lambda at: at.media_folder("generated") / "train/train_000000.mp4",
-        lambda project, _: list_videos("generated", project.plan.dataset("generated")),
+    "synthetic video": (
+        lambda at: at.media_folder("synthetic") / "train/train_000000.mp4",
+        lambda project, _: list_videos("synthetic", project.plan.dataset("synthetic")),
     ),
-    "generated list": (
-        lambda at: at.media_list("generated", "train"),
-        lambda project, _: list_videos("generated", project.plan.dataset("generated")),
+    "synthetic list": (
+        lambda at: at.media_list("synthetic", "train"),
+        lambda project, _: list_videos("synthetic", project.plan.dataset("synthetic")),
     ),
-    "sidecar": (lambda at: sidecar_path(at.summary("generated")), None),
+    "sidecar": (lambda at: sidecar_path(at.summary("synthetic")), None),
 }
 
 
@@ -264,7 +264,7 @@ def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path:
     root = tmp_path / "output"
     shutil.copytree(project.layout.root, root)
     layout = Layout(root)
-    gone = [layout.metrics(*RUN, "two_clips"), layout.manifest("generated"), layout.training_log(*RUN)]
+    gone = [layout.metrics(*RUN, "two_clips"), layout.manifest("synthetic"), layout.training_log(*RUN)]
     for path in gone:
         path.unlink()
     found = verify(root, 1)

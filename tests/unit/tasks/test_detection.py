@@ -129,7 +129,7 @@ def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification
     network, config = load_network(packed.layout.weights("tiny", "1", "0"))
     assert config.classes == ("blue", "green", "red")
     assert not any(name.startswith("head.") for name in network.state_dict())
-    assert isinstance(network.ending.fc, torch.nn.Linear)
+    assert isinstance(network.aux_head.fc, torch.nn.Linear)
 
 
 @pytest.mark.slow

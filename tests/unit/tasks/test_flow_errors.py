@@ -1,4 +1,4 @@
-"""Errors of predicted flow: sums of clips, their files, and the true flow of generated videos."""
+"""Errors of predicted flow: sums of clips, their files, and the true flow of synthetic videos."""
 
 import math
 from dataclasses import replace
@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from pipeline_lib.artifacts.sealing import CorruptFileError
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.data.loading.sampling import ClipRequest
@@ -28,7 +28,7 @@ from pipeline_lib.tasks.flow_probe.truth import stored_flow
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
 from pipeline_lib.utils.errors import UserError
 
-GENERATED = Generated(family="motions", num_train=8, num_validation=8, num_frames=5, short_side=64, seed=3)
+SYNTHETIC = SyntheticConfig(family="motions", num_train=8, num_validation=8, num_frames=5, short_side=64, seed=3)
 
 
 def test_the_sums_of_two_positions_by_hand() -> None:
@@ -66,17 +66,17 @@ def test_a_resize_before_the_network_changes_no_error_in_stored_pixels(x: float,
 
 def test_the_true_flow_of_stored_frames_is_the_drawn_one_in_their_pixels() -> None:
     for number in range(8):
-        scene = sample_scene(GENERATED, "validation", number)
+        scene = sample_scene(SYNTHETIC, "validation", number)
         drawn, _ = true_flow(scene)
         height, width = scene.height // 2, scene.width // 2
-        found = stored_flow(GENERATED, f"validation/validation_{number:06d}", 5, height, width)
+        found = stored_flow(SYNTHETIC, f"validation/validation_{number:06d}", 5, height, width)
         assert found is not None and found.shape == (5, height, width, 2)
         halves = drawn.reshape(4, height, 2, width, 2, 2).mean(axis=(2, 4)) / 2
         np.testing.assert_allclose(found[:4], halves, atol=1e-4)
         np.testing.assert_array_equal(found[4], found[3])
         assert np.abs(found).max() > MOVING
-    assert stored_flow(GENERATED, "validation/validation_000001", 6, 64, 64) is None
-    assert stored_flow(GENERATED, "my_video", 5, 64, 64) is None
+    assert stored_flow(SYNTHETIC, "validation/validation_000001", 6, 64, 64) is None
+    assert stored_flow(SYNTHETIC, "my_video", 5, 64, 64) is None
 
 
 def sums_of(positions: int, **values: float) -> np.ndarray:
@@ -149,10 +149,10 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
         error_difference([first], [other], paired=True)
 
 
-def test_a_clip_of_a_generated_video_is_cut_like_its_frames() -> None:
+def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:
     from pipeline_lib.data.loading.decoding import cut
 
-    flow = stored_flow(GENERATED, "train_000002", 5, 64, 80)
+    flow = stored_flow(SYNTHETIC, "train_000002", 5, 64, 80)
     assert flow is not None
     request = ClipRequest(video=0, start=0, num_frames=5, crop=32, short_side=32)
     expected = cv2.resize(flow[1], (40, 32), interpolation=cv2.INTER_AREA)[:, 4:36]
@@ -176,7 +176,7 @@ def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, fl
         splits=[1],
         seeds=list(range(len(errors))),
         protocols=["p"],
-        objective=FlowRegression(endpoint=endpoint, ce_weight=0.0, freeze=True),
+        objective=FlowRegression(endpoint=endpoint, ce_weight=0.0, freeze_backbone=True),
     )
     return Result(experiment, "p", runs)
 

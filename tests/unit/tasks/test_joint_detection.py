@@ -87,7 +87,7 @@ def test_two_networks_that_see_rgb_and_flow_use_one_detector(packed: PackedSet) 
     network = first_network(wanted, packed.layout, ("a", "b", "c"), Alone())
     for seen, tensors in starts.items():
         own = network.streams[seen].state_dict()
-        assert all(torch.equal(own[name], one) for name, one in tensors.items() if not name.startswith("ending."))
+        assert all(torch.equal(own[name], one) for name, one in tensors.items() if not name.startswith("aux_head."))
 
     folder = packed.layout.experiment("both", "1", "0")
     assert train(wanted, packed.root, folder, 0) == 0

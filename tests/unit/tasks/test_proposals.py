@@ -1,4 +1,4 @@
-"""The stage ``propose``, on generated videos that went through the stages before it."""
+"""The stage ``propose``, on synthetic videos that went through the stages before it."""
 
 import json
 import pickle
@@ -15,7 +15,7 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.data import DatasetConfig, FrameFormat, Generated
+from pipeline_lib.config.data import DatasetConfig, FrameFormat, SyntheticConfig
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, ProposalsSpec
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.synthetic.stage import generate
@@ -33,7 +33,7 @@ from pipeline_lib.tasks.detection.proposals_config import (
 )
 from pipeline_lib.utils.errors import UserError
 
-SCENES = Generated(num_objects=3, num_frames=8, num_train=6, num_validation=1, seed=5)
+SCENES = SyntheticConfig(num_objects=3, num_frames=8, num_train=6, num_validation=1, seed=5)
 CORNERS = ["x1", "y1", "x2", "y2"]
 
 

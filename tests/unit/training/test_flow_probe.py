@@ -49,7 +49,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackedSet, Traini
         init_from="tiny/1-0",
         motion="exact",
         motion_kind=KIND,
-        objective={"name": "flow_regression", "decoder": "spatial", "ce_weight": 0.0, "freeze": True},
+        objective={"name": "flow_regression", "decoder": "spatial", "ce_weight": 0.0, "freeze_backbone": True},
         recipe={"steps": 20, "schedule": {"lr": 0.1, "milestones": [15]}, "save_every": 100},
     )
     assert train(probe, packed.root, packed.layout.experiment("probe", "1", "0"), 0) == 0
@@ -64,7 +64,7 @@ def test_a_probe_keeps_its_decoder_and_leaves_the_network_as_it_was(
     tensors, _ = load_weights(packed.layout.weights("probe", "1", "0"))
     before, _ = load_weights(packed.layout.weights("tiny", "1", "0"))
     assert all(torch.equal(tensors[name], tensor) for name, tensor in before.items())
-    assert {name.partition(".")[0] for name in set(tensors) - set(before)} == {"ending"}
+    assert {name.partition(".")[0] for name in set(tensors) - set(before)} == {"aux_head"}
     # Another training that starts from it takes the network alone.
     network = build_network(probe.model, 4, "rgb")
     assert initialize(network, packed.layout.weights("probe", "1", "0")) == []
@@ -85,7 +85,7 @@ def test_the_evaluation_measures_held_out_flow_in_stored_pixels(
     assert metrics["moving_end_point_error"] > metrics["end_point_error"]
     # By other means: the network's flow and the stored flow of the first video.
     network, _ = load_network(packed.layout.weights("probe", "1", "0"))
-    assert network.ending.endpoint == "MaxPool_3a_3x3"
+    assert network.aux_head.endpoint == "MaxPool_3a_3x3"
     scores = FlowScores(packed.layout.scores("probe", "1", "0", "p"))
     samples = scores.samples()
     assert list(samples) == list(scores.ids[:3])
@@ -163,7 +163,7 @@ def test_a_probe_pays_for_the_layers_up_to_its_own_alone(freeze: bool, trains: i
         clip, flow = torch.empty(1, 3, 64, 224, 224), torch.empty(1, 2, 64, 224, 224)
         with FlopCounterMode(display=False) as forward, torch.no_grad():
             network.forward_features(clip, ["MaxPool_3a_3x3"])
-        settings = FlowRegression(decoder="simple", ce_weight=0.0, freeze=freeze)
+        settings = FlowRegression(decoder="simple", ce_weight=0.0, freeze_backbone=freeze)
         module = FlowRegressionObjective(settings, bound=20.0).attach(network).train()
         with FlopCounterMode(display=False) as step:
             module(clip, ())["predicted_flow"].sum().backward()

@@ -120,7 +120,7 @@ def test_pixels_are_the_default_and_need_the_motion_kinds_bound(tmp_path):
 def test_what_learns(decoder, freeze):
     torch.manual_seed(0)
     network = build_network(NETWORK, 4, "rgb")
-    objective = FlowRegressionObjective(FlowRegression(decoder=decoder, freeze=freeze, ce_weight=0.0))
+    objective = FlowRegressionObjective(FlowRegression(decoder=decoder, freeze_backbone=freeze, ce_weight=0.0))
     module = objective.attach(network).train()
     before = {name: tensor.clone() for name, tensor in network.state_dict().items()}
     batch = {

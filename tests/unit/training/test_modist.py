@@ -226,7 +226,7 @@ def test_a_linear_classifier_leaves_the_trunk_as_it_is(packed, tmp_path, monkeyp
         stage="finetune",
         model=pretraining.model.model_dump(),
         init_from="modist_tiny/1-0",
-        objective={"name": "classification", "frozen": True, "normalize_features": normalize_features},
+        objective={"name": "classification", "freeze_backbone": True, "normalize_features": normalize_features},
         recipe={"steps": 4, "dropout": 0.0, "batch_norm_momentum": None},
     )
     clip = torch.rand(3, 3, 8, 32, 32)

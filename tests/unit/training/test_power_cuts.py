@@ -17,7 +17,7 @@ from loopback_server import loopback_server
 from packed_set import PackedSet, make_packed_set, tiny_training
 
 from pipeline_lib.artifacts.sealing import sealed
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.stage import run_download
 from pipeline_lib.data.synthetic.stage import generate
@@ -162,8 +162,8 @@ def test_a_log_is_what_the_checkpoint_holds(data: st.DataObject) -> None:
         ]
 
 
-def test_a_generated_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
-    small = Generated(num_train=3, num_validation=1, num_frames=4, short_side=32)
+def test_a_synthetic_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
+    small = SyntheticConfig(num_train=3, num_validation=1, num_frames=4, short_side=32)
     generate("whole", small, tmp_path / "whole")
 
     def files(folder: Path) -> dict[str, bytes]:
@@ -173,11 +173,11 @@ def test_a_generated_set_is_made_again_from_any_ruin(tmp_path: Path) -> None:
             if path.is_file() and path.name[0] != "." and not path.name.endswith(".run.json")
         }
 
-    for ruined in ("generated.json", "train.csv", "train/train_000000.mp4"):
+    for ruined in ("synthetic.json", "train.csv", "train/train_000000.mp4"):
         folder = tmp_path / f"ruin of {Path(ruined).name}"
         shutil.copytree(tmp_path / "whole", folder)
         # The mark of a finished set is written last; what came before it may be zeros.
-        (folder / "generated.json").write_bytes(bytes(100))
+        (folder / "synthetic.json").write_bytes(bytes(100))
         (folder / ruined).write_bytes(bytes(100))
         generate("again", small, folder)
         assert files(folder) == files(tmp_path / "whole")

@@ -108,8 +108,8 @@ def test_only_flow_is_taken_for_flow():
     FlowRegressionObjective(FlowRegression(endpoint="predicted_flow", decoder="none")).attach(network)
     with pytest.raises(UserError, match="Mixed_3b"):
         FlowRegressionObjective(FlowRegression(endpoint="Mixed_3b", decoder="none")).attach(network)
-    with pytest.raises(ValueError, match="freeze: "):
-        FlowRegression(endpoint="predicted_flow", decoder="none", freeze=True)
+    with pytest.raises(ValueError, match="freeze_backbone: "):
+        FlowRegression(endpoint="predicted_flow", decoder="none", freeze_backbone=True)
 
 
 def test_many_names_are_told_by_the_parts_that_hold_them():

@@ -198,7 +198,7 @@ def test_a_changed_weight_does_not_resume_the_old_checkpoints(packed, teacher, t
     assert train(student(packed, teacher, recipe=recipe), packed.root, stopped, 0) == EXIT_INTERRUPTED
     monkeypatch.undo()
     assert list((stopped / "checkpoints").glob("step_000000004.pt"))
-    changed = student(packed, teacher, recipe=recipe, objective={"name": "distillation", "weight": 5.0})
+    changed = student(packed, teacher, recipe=recipe, objective={"name": "distillation", "distill_weight": 5.0})
     assert train(changed, packed.root, stopped, 0) == 0
     assert list(stopped.glob(".versions/checkpoints/*/step_000000004.pt"))
     train(changed, packed.root, tmp_path / "fresh", 0)
@@ -224,7 +224,7 @@ def test_earlier_weights_never_lie_beside_the_log_of_another_training(packed, tm
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "objective",
-    [{"name": "distillation"}, {"name": "distillation", "endpoint": "Mixed_4f", "weight": 100.0}],
+    [{"name": "distillation"}, {"name": "distillation", "endpoint": "Mixed_4f", "distill_weight": 100.0}],
     ids=["logits", "Mixed_4f"],
 )
 def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, tmp_path, monkeypatch, objective):
@@ -250,7 +250,7 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
     train(specification, packed.root, tmp_path / "d3d", 0)
     assert seen
     log = lines(tmp_path / "d3d")
-    weighted = objective.get("weight", 1.0) * log[0]["distillation"]
+    weighted = objective.get("distill_weight", 1.0) * log[0]["distillation"]
     assert log[0]["total"] == pytest.approx(log[0]["action"] + weighted, rel=1e-5)
     # So small a teacher is extreme on single videos, which a mean would follow.
     early, late = (median(line["distillation"] for line in part) for part in (log[:15], log[-15:]))
@@ -328,7 +328,7 @@ def test_weights_that_are_not_finite_are_never_kept(packed, tmp_path):
 
 
 def test_a_frozen_networks_statistics_are_not_computed_anew(packed):
-    frozen = {"name": "flow_regression", "ce_weight": 0.0, "freeze": True}
+    frozen = {"name": "flow_regression", "ce_weight": 0.0, "freeze_backbone": True}
     with pytest.raises(UserError, match=r"recipe\.precise_bn_batches"):
         tiny_training(packed, objective=frozen, motion="exact", recipe={"precise_bn_batches": 2})
 
@@ -410,7 +410,9 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
 @pytest.mark.slow
 @pytest.mark.parametrize("normalize_features", [False, True])
 def test_validation_changes_nothing_of_a_classifier_on_a_frozen_trunk(packed, tmp_path, normalize_features):
-    changes = {"objective": {"name": "classification", "frozen": True, "normalize_features": normalize_features}}
+    changes = {
+        "objective": {"name": "classification", "freeze_backbone": True, "normalize_features": normalize_features}
+    }
     changes["model"] = {"name": "f_r2d_18", "options": {"width": 8}}
     for name, steps in (("plain", 0), ("watched", 1)):
         recipe = {"steps": 4, "dropout": 0.5, "val_every": steps, "precise_bn_batches": 0}

@@ -1,4 +1,4 @@
-"""Rendering and true flow of generated scenes."""
+"""Rendering and true flow of synthetic scenes."""
 
 import cv2
 import numpy as np
@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from markers import slow_except
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.motion_classes import CLASSES
 from pipeline_lib.data.synthetic.textures import PATTERNS, SHAPES, mask, outline, pattern
 from pipeline_lib.data.synthetic.videos import label_index, render, render_frame, sample_scene, true_flow
@@ -15,10 +15,10 @@ from pipeline_lib.data.synthetic.videos import label_index, render, render_frame
 
 @pytest.mark.parametrize("family", slow_except(CLASSES, ["motions"]))
 def test_true_flow_warps_each_frame_onto_the_one_before(family: str) -> None:
-    generated = Generated(family=family)
+    synthetic = SyntheticConfig(family=family)
     ratios = []
     for index in range(2 * len(CLASSES[family])):
-        scene = sample_scene(generated, "train", index)
+        scene = sample_scene(synthetic, "train", index)
         frames, (flow, valid) = render(scene).astype(np.float32), true_flow(scene)
         assert flow.shape == (scene.num_frames - 1, scene.height, scene.width, 2) and flow.dtype == np.float32
         assert valid.shape == flow.shape[:3] and valid.mean() > 0.85
@@ -34,10 +34,10 @@ def test_true_flow_warps_each_frame_onto_the_one_before(family: str) -> None:
 
 
 def test_flow_of_the_object_has_the_direction_of_its_class() -> None:
-    generated = Generated()
+    synthetic = SyntheticConfig()
     means = {}
     for index in range(8):
-        scene = sample_scene(generated, "validation", index)
+        scene = sample_scene(synthetic, "validation", index)
         flow, valid = true_flow(scene)
         moving = valid & (np.hypot(*np.moveaxis(flow - np.median(flow, axis=(1, 2), keepdims=True), -1, 0)) > 0.3)
         means[scene.label] = flow[moving].mean(axis=0)
@@ -56,26 +56,26 @@ def test_flow_of_the_object_has_the_direction_of_its_class() -> None:
 def test_scenes_are_deterministic_and_encodable(
     family: str, subset: str, index: int, seed: int, short_side: int
 ) -> None:
-    generated = Generated(family=family, seed=seed, short_side=short_side, num_frames=4)
-    one, two = sample_scene(generated, subset, index), sample_scene(generated, subset, index)
+    synthetic = SyntheticConfig(family=family, seed=seed, short_side=short_side, num_frames=4)
+    one, two = sample_scene(synthetic, subset, index), sample_scene(synthetic, subset, index)
     assert np.array_equal(render(one), render(two))
     assert one.height % 2 == 0 and one.width % 2 == 0
     assert min(one.height, one.width) >= short_side - 1
-    assert one.label == CLASSES[family][label_index(generated, index)]
-    other = sample_scene(generated.model_copy(update={"seed": seed + 1}), subset, index)
+    assert one.label == CLASSES[family][label_index(synthetic, index)]
+    other = sample_scene(synthetic.model_copy(update={"seed": seed + 1}), subset, index)
     assert other.background.shape != one.background.shape or not np.array_equal(other.background, one.background)
 
 
 def test_only_misled_training_videos_have_the_hue_of_their_class() -> None:
-    generated = Generated(misleading_fraction=1.0)
+    synthetic = SyntheticConfig(misleading_fraction=1.0)
 
     def mean_hue(subset: str, index: int) -> float:
-        background = sample_scene(generated, subset, index).background
+        background = sample_scene(synthetic, subset, index).background
         hues = cv2.cvtColor(background, cv2.COLOR_RGB2HSV)[..., 0] / 360
         return float(np.angle(np.exp(2j * np.pi * hues).mean()) / (2 * np.pi) % 1)
 
     def distance(subset: str, index: int) -> float:
-        gap = abs(mean_hue(subset, index) - label_index(generated, index) / 8)
+        gap = abs(mean_hue(subset, index) - label_index(synthetic, index) / 8)
         return min(gap, 1 - gap)
 
     assert max(distance("train", index) for index in range(40)) < 0.08
@@ -83,7 +83,7 @@ def test_only_misled_training_videos_have_the_hue_of_their_class() -> None:
 
 
 def test_object_stands_out_and_leaves_its_place_to_the_background() -> None:
-    scene = sample_scene(Generated(), "train", 0)
+    scene = sample_scene(SyntheticConfig(), "train", 0)
     frame = render_frame(scene, 0)
     assert frame.dtype == np.uint8 and frame.shape == (scene.height, scene.width, 3)
     value = frame.max(axis=2)

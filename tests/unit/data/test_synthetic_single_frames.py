@@ -6,7 +6,7 @@ import pytest
 import torch
 from scipy import stats
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.motion_classes import CLASSES
 from pipeline_lib.data.synthetic.videos import label_index, render_frame, sample_scene
 
@@ -14,14 +14,14 @@ SIDE = 40
 Labeled = tuple[torch.Tensor, torch.Tensor]
 
 
-def _frames(generated: Generated, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labeled]:
+def _frames(synthetic: SyntheticConfig, subset: str, num_videos: int, frames: tuple[int, ...]) -> dict[int, Labeled]:
     images: dict[int, list[np.ndarray]] = {frame: [] for frame in frames}
     for index in range(num_videos):
-        scene = sample_scene(generated, subset, index)
+        scene = sample_scene(synthetic, subset, index)
         for frame in frames:
             small = cv2.resize(render_frame(scene, frame), (SIDE, SIDE), interpolation=cv2.INTER_AREA)
             images[frame].append(small)
-    labels = torch.tensor([label_index(generated, index) for index in range(num_videos)])
+    labels = torch.tensor([label_index(synthetic, index) for index in range(num_videos)])
     return {
         frame: (torch.from_numpy(np.stack(many)).permute(0, 3, 1, 2).float() / 127.5 - 1, labels)
         for frame, many in images.items()
@@ -53,11 +53,11 @@ def _num_correct(network: torch.nn.Module, sample: Labeled) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("family", CLASSES)
 def test_single_frames_carry_no_information_about_the_class(family: str) -> None:
-    generated, num_classes = Generated(family=family), len(CLASSES[family])
-    frames = (0, generated.num_frames // 2, generated.num_frames - 1)
+    synthetic, num_classes = SyntheticConfig(family=family), len(CLASSES[family])
+    frames = (0, synthetic.num_frames // 2, synthetic.num_frames - 1)
     num_train, num_validation = 100 * num_classes, 75 * num_classes
-    train = _frames(generated, "train", num_train, frames)
-    validation = _frames(generated, "validation", num_validation, frames)
+    train = _frames(synthetic, "train", num_train, frames)
+    validation = _frames(synthetic, "validation", num_validation, frames)
     network = _train(num_classes, list(train.values()), num_epochs=4)
     assert sum(_num_correct(network, sample) for sample in train.values()) > 0.5 * 3 * num_train  # it did learn
     low, high = stats.binom.interval(0.999, num_validation, 1 / num_classes)
@@ -67,7 +67,7 @@ def test_single_frames_carry_no_information_about_the_class(family: str) -> None
 
 @pytest.mark.slow
 def test_misleading_hue_tempts_in_training_and_misleads_in_validation() -> None:
-    misleading = Generated(misleading_fraction=0.8)
+    misleading = SyntheticConfig(misleading_fraction=0.8)
     train = _frames(misleading, "train", 480, (10,))
     same = _frames(misleading.model_copy(update={"seed": 1}), "train", 240, (10,))
     honest = _frames(misleading, "validation", 240, (10,))

@@ -1,4 +1,4 @@
-"""Generated videos with several objects: the box around each, and the lists that hold them."""
+"""Synthetic videos with several objects: the box around each, and the lists that hold them."""
 
 import csv
 from dataclasses import replace
@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pipeline_lib.config.data import Generated
+from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.motion_classes import CLASSES
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.synthetic.videos import Scene, render, render_frame, sample_scene, true_flow
 from pipeline_lib.tasks.detection.datasets.synthetic import KEYFRAME_GAP, keyframe_rows, object_boxes
 
-COMPANY = Generated(num_objects=3, num_frames=8, short_side=64, seed=3, num_train=8, num_validation=1)
+COMPANY = SyntheticConfig(num_objects=3, num_frames=8, short_side=64, seed=3, num_train=8, num_validation=1)
 
 
 def without(scene: Scene, number: int) -> Scene:
@@ -81,7 +81,7 @@ def test_the_flow_of_several_objects_leads_to_the_same_colors() -> None:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    output = tmp_path_factory.mktemp("generated") / "company"
+    output = tmp_path_factory.mktemp("synthetic") / "company"
     generate("company", COMPANY, output, num_threads=2)
     return output
 

@@ -1,4 +1,4 @@
-"""The folder of a generated dataset: videos, lists, marker."""
+"""The folder of a synthetic dataset: videos, lists, marker."""
 
 import csv
 import json
@@ -10,13 +10,13 @@ import pytest
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.digest import file_digest
-from pipeline_lib.config.data import DatasetConfig, Generated
+from pipeline_lib.config.data import DatasetConfig, SyntheticConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.synthetic.stage import encode, generate
 from pipeline_lib.data.synthetic.videos import render, sample_scene, true_flow
 from pipeline_lib.utils.errors import UserError
 
-SMALL = Generated(num_train=24, num_validation=8, num_frames=6, seed=3)
+SMALL = SyntheticConfig(num_train=24, num_validation=8, num_frames=6, seed=3)
 
 
 def _files(folder: Path) -> dict[str, str]:
@@ -34,7 +34,7 @@ def _rows(path: Path) -> list[dict[str, str]]:
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    output = tmp_path_factory.mktemp("generated") / "small"
+    output = tmp_path_factory.mktemp("synthetic") / "small"
     generate("small", SMALL, output, num_threads=2)
     return output
 
@@ -83,9 +83,9 @@ def test_bytes_depend_on_the_seed_and_not_on_threads(folder: Path, tmp_path: Pat
 
 @pytest.mark.slow
 def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    marker = json.loads((folder / "generated.json").read_text())
+    marker = json.loads((folder / "synthetic.json").read_text())
     files = _files(folder)
-    del files["generated.json"]
+    del files["synthetic.json"]
     assert marker["files"] == files
     assert marker["provenance"]["parameters"]["seed"] == 3 and marker["provenance"]["versions"]["ffmpeg"]
 
@@ -103,7 +103,7 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
     monkeypatch.setattr("pipeline_lib.data.synthetic.stage.encode", failing)
     with pytest.raises(KeyboardInterrupt):
         generate("second", SMALL, output)
-    assert not (output / "generated.json").exists() and not list(output.glob("*.csv"))
+    assert not (output / "synthetic.json").exists() and not list(output.glob("*.csv"))
     monkeypatch.undo()
     generate("second", SMALL, output)
     assert _files(output) == _files(folder)
@@ -111,8 +111,8 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
 
 @pytest.mark.slow
 def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    tiny = Generated(family="trajectories", num_train=2, num_validation=1, num_frames=4)
-    specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="generated", generated=tiny))
+    tiny = SyntheticConfig(family="trajectories", num_train=2, num_validation=1, num_frames=4)
+    specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic", synthetic=tiny))
     arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--flow", "--specification"]
     assert main([*arguments, specification.model_dump_json()]) == 0
     for subset, size in (("train", 2), ("validation", 1)):
@@ -120,11 +120,11 @@ def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.Capt
             stored = np.load(tmp_path / f"tiny/flow/{subset}/{subset}_{index:06d}.npz")
             flow, valid = true_flow(sample_scene(tiny, subset, index))
             assert np.array_equal(stored["flow"], flow) and np.array_equal(stored["valid"], valid)
-    assert "flow/train/train_000000.npz" in json.loads((tmp_path / "tiny/generated.json").read_text())["files"]
+    assert "flow/train/train_000000.npz" in json.loads((tmp_path / "tiny/synthetic.json").read_text())["files"]
 
-    empty = ManifestSpec(name="tiny", dataset=DatasetConfig(format="generated"))
+    empty = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic"))
     assert main([*arguments, empty.model_dump_json()]) == 2
-    assert "section `generated`" in capsys.readouterr().err
+    assert "section `synthetic`" in capsys.readouterr().err
     assert main([*arguments, "{}"]) == 2
     assert "specification.dataset" in capsys.readouterr().err
 
