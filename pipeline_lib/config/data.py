@@ -105,6 +105,9 @@ class DatasetConfig(Section):
     num_splits: int = Field(default=1, ge=1)
     """Number of official train/validation splits (3 for UCF101 and HMDB51). If the annotations define no subsets, the
     number of cross-validation folds: each fold is the validation subset of one split."""
+    cross_validation: int | None = Field(default=None, ge=2)
+    """Number of folds K for a fusion, in place of ``num_splits``. Splits 1 to K are folds of the training videos. Split
+    K + 1 is the given split into train and validation. Split K + 2 trains on both, and holds out the test set."""
     horizontal_flip: Literal["allowed", "forbidden", "by_label"] = "allowed"
     """Whether a horizontal flip preserves the label. ``by_label``: only if the class name does not mention left or
     right (Something-Something)."""
@@ -134,6 +137,14 @@ class DatasetConfig(Section):
     class_groups: dict[str, list[str]] = Field(default={}, exclude=True)
     """Classes that get the same color in feature plots, as a mapping from group name to class names (``*`` is a
     wildcard). Affects only the report."""
+
+    @model_validator(mode="after")
+    def _count_splits(self) -> Self:
+        if self.cross_validation is not None:
+            if self.num_splits not in (1, self.cross_validation + 2):
+                raise ValueError("num_splits: cross_validation sets the splits; remove one of the two")
+            object.__setattr__(self, "num_splits", self.cross_validation + 2)
+        return self
 
     @field_validator("format")
     @classmethod
@@ -218,6 +229,10 @@ class Motion(Section):
     """Frame offset: motion is computed from frame t to frame t + gap. MoDist uses −5."""
     bound: float = Field(default=20.0, gt=0)
     """Values are clipped to ±bound (pixels) before 8-bit quantization."""
+    subtract_median: bool = False
+    """Subtract each flow field's median, which removes most camera motion."""
+    compress: float | None = Field(default=None, gt=0)
+    """Store flow f as f / (|f|² + ε²)^¼ with this ε in pixels. Slow and fast motion then both fit into 8 bits."""
     jpeg_quality: int = Field(default=95, ge=1, le=100)
     parameters: dict[str, Any] = Field(default={}, validate_default=True)
     """Parameters of the method, documented in pipeline_lib/config/motions.py."""
@@ -233,6 +248,12 @@ class Motion(Section):
         except (KeyError, ValidationError):
             # Reported elsewhere under the right key: by the `method` validator, or by check_references and create.
             return value
+
+    @model_validator(mode="after")
+    def _check_flow_options(self) -> Self:
+        if (self.subtract_median or self.compress) and not METHODS[self.method].is_flow:
+            raise ValueError(f"method: subtract_median and compress apply to optical flow, not to {self.method}")
+        return self
 
     @property
     def parsed_parameters(self) -> MotionParameters:

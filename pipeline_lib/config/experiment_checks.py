@@ -170,6 +170,8 @@ class _ExperimentChecks:
         ]
         if (endpoint := getattr(self.objective, "endpoint", None)) is not None:
             layers.append((("objective", "endpoint"), endpoint, experiment.model))
+        matched = getattr(self.objective, "endpoints", ())
+        layers += [(("objective", "endpoints"), name, experiment.model) for name in matched]
         if teacher is not None and (teacher_layer := getattr(self.objective, "teacher_layer_name", None)) is not None:
             field = "endpoint" if teacher_layer == endpoint else "teacher_endpoint"
             layers.append((("objective", field), teacher_layer, teacher.model))
@@ -350,6 +352,38 @@ class _ExperimentChecks:
                 f"{sampling.crop}), but its model needs another input size.",
             )
 
+    def check_teacher_copy(self) -> Iterator[Problem]:
+        experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
+        if teacher is None or not self.objective.copies_teacher:
+            return
+        copy = f"with `{self.objective.name}` the model starts as a copy of its teacher"
+        if experiment.init_from != RANDOM:
+            yield ("init_from",), f"{copy}; remove this key."
+        if teacher.modality != "flow" or teacher.dataset != experiment.dataset:
+            yield ("teacher",), f"{copy}, which needs `modality: flow` and the same dataset."
+        if self._options(experiment.model)[0] != self._options(teacher.model)[0]:
+            yield ("model",), f"{copy}; give it the model and options of {experiment.teacher}."
+
+    def check_frame_pairs(self) -> Iterator[Problem]:
+        experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
+        options, _ = self._options(experiment.model)
+        if options is None or self.recipe is None or experiment.modality == "flow":
+            return
+        sampling, key = self.recipe.sampling, ("overrides", "sampling")
+        if options.takes_pairs != bool(sampling.frame_offset):
+            takes = "frame pairs; set" if options.takes_pairs else "no frame pairs; remove"
+            yield key, f"{experiment.model.name} takes {takes} `frame_offset`."
+        if options.takes_pairs and (
+            experiment.modality != "rgb" or self.objective.task not in (None, "classification")
+        ):
+            yield ("model",), f"{experiment.model.name} supports only classification of `rgb` or `flow`."
+        motion = self.configuration.motions.get(teacher.motion or "") if teacher else None
+        if motion is not None and (options.takes_pairs or self.objective.copies_teacher):
+            stride = sampling.stride if sampling.spacing == "stride" and sampling.fps is None else None
+            if (sampling.frame_offset or stride) != motion.frame_offset:
+                name = "frame_offset" if options.takes_pairs else "spacing: stride, fps: null and stride"
+                yield key, f"the student must see the frames of its teacher's flow; set {name}: {motion.frame_offset}."
+
     def check_teacher_fps(self) -> Iterator[Problem]:
         experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
         if teacher is None or "flow" not in streams(teacher.modality):
@@ -381,6 +415,11 @@ class _ExperimentChecks:
                     f"`{experiment.motion}` ({motion.method}) is not optical flow, which `{self.objective.name}` "
                     "needs.",
                 )
+
+    def check_flow_target(self) -> Iterator[Problem]:
+        motion = self.configuration.motions.get(self.experiment.motion or "")
+        if self.objective.name == "flow_regression" and motion and (motion.subtract_median or motion.compress):
+            yield ("motion",), "flow regression needs flow in pixels, without `subtract_median` and `compress`."
 
     def check_eval_motion(self) -> Iterator[Problem]:
         experiment, motion = self.experiment, self.configuration.motions.get(self.experiment.motion or "")
@@ -508,8 +547,11 @@ class _ExperimentChecks:
         check_detection_setup,
         check_zero_step_recipe,
         check_teacher_clip_size,
+        check_teacher_copy,
+        check_frame_pairs,
         check_teacher_fps,
         check_motion_is_flow,
+        check_flow_target,
         check_eval_motion,
         check_dataset_fps_and_flow,
         check_init_compatible,

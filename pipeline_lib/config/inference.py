@@ -23,7 +23,7 @@ from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.tasks.detection.config import Detection, JointDetection
 from pipeline_lib.utils.errors import UserError
 
-_SAMPLING_KEYS = {"num_frames", "stride", "fps", "spacing", "pad_mode", "crop", "resize", "short_side"}
+_SAMPLING_KEYS = {"num_frames", "stride", "fps", "spacing", "frame_offset", "pad_mode", "crop", "resize", "short_side"}
 _ROI_KEYS = {"endpoint", "temporal_pool", "pool_size", "aligned", "activation"}
 # Head name -> (settings that build such a head, the keys of these settings that define its architecture).
 _HEADS: dict[str, tuple[ObjectiveSettings, set[str]]] = {

@@ -108,12 +108,12 @@ class TrainingSpec(Section):
         return values | {"recipe": non_default(self.recipe, logging)} | teacher
 
     @property
-    def subset(self) -> str:
-        """The subset that the training reads.
+    def subsets(self) -> tuple[str, ...]:
+        """The subsets that the training reads.
 
-        With zero steps it only provides the classes, so the dataset need not have training videos.
+        With zero steps they only provide the classes, so the dataset need not have training videos.
         """
-        return "validation" if self.recipe.steps == 0 else "train"
+        return ("validation",) if self.recipe.steps == 0 else self.objective.subsets
 
     @model_validator(mode="after")
     def _objective_fits(self) -> "TrainingSpec":

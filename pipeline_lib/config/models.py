@@ -26,6 +26,9 @@ class NetworkOptions(Section):
     dropout: float | None = Field(default=None, ge=0, lt=1)
     """Dropout probability before the classifier. If null, the recipe's value is used."""
 
+    takes_pairs: ClassVar[bool] = False
+    """Whether RGB clips consist of frame pairs (``SamplingConfig.frame_offset``)."""
+
     @property
     def clip_frames(self) -> int | None:
         """The required clip length, or None if any length is accepted."""

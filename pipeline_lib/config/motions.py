@@ -96,6 +96,19 @@ class FarnebackParameters(MotionParameters):
     gaussian_window: bool = True
 
 
+class DISParameters(MotionParameters):
+    """Parameters of ``cv2.DISOpticalFlow``. The defaults refine down to full resolution, which suits small frames."""
+
+    finest_scale: int = Field(default=0, ge=0)
+    """Finest pyramid level. Each level above 0 halves the resolution and is about four times faster."""
+    patch_stride: int = Field(default=4, ge=1, le=8)
+    """Distance between the 8 × 8 patches in pixels."""
+    num_iterations: int = Field(default=12, ge=1)
+    """Gradient descent iterations per patch and level."""
+    refinement_iterations: int = Field(default=3, ge=0)
+    """Variational refinement iterations per level."""
+
+
 class RAFTParameters(MotionParameters):
     """RAFT parameters."""
 
@@ -136,7 +149,7 @@ class RAFTParameters(MotionParameters):
 class FlowEdgesParameters(MotionParameters):
     """Parameters of the ``flow_edges`` method."""
 
-    source: Literal["raft", "tvl1", "farneback"] = "raft"
+    source: Literal["raft", "tvl1", "farneback", "dis"] = "raft"
     """Optical flow method from which the edges are computed."""
     source_parameters: dict[str, Any] = Field(default={}, validate_default=True)
     """Parameters of the ``source`` method."""
@@ -216,7 +229,8 @@ class MotionMethodEntry(NamedTuple):
 
 METHODS: dict[str, MotionMethodEntry] = {
     "tvl1": MotionMethodEntry("pipeline_lib.motion.tvl1.method", TVL1Parameters, pairs_per_core=6.4),
-    "farneback": MotionMethodEntry("pipeline_lib.motion.farneback", FarnebackParameters, pairs_per_core=60.0),
+    "farneback": MotionMethodEntry("pipeline_lib.motion.opencv", FarnebackParameters, pairs_per_core=60.0),
+    "dis": MotionMethodEntry("pipeline_lib.motion.opencv", DISParameters, pairs_per_core=60.0),
     "raft": MotionMethodEntry("pipeline_lib.motion.raft.method", RAFTParameters, pairs_per_core=1.5),
     # The cost is that of the source flow method.
     "flow_edges": MotionMethodEntry(

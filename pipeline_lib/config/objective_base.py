@@ -46,6 +46,8 @@ class ObjectiveSettings(Section):
     """Whether the model has a classifier. Otherwise it outputs pooled features."""
     needs_teacher: ClassVar[bool] = False
     """Whether the objective needs a frozen teacher from another experiment."""
+    copies_teacher: ClassVar[bool] = False
+    """Whether the model starts as a copy of its teacher, except for the tensors whose shapes differ."""
     needs_flow: ClassVar[bool] = False
     """Whether the motion used by the loss must be optical flow."""
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow")
@@ -82,6 +84,11 @@ class ObjectiveSettings(Section):
     def distills_logits(self) -> bool:
         """Whether the teacher's logits are distilled, which requires both models to have the same classes."""
         return False
+
+    @property
+    def subsets(self) -> tuple[str, ...]:
+        """The subsets that are trained on."""
+        return ("train",)
 
     @property
     def needs_strength(self) -> bool:

@@ -12,7 +12,15 @@ from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tasks.detection.config import Detection, JointDetection
 
-BUILTIN_OBJECTIVES = ("classification", "distillation", "flow_regression", "modist", "detection", "joint_detection")
+BUILTIN_OBJECTIVES = (
+    "classification",
+    "distillation",
+    "stem_distillation",
+    "flow_regression",
+    "modist",
+    "detection",
+    "joint_detection",
+)
 BuiltinDistance = Literal["mse", "mse_literal", "kl"]
 
 
@@ -23,6 +31,8 @@ class Classification(ObjectiveSettings):
     module: ClassVar[str] = "pipeline_lib.objectives.classification"
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
+    class_weights: bool = False
+    """Weight each class by the inverse of its number of training videos."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
@@ -108,6 +118,32 @@ class Distillation(ObjectiveSettings):
     def task(self) -> str | None:
         """Classification, or None if neither the labels nor the teacher's logits train the classifier."""
         return super().task if self.ce_weight or self.distills_logits else None
+
+
+class StemDistillation(ObjectiveSettings):
+    """Phase 1 of two-phase distillation: train an RGB stem below a frozen copy of the flow teacher, without labels.
+
+    Phase 2 is an ordinary experiment with this one as its ``init_from``.
+    """
+
+    name: Literal["stem_distillation"] = "stem_distillation"
+    module: ClassVar[str] = "pipeline_lib.objectives.stem_distillation"
+    needs_teacher: ClassVar[bool] = True
+    copies_teacher: ClassVar[bool] = True
+    modalities: ClassVar[tuple[str, ...]] = ("rgb",)
+    endpoints: list[str] = Field(min_length=1)
+    """Layers whose features are matched. The stem, which is trained, is everything up to the first of them."""
+    unlabeled: bool = True
+    """Also train on the dataset's ``unlabeled`` subset."""
+
+    @property
+    def task(self) -> None:
+        """None: the model is evaluated after phase 2."""
+
+    @property
+    def subsets(self) -> tuple[str, ...]:
+        """The training videos and, unless disabled, the unlabeled ones."""
+        return ("train", "unlabeled") if self.unlabeled else ("train",)
 
 
 class FlowRegression(ObjectiveSettings):
@@ -318,6 +354,7 @@ def _objective_tag(value: Any) -> str:
 Objective = Annotated[
     Annotated[Classification, Tag("classification")]
     | Annotated[Distillation, Tag("distillation")]
+    | Annotated[StemDistillation, Tag("stem_distillation")]
     | Annotated[FlowRegression, Tag("flow_regression")]
     | Annotated[MotionDistillation, Tag("modist")]
     | Annotated[Detection, Tag("detection")]

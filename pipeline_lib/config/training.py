@@ -164,6 +164,9 @@ class SamplingConfig(Section):
     """``stride`` samples a window of the video. ``segments`` divides the whole video into ``num_frames`` equal segments
     and takes one frame from each: a random one for training and the center one for evaluation. It ignores ``stride``
     and ``fps``."""
+    frame_offset: int | None = Field(default=None, ge=1)
+    """With ``segments``: pair each frame with the one this many stored frames later, as flow does. An RGB clip then has
+    2 · ``num_frames`` frames, and the clips of an evaluation differ in their position within the segments."""
     pad_mode: PadMode = "loop"
     """Padding for videos shorter than the clip: ``loop`` repeats the video, ``clamp`` repeats the last frame, and
     ``pad`` fills the model's input with zeros (mid-gray, or no motion)."""
@@ -186,6 +189,8 @@ class SamplingConfig(Section):
     """``standard`` uses random crops and flips. ``none`` uses a center crop."""
     color_jitter: Colors | None = None
     """Color augmentation of RGB training clips. Null disables it."""
+    color_mixing: bool = False
+    """Mix, invert and rescale the color channels of each RGB clip at random, so that only motion is reliable."""
     rand_augment: RandAugment | None = None
     """RandAugment of RGB training clips, applied before ``color_jitter``. Null disables it."""
     random_erasing: Erasing | None = None
@@ -217,9 +222,15 @@ class SamplingConfig(Section):
 
     @model_validator(mode="after")
     def _check_augmentation_enabled(self) -> "SamplingConfig":
-        for name in ("color_jitter", "rand_augment", "random_erasing"):
-            if getattr(self, name) is not None and self.augmentation == "none":
+        for name in ("color_jitter", "color_mixing", "rand_augment", "random_erasing"):
+            if getattr(self, name) and self.augmentation == "none":
                 raise ValueError(f"{name}: needs random sampling, but augmentation is `none`; remove one of them")
+        return self
+
+    @model_validator(mode="after")
+    def _check_pairs(self) -> "SamplingConfig":
+        if self.frame_offset is not None and self.spacing != "segments":
+            raise ValueError("frame_offset: frame pairs need `spacing: segments`")
         return self
 
     @model_validator(mode="after")

@@ -208,9 +208,10 @@ def compute_flow(
 
     Args:
         frames: uint8 RGB array or tensor of shape (T, H, W, 3) or (T, 3, H, W).
-        method: ``tvl1`` (Zach et al. 2007), ``farneback`` (Farnebäck 2003) or ``raft`` (Teed and Deng 2020).
+        method: ``tvl1`` (Zach et al. 2007), ``farneback`` (Farnebäck 2003), ``dis`` (Kroeger et al. 2016) or ``raft``
+            (Teed and Deng 2020).
         frame_offset: Flow runs from frame t to frame t + frame_offset. Negative values look back.
-        device: ``auto``, ``cpu`` or ``cuda``. Farnebäck's method runs only on the CPU.
+        device: ``auto``, ``cpu`` or ``cuda``. Farnebäck and DIS run only on the CPU.
         **options: Parameters of the method (docs/flow.md).
 
     Returns:

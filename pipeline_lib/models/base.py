@@ -24,12 +24,14 @@ class ClipInput:
         num_frames: Required T, or None for any.
         side: Required H and W in pixels, or None for any.
         min_side: Minimum H and W in pixels.
+        takes_pairs: Whether the frames are pairs (``SamplingConfig.frame_offset``), which doubles T.
     """
 
     channels: int
     num_frames: int | None = None
     side: int | None = None
     min_side: int = 16
+    takes_pairs: bool = False
 
     def check(self, shape: tuple[int, ...]) -> None:
         """Raise ``UserError`` if the model does not accept this input shape."""
@@ -52,6 +54,8 @@ class ClipInput:
                 f"the network takes clips of exactly {self.side}×{self.side} pixels and got {shape[3]}×{shape[4]}; "
                 f"set its option side to the crop or crop {self.side} pixels"
             )
+        if self.takes_pairs and shape[2] % 2:
+            raise UserError(f"the network takes pairs of frames, and got {shape[2]} frames")
         if shape[2] < 1 or min(shape[3:]) < self.min_side:
             raise UserError(
                 f"a clip needs at least one frame of {self.min_side}×{self.min_side} pixels; got {shape[2]} of "
@@ -167,7 +171,7 @@ class VideoNetwork(nn.Module, ABC):
         Raises:
             UserError: If an endpoint is unknown or the input shape is invalid.
         """
-        num_frames = num_frames or self.input.num_frames or 16
+        num_frames = (num_frames or self.input.num_frames or 16) * (1 + self.input.takes_pairs)
         side = side or self.input.side or max(self.input.min_side, 32)
         meta_model = deepcopy(self).to("meta").eval()
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")

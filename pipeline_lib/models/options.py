@@ -3,11 +3,14 @@
 Job specs store every option's value, so changing a default retrains all models that use it.
 """
 
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
 from pipeline_lib.config.models import ImageNet, NetworkOptions
+
+DEFAULT_BACKBONE = "microsoft/xclip-base-patch32@a2e27a78a2b5d802e894b8a1ef14f3a8ce490963"
+"""X-CLIP B/32, trained on Kinetics-400: the most accurate of the backbones that docs/fit.md compares."""
 
 LAST_LAYER = 10
 """Index of the last Inception layer that can be 3D (S3D-G, Figure 2)."""
@@ -444,3 +447,38 @@ class SwinOptions(NetworkOptions):
     def shapes(self) -> dict[str, Any]:
         """See ``NetworkOptions``."""
         return {name: getattr(self, name) for name in ("depths", "width", "num_heads", "window")}
+
+
+class MotionNetOptions(NetworkOptions):
+    """Options for the motion network (pipeline_lib/models/motion_net.py)."""
+
+    takes_pairs: ClassVar[bool] = True
+    width: Positive = 8
+    """Base width. The stem has 3 times, and the last block 16 times as many channels."""
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """See ``NetworkOptions``."""
+        return ("stem", "block1", "block2", "block3", "block4")
+
+    @property
+    def shapes(self) -> dict[str, Any]:
+        """See ``NetworkOptions``."""
+        return {"width": self.width}
+
+
+class PretrainedOptions(NetworkOptions):
+    """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
+
+    backbone: str = DEFAULT_BACKBONE
+    """A timm or transformers model on the Hugging Face Hub as ``OWNER/NAME[@REVISION]``, or a folder with its files."""
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """See ``NetworkOptions``."""
+        return ("features",)
+
+    @property
+    def shapes(self) -> dict[str, Any]:
+        """See ``NetworkOptions``."""
+        return {"backbone": self.backbone}

@@ -7,8 +7,10 @@ from typing import Any
 from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.models.options import (
     InceptionOptions,
+    MotionNetOptions,
     MViTOptions,
     PredictedFlowOptions,
+    PretrainedOptions,
     ResNetOptions,
     SlowOptions,
     SwinOptions,
@@ -24,6 +26,8 @@ SLOW = "pipeline_lib.models.slow_resnet"
 PREDICTED_FLOW = "pipeline_lib.tasks.flow_probe.model"
 MVIT = "pipeline_lib.models.mvit"
 SWIN = "pipeline_lib.models.swin3d"
+MOTION_NET = "pipeline_lib.models.motion_net"
+BACKBONE = "pipeline_lib.models.backbone"
 
 # The two families of S3D-G, Figure 4. The stem spans seven frames (Figure 2). The separable family factorizes "each 3D
 # convolution" (section 4.4), including the stem, and has temporal convolutions in all four branches (footnote 5).
@@ -102,6 +106,8 @@ NETWORKS: dict[str, ModelEntry] = {
         # The default options match torchvision's models of the same name.
         (MVIT, MViTOptions, {"torchvision/mvit_v2_s": {}}),
         (SWIN, SwinOptions, {"torchvision/swin3d_t": {}}),
+        (MOTION_NET, MotionNetOptions, {"motion_net_small": {}, "motion_net_large": {"width": 32}}),
+        (BACKBONE, PretrainedOptions, {"hub": {}}),
     )
     for name, options in family.items()
 }

@@ -87,7 +87,7 @@ def with_flow_of(method: MotionMethod, kind: Motion) -> MotionMethod:
         derived: MotionMethod = importlib.import_module(METHODS[kind.method].module).derive(kind, source)
         return derived
     clone = copy.copy(source)
-    clone.quantization = Quantization(kind.channels, kind.bound)
+    clone.quantization = Quantization.of(kind)
     return clone
 
 

@@ -140,7 +140,7 @@ def pack_motion(
     """
     kind = specification.motion_kind
     params = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
-    quantization = Quantization(kind.channels, kind.bound)
+    quantization = Quantization.of(kind)
     entries = read_shard_list(videos)
     skipped = eval_only(entries) if kind.training_videos_only else []
     num_repeated = abs(kind.frame_offset) if params.count == "pairs" else 0

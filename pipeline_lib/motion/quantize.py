@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 import simplejpeg
 
+from pipeline_lib.config.data import Motion
 from pipeline_lib.data.video.motion_frames import padded, unstack_channels
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ class Quantization:
         zero: Zero point.
         scale: Number of levels between the zero point and ``bound``.
         unit: ``px`` for displacements, ``px/px`` for flow edges, ``gray`` for frame differences.
+        subtract_median, compress: See ``Motion``.
     """
 
     channels: tuple[str, ...]
@@ -38,6 +40,13 @@ class Quantization:
     zero: int = 128
     scale: int = 127
     unit: str = "px"
+    subtract_median: bool = False
+    compress: float | None = None
+
+    @classmethod
+    def of(cls, motion: Motion) -> Self:
+        """Return the quantization of optical flow."""
+        return cls(motion.channels, motion.bound, subtract_median=motion.subtract_median, compress=motion.compress)
 
     def attributes(self) -> dict[str, Any]:
         """Return the parameters as a JSON-serializable dict."""
@@ -48,13 +57,18 @@ class Quantization:
             "scale": self.scale,
             "unit": self.unit,
             "rule": "byte = round(scale * clip(value / bound)) + zero; channels stacked, each padded to 8 rows",
-        }
+        } | {name: value for name in ("subtract_median", "compress") if (value := getattr(self, name))}
 
     @classmethod
     def from_record(cls, record: Mapping[str, Any]) -> Self:
         """Load the parameters from a motion shard's provenance (``Shard.record``)."""
-        stored = record["parameters"]["quantization"]
-        return cls(tuple(stored["channels"]), stored["bound"], stored["zero"], stored["scale"], stored["unit"])
+        stored = {name: value for name, value in record["parameters"]["quantization"].items() if name != "rule"}
+        return cls(**stored | {"channels": tuple(stored["channels"])})
+
+    @property
+    def _limit(self) -> float:
+        """The bound after compression."""
+        return self.bound if self.compress is None else self.bound / (self.bound**2 + self.compress**2) ** 0.25
 
     def quantize(self, values: "torch.Tensor") -> "torch.Tensor":
         """Quantize float (…, C, H, W) values in ``unit`` to uint8 on the same device.
@@ -69,12 +83,22 @@ class Quantization:
         if not bool(torch.isfinite(values).all()):
             raise ValueError("the motion holds values that are not finite")
         lowest = -1.0 if self.zero else 0.0
-        scaled = (values.float() / self.bound).clamp_(lowest, 1.0).mul_(self.scale).round_().add_(self.zero)
+        values = values.float()
+        if self.subtract_median:
+            values = values - values.flatten(-2).median(dim=-1).values[..., None, None]
+        if self.compress is not None:
+            values = values * (values.square().sum(dim=-3, keepdim=True) + self.compress**2).sqrt().rsqrt()
+        scaled = (values / self._limit).clamp_(lowest, 1.0).mul_(self.scale).round_().add_(self.zero)
         return scaled.to(torch.uint8)
 
     def dequantize(self, quantized: np.ndarray) -> np.ndarray:
-        """Convert uint8 to float32 in ``unit``, clipped to ±bound because JPEG artifacts can exceed the range."""
-        return self.normalize(quantized) * np.float32(self.bound)
+        """Convert uint8 (…, C, H, W) to float32 in ``unit``, clipping JPEG artifacts that exceed the range."""
+        values = self.normalize(quantized) * np.float32(self._limit)
+        if self.compress is not None:
+            # With c = |values|, the factor s = (|f|² + ε²)^¼ solves s⁴ = c²s² + ε².
+            squared = np.square(values).sum(axis=-3, keepdims=True)
+            values *= np.sqrt((squared + np.sqrt(squared**2 + 4 * self.compress**2)) / 2)
+        return values
 
     def normalize(self, quantized: np.ndarray) -> np.ndarray:
         """Convert uint8 to the model input value / bound, as float32 in [−1, 1] ([0, 1] for unsigned motion)."""

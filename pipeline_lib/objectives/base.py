@@ -68,12 +68,14 @@ def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float =
     Args:
         logits: float32 (B, num_classes).
         batch: Contains ``labels`` (B,) and, with mixup, ``other_labels`` (B,) and the scalar λ as ``share``.
+            ``class_weights`` (num_classes,) are optional.
         label_smoothing: In [0, 1).
     """
-    loss = F.cross_entropy(logits, batch["labels"], label_smoothing=label_smoothing)
+    weight = batch.get("class_weights")
+    loss = F.cross_entropy(logits, batch["labels"], weight, label_smoothing=label_smoothing)
     if "share" not in batch:
         return loss
-    other_loss = F.cross_entropy(logits, batch["other_labels"], label_smoothing=label_smoothing)
+    other_loss = F.cross_entropy(logits, batch["other_labels"], weight, label_smoothing=label_smoothing)
     return batch["share"] * loss + (1.0 - batch["share"]) * other_loss
 
 

@@ -188,7 +188,7 @@ class Jobs:
     def _train(self, name: str, run: Run) -> Planned:
         spec = run.training
         inputs = self._shards(run, run.training_shards) + self._inputs(source.weights for source in run.sources)
-        for subset in dict.fromkeys([spec.subset, *["validation"] * bool(spec.recipe.val_every)]):
+        for subset in dict.fromkeys([*spec.subsets, *["validation"] * bool(spec.recipe.val_every)]):
             inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
         files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
         job = Job(name, "train", tuple(training_modules(spec)), spec.identity, tuple(inputs), files)

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
+import torch
 from torch.utils.data import Dataset
 
 from pipeline_lib.artifacts.layout import Layout
@@ -49,7 +50,7 @@ def open_train_index(
         motion,
         specification.num_shards,
         specification.split,
-        specification.subset,
+        "+".join(specification.subsets),
         with_strengths=specification.objective.needs_strength,
         share=specification.train_fraction,
         with_keyframes=specification.objective.needs_keyframes,
@@ -115,9 +116,13 @@ def training_clips(
         return TrainingKeyframes(
             reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch_size, boxes, whole_frames
         )
-    return TrainingClips(
+    clips = TrainingClips(
         reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixup, recipe.global_batch_size
     )
+    if getattr(specification.objective, "class_weights", False):
+        counts = torch.tensor(index.labels.values).long().bincount(minlength=len(index.classes))
+        clips.class_weights = 1 / counts.clamp(min=1)
+    return clips
 
 
 def clip_bytes(sampling: SamplingConfig, objective: TrainingObjective) -> int:

@@ -23,7 +23,7 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
-from pipeline_lib.models.io import save_weights
+from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.two_stream import TwoStreams
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
@@ -301,6 +301,10 @@ def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence
     """
     torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
+    if specification.objective.copies_teacher and (path := teacher_path(specification, layout)):
+        shapes = {name: tensor.shape for name, tensor in network.state_dict().items()}
+        tensors = {name: tensor for name, tensor in load_weights(path)[0].items() if shapes.get(name) == tensor.shape}
+        network.load_state_dict(tensors, strict=False)
     for seen, init_from in start_paths(specification, layout).items():
         fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, init_from, classes)
         ranks.say(f"started from {init_from}; random: {grouped(fresh) or 'nothing'}")

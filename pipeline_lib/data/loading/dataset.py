@@ -21,13 +21,14 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
 from pipeline_lib.data.loading.class_names import as_words
-from pipeline_lib.data.loading.color_jitter import sample_colors
+from pipeline_lib.data.loading.color_jitter import sample_color_matrix, sample_colors
 from pipeline_lib.data.loading.columns import shared_folder
 from pipeline_lib.data.loading.decoding import Encoded, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.gpu_decoding import EncodedClips
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
+    COLOR_MIXING,
     COLORS,
     ClipRequest,
     epoch_order,
@@ -92,7 +93,10 @@ class ClipReader:
         }
         selected = self.modalities if modalities is None else modalities
         padding = np.zeros((len(requests), requests[0].num_frames), dtype=np.bool_)
-        if "rgb" in selected:
+        if "rgb" in selected and requests[0].frame_offset:
+            pairs = [request.as_pairs(int(index.video_frames[request.video])) for request in requests]
+            batch |= self._pixels("rgb", 3, pairs, padding.repeat(2, axis=1))
+        elif "rgb" in selected:
             batch |= self._pixels("rgb", 3, requests, padding)
         if "flow" in selected:
             num_channels, *zero_and_scale = index.motion_stored
@@ -224,6 +228,7 @@ class TrainingClips(Dataset[Batch]):
         self.mixup, self.global_batch_size = mixup, global_batch_size
         self.horizontal_flip, self.no_flip_labels = horizontal_flip, no_flip_labels
         self.orders = EpochOrders(seed, len(reader.index))
+        self.class_weights: torch.Tensor | None = None
 
     def request(self, sample: int) -> ClipRequest:
         """Return the clip request for a global sample index."""
@@ -246,6 +251,7 @@ class TrainingClips(Dataset[Batch]):
             The output of ``ClipReader.read``, plus these entries if the augmentation is enabled:
 
             - ``colors``: (B, 5) parameters from ``sample_colors``.
+            - ``color_matrix``: (B, 3, 4) from ``sample_color_matrix``.
             - ``erased``: int64 (B, 4) as (top, left, height, width).
             - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
                 micro-batches are appended after the B clips.
@@ -270,11 +276,16 @@ class TrainingClips(Dataset[Batch]):
                 sample_colors(generator(self.seed, COLORS, sample), sampling.color_jitter) for sample in to_read
             ]
             batch["colors"] = torch.tensor(color_params, dtype=torch.float32)
+        if sampling.color_mixing and "rgb" in self.reader.modalities:
+            matrices = [sample_color_matrix(generator(self.seed, COLOR_MIXING, sample)) for sample in to_read]
+            batch["color_matrix"] = torch.tensor(np.stack(matrices), dtype=torch.float32)
         if sampling.random_erasing is not None:
             rectangles = [
                 sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
             ]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
+        if self.class_weights is not None:
+            batch["class_weights"] = self.class_weights
         return batch | mix_params
 
     def _mixed(self, samples: Sequence[int]) -> Batch:

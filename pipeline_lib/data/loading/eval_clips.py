@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import ClassVar
 
+import numpy as np
 import torch
 from torch.utils.data import Dataset, Sampler
 
@@ -22,6 +23,7 @@ from pipeline_lib.data.loading.sampling import (
     uniform_starts,
     whole_length,
 )
+from pipeline_lib.utils.errors import UserError
 
 # Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
 # where an evaluation was resumed.
@@ -89,11 +91,19 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
         pad_mode=protocol.pad_mode or sampling.pad_mode,
         frames=frames,
     )
+    clips = [replace(request, start=start) for start in starts]
+    if sampling.frame_offset is not None:
+        if protocol.num_clips == "all_frames":
+            raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
+        num_starts = max(1, video.num_frames - sampling.frame_offset)
+        shifts = (np.full(num_frames, (clip + 0.5) / len(starts)) for clip in range(len(starts)))
+        clips = [
+            replace(request, start=frames[0], frames=frames, frame_offset=sampling.frame_offset)
+            for frames in (segment_frames(num_frames, num_starts, shift) for shift in shifts)
+        ]
     positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))
     return [
-        replace(request, start=start, vertical=vertical, horizontal=horizontal)
-        for start in starts
-        for vertical, horizontal in positions
+        replace(clip, vertical=vertical, horizontal=horizontal) for clip in clips for vertical, horizontal in positions
     ]
 
 
@@ -101,10 +111,10 @@ def first_duplicates(requests: Sequence[ClipRequest], height: int, width: int) -
     """Map each clip of a video to the index of the first identical clip, so duplicates are computed once.
 
     Duplicates occur when the video is barely longer than a clip or the resized frame is no larger than the crop.
-    ``requests`` must differ only in start and crop position. ``height`` and ``width`` are the stored frame size.
+    ``requests`` must differ only in frames and crop position. ``height`` and ``width`` are the stored frame size.
     """
-    seen: dict[tuple[int, tuple[int, int]], int] = {}
-    keys = [(request.start, request.cut(height, width).corner) for request in requests]
+    seen: dict[object, int] = {}
+    keys = [(request.start, request.frames, request.cut(height, width).corner) for request in requests]
     return [seen.setdefault(key, i) for i, key in enumerate(keys)]
 
 

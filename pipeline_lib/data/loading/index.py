@@ -174,7 +174,7 @@ def _listed(layout: Layout, dataset: str, split: int, subset: str) -> pd.DataFra
     if column not in table:
         known = ", ".join(sorted(name for name in pq.read_schema(path).names if name.startswith("subset_")))
         raise UserError(f"{path} has no split {split} (column {column}; it has {known}); see num_splits of {dataset}")
-    chosen = table[(table["status"] == "accepted") & (table[column] == subset)]
+    chosen = table[(table["status"] == "accepted") & table[column].isin(subset.split("+"))]
     return chosen.sort_values("id", kind="stable", ignore_index=True)
 
 
@@ -216,7 +216,7 @@ def build_index(
         motion: Motion name, or None to read only RGB.
         num_shards: The dataset's number of shards.
         split: Official split, starting at 1.
-        subset: ``train`` or ``validation``.
+        subset: ``train``, ``validation`` or ``unlabeled``, or several joined by ``+``.
         with_strengths: Also load the motion strength tables.
         share: Fraction of each class to keep, in (0, 1]. See ``kept_fraction``.
         with_keyframes: Also load the keyframes and boxes of a detection dataset.

@@ -1,7 +1,7 @@
 """Temporal and spatial clip sampling as pure functions of seed, epoch and sample index."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 
 # RNG stream IDs. Each gives an independent stream for the same seed.
 ORDER, AUGMENTATION, DROPOUT, INITIALIZATION, COLORS, VALIDATION, MOTION_VIEW = 1, 2, 3, 4, 5, 6, 7
-RAND_AUGMENT, ERASING, MIXUP, BOX_JITTER, ANCHORS = 8, 9, 10, 11, 12
+RAND_AUGMENT, ERASING, MIXUP, BOX_JITTER, ANCHORS, COLOR_MIXING = 8, 9, 10, 11, 12, 13
 
 # Attempts before falling back to a center crop, as in torchvision's RandomResizedCrop.
 CROP_ATTEMPTS = 10
@@ -230,6 +230,8 @@ class ClipRequest:
     """Padding mode past the end of the video."""
     frames: tuple[int, ...] | None = None
     """Explicit frame indices. Overrides ``stride`` and ``pad_mode``."""
+    frame_offset: int | None = None
+    """In RGB clips, follow each of ``frames`` with the frame this much later."""
     whole: tuple[int, int] | None = None
     """(height, width) of a non-square, full-frame clip in pixels. Overrides ``crop``."""
 
@@ -243,6 +245,12 @@ class ClipRequest:
         if self.frames is not None:
             return np.array(self.frames, dtype=np.int64)
         return frame_indices(self.start, self.num_frames, self.stride, video_frames, self.pad_mode)
+
+    def as_pairs(self, video_frames: int) -> "ClipRequest":
+        """Return the request for the RGB frames that this clip's flow is computed from."""
+        assert self.frames is not None and self.frame_offset is not None
+        frames = tuple(min(frame + step, video_frames - 1) for frame in self.frames for step in (0, self.frame_offset))
+        return replace(self, frames=frames, num_frames=len(frames), frame_offset=None)
 
     def resized(self, height: int, width: int) -> tuple[int, int]:
         """Return the (height, width) of a stored frame after resizing."""
@@ -326,7 +334,8 @@ def random_request(
     """
     no_augment = sampling.augmentation == "none"
     if sampling.spacing == "segments":
-        frames = segment_frames(sampling.num_frames, video.num_frames, uniform[NUM_UNIFORM:])
+        num_starts = max(1, video.num_frames - (sampling.frame_offset or 0))
+        frames = segment_frames(sampling.num_frames, num_starts, uniform[NUM_UNIFORM:])
         start, stride = frames[0], 1.0
     else:
         frames, stride = None, stored_stride(sampling.stride, sampling.fps, video)
@@ -354,4 +363,5 @@ def random_request(
         sample=sample,
         pad_mode=sampling.pad_mode,
         frames=frames,
+        frame_offset=sampling.frame_offset,
     )

@@ -54,6 +54,7 @@ from pipeline_lib.data.manifest.schema import (
     subset_columns,
 )
 from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.manifest.split import cross_validation_splits
 from pipeline_lib.data.manifest.stage_modules import manifest_modules
 from pipeline_lib.tasks.detection.datasets.manifest import write_keyframes
 from pipeline_lib.utils.errors import UserError
@@ -349,6 +350,10 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     """
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_synthetic(dataset)
+    if num_folds := dataset.cross_validation:
+        given = dataset.model_copy(update={"cross_validation": None, "num_splits": 1, "validation_fraction": 0.0})
+        listing, videos = list_videos(name, given)
+        return listing, cross_validation_splits(videos, num_folds)
     listing = read_listing(dataset)
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")

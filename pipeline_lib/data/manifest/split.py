@@ -26,6 +26,23 @@ def divide(videos: Sequence[ListedVideo], share: float) -> list[ListedVideo]:
     ]
 
 
+def cross_validation_splits(videos: Sequence[ListedVideo], num_folds: int) -> list[ListedVideo]:
+    """Replace each video's given subset with its subsets in the splits of ``DatasetConfig.cross_validation``."""
+    # Beside a test set, the validation videos are not needed for the evaluation.
+    pool = ("train", "validation") if any(video.subsets[0] == "test" for video in videos) else ("train",)
+    folds = _folds([video for video in videos if video.subsets[0] in pool], num_folds)
+
+    def subsets(video: ListedVideo) -> tuple[str, ...]:
+        given = video.subsets[0]
+        if given in pool:
+            return *("validation" if _source(video) in fold else "train" for fold in folds), given, "train"
+        if given in ("validation", "test"):
+            return *[""] * num_folds, given, "train" if given == "validation" else "validation"
+        return (given,) * (num_folds + 2)
+
+    return [video._replace(subsets=subsets(video)) for video in videos]
+
+
 def _source(video: ListedVideo) -> str:
     return video.group or video.id
 

@@ -25,12 +25,16 @@ def host() -> str:
 
 def cached(model: str) -> Path | None:
     """Return a model's folder in the Hub cache, or None. Raise ``ValueError`` for an invalid name."""
-    files = [huggingface_hub.try_to_load_from_cache(model, name) for name in ("config.json", WEIGHTS)]
+    repository, _, revision = model.partition("@")
+    files = [
+        huggingface_hub.try_to_load_from_cache(repository, name, revision=revision or None)
+        for name in ("config.json", WEIGHTS)
+    ]
     return Path(str(files[1])).parent if all(isinstance(file, str) for file in files) else None
 
 
 def fetch(model: str) -> Path:
-    """Return the folder of ``model`` (``OWNER/NAME`` or a local folder), downloading it if necessary.
+    """Return the folder of ``model`` (``OWNER/NAME[@REVISION]`` or a local folder), downloading it if necessary.
 
     A cached model is never updated, so it cannot change between stages.
 
@@ -44,11 +48,13 @@ def fetch(model: str) -> Path:
         if cached_folder := cached(model):
             return cached_folder
         logger.info(f"fetching {model}")
-        return Path(huggingface_hub.snapshot_download(model, allow_patterns=["*.json", WEIGHTS]))
+        repository, _, revision = model.partition("@")
+        patterns = ["*.json", WEIGHTS, "model-*.safetensors"]
+        return Path(huggingface_hub.snapshot_download(repository, revision=revision or None, allow_patterns=patterns))
     # The package's own errors are of these kinds: no connection, no such model, no valid name.
     except (OSError, ValueError) as error:
         reason = str(error).split("\n")[0][:200]
         raise UserError(
             f"The model {model} is not in the hub's cache and cannot be downloaded ({type(error).__name__}: {reason}). "
-            "Give a folder with its files instead."
+            f"Elsewhere, run `hf download {model.partition('@')[0]} --local-dir FOLDER`, and give that folder."
         ) from error

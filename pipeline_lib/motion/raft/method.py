@@ -205,7 +205,7 @@ class RAFTMethod:
         params = parsed(RAFTParameters, kind.parameters, f"motion method {kind.method}: parameters")
         self._raft = RAFT(params, device, num_threads)
         self.parameters: dict[str, object] = params.model_dump() | {"weights_sha256": self._raft.digest}
-        self.quantization = Quantization(kind.channels, kind.bound)
+        self.quantization = Quantization.of(kind)
         self._device = device
 
     def _batch(self, height: int, width: int) -> int:

@@ -45,7 +45,7 @@ class TVL1OnCPU:
     def __init__(self, kind: Motion, num_threads: int) -> None:
         self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantization = Quantization(kind.channels, kind.bound)
+        self.quantization = Quantization.of(kind)
         self._num_threads = num_threads
         self._pool = ThreadPoolExecutor(num_threads)
         self._local = threading.local()
@@ -102,7 +102,7 @@ class TVL1OnGPU:
     def __init__(self, kind: Motion, device: torch.device) -> None:
         self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
         self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantization = Quantization(kind.channels, kind.bound)
+        self.quantization = Quantization.of(kind)
         self._device = device
         self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
 

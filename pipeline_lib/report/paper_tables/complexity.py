@@ -137,9 +137,10 @@ def rows() -> list[Row]:
     table = list(_COMPARED)
     listed = {row.name for row in table}
     for name, entry in catalog.NETWORKS.items():
-        if name not in listed:
+        # The size of `hub` depends on a download.
+        if name not in listed and entry.module != catalog.BACKBONE:
             options = entry.options_model.model_validate(entry.options)
-            input_sizes = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112)}
+            input_sizes = {catalog.INCEPTION: (64, 224), catalog.RESNET: (16, 112), catalog.MOTION_NET: (16, 48)}
             num_frames, side = input_sizes.get(entry.module, (16 if "motion" in name else 8, 224))
             table.append(Row(name, options.clip_frames or num_frames, options.clip_side or side))
     return table

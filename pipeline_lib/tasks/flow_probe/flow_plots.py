@@ -24,7 +24,7 @@ from pipeline_lib.tasks.results import Result
 
 MOMENTS = 6
 PANEL_INCHES = 1.6
-METHODS = {"tvl1": "TV-L1", "raft": "RAFT", "farneback": "Farnebäck"}
+METHODS = {"tvl1": "TV-L1", "raft": "RAFT", "farneback": "Farnebäck", "dis": "DIS"}
 
 
 def rows_of(flows: Sequence[PredictedFlow], longest: float) -> list[tuple[str, list[np.ndarray]]]:

@@ -135,7 +135,7 @@ def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str
 
 def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
     modules = closure(motion_modules(Motion(method="flow_edges", parameters={"source": "farneback"})))
-    assert "pipeline_lib.motion.farneback" in modules
+    assert "pipeline_lib.motion.opencv" in modules
     assert "pipeline_lib.motion.tvl1.method" not in modules
 
 

@@ -13,7 +13,7 @@ from pipeline_lib.models import mvit
 from pipeline_lib.models.registry import NETWORKS, resolve
 from pipeline_lib.utils.errors import UserError
 
-NAMES = list(NETWORKS)
+NAMES = [name for name in NETWORKS if name != "hub"]
 FEW = [
     "s3dg_slim",
     "s3dg_paper",
@@ -46,7 +46,7 @@ def test_the_catalog_has_every_network_of_the_papers() -> None:
 def test_every_network_gives_logits_and_endpoints(name: str) -> None:
     with torch.device("meta"):
         network = built(name).eval()
-        clip = noise(network, frames=9, height=64, width=80)
+        clip = noise(network, frames=9 + network.input.takes_pairs, height=64, width=80)
         found = network.forward_features(clip, network.endpoints)
     assert list(found) == list(network.endpoints)
     assert found["logits"].shape == (2, 5)

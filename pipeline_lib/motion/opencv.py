@@ -1,4 +1,6 @@
-"""Farneback optical flow via OpenCV, with the parameters used by R(2+1)D.
+"""Optical flow via OpenCV: Farneback with the parameters used by R(2+1)D, and DIS.
+
+T. Kroeger, R. Timofte, D. Dai and L. Van Gool, "Fast optical flow using dense inverse search", ECCV 2016.
 
 G. Farneback, "Two-frame motion estimation based on polynomial expansion", SCIA 2003. R(2+1)D (section 4.4) uses it for
 speed. The official code (facebookresearch/VMZ) uses a 5-level pyramid with scale √2/2, a Gaussian window of 10, 2
@@ -6,30 +8,30 @@ iterations, and a 7 px polynomial neighborhood with σ = 1.5.
 """
 
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import cv2
 import numpy as np
 import torch
 
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.errors import parsed
-from pipeline_lib.config.motions import FarnebackParameters
+from pipeline_lib.config.motions import DISParameters, FarnebackParameters
 from pipeline_lib.motion.base import pair_indices
 from pipeline_lib.motion.quantize import Quantization
 
 MIN_SIDE = 16
 
 
-class Farneback:
-    """Farneback flow on grayscale frames, computed in a thread pool."""
+class OpenCVFlow:
+    """Farneback or DIS flow on grayscale frames, computed in a thread pool."""
 
     color = False
     versions = ("opencv-contrib-python-headless",)
 
     def __init__(self, kind: Motion, num_threads: int) -> None:
-        self._values = parsed(FarnebackParameters, kind.parameters, f"motion method {kind.method}: parameters")
+        self._values = kind.parsed_parameters
         self.parameters: dict[str, object] = self._values.model_dump()
-        self.quantization = Quantization(kind.channels, kind.bound)
+        self.quantization = Quantization.of(kind)
         self._pool = ThreadPoolExecutor(num_threads)
 
     def pairs_per_call(self, height: int, width: int) -> int:
@@ -39,6 +41,15 @@ class Farneback:
 
     def _pair(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
         params = self._values
+        if isinstance(params, DISParameters):
+            # One per pair, because an instance keeps buffers and is not thread-safe.
+            dis: Any = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_FAST)
+            dis.setFinestScale(params.finest_scale)
+            dis.setPatchStride(params.patch_stride)
+            dis.setGradientDescentIterations(params.num_iterations)
+            dis.setVariationalRefinementIterations(params.refinement_iterations)
+            return np.asarray(dis.calc(first, second, None)).transpose(2, 0, 1)
+        assert isinstance(params, FarnebackParameters)
         flow: np.ndarray = cv2.calcOpticalFlowFarneback(
             first,
             second,
@@ -56,13 +67,13 @@ class Farneback:
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
         """See ``methods.MotionMethod``."""
         if min(frames.shape[1:3]) < MIN_SIDE:
-            raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; Farneback needs {MIN_SIDE} px")
+            raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; the flow method needs {MIN_SIDE} px")
         pairs = pair_indices(len(frames), frame_offset)
         fields = list(self._pool.map(lambda pair: self._pair(frames[pair[0]], frames[pair[1]]), pairs))
         return torch.from_numpy(np.stack(fields))
 
 
-def create(kind: Motion, device: torch.device, num_threads: int) -> Farneback:
-    """Create the Farneback method, which always runs on the CPU."""
+def create(kind: Motion, device: torch.device, num_threads: int) -> OpenCVFlow:
+    """Create the method, which always runs on the CPU."""
     del device
-    return Farneback(kind, num_threads)
+    return OpenCVFlow(kind, num_threads)

@@ -1,0 +1,140 @@
+"""Pretrained timm and transformers backbones from the Hugging Face Hub, as video models.
+
+Image models embed each frame, and the embeddings are averaged. Video models (X-CLIP, VideoMAE, TimeSformer, ViViT and
+V-JEPA 2) embed the clip. Only safetensors files are read, and no code from a repository is run.
+"""
+
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import transformers
+from torch import Tensor, nn
+
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
+from pipeline_lib.models.options import PretrainedOptions
+from pipeline_lib.models.pretrained.hub import fetch
+from pipeline_lib.utils.errors import UserError
+
+IMAGE_MODEL_FRAMES = 8
+"""Frames per video for the frozen features of an image model."""
+
+
+class Preprocessing(NamedTuple):
+    """The input size in pixels, and the values (3,) that black and white pixels are normalized to."""
+
+    side: int
+    black: Tensor
+    white: Tensor
+
+
+def preprocessing(folder: Path) -> Preprocessing:
+    """Read a model's input size and normalization off its own processor, since each family configures them its way."""
+    images = np.stack([np.full((64, 64, 3), value, np.uint8) for value in (0, 255)])
+    processor: Any
+    if (folder / "video_preprocessor_config.json").is_file():
+        processor = transformers.AutoVideoProcessor.from_pretrained(folder, trust_remote_code=False)
+        pixels = processor([images], do_sample_frames=False, return_tensors="pt")["pixel_values_videos"]
+    else:
+        processor = transformers.AutoImageProcessor.from_pretrained(folder, trust_remote_code=False)
+        pixels = processor(list(images), return_tensors="pt")["pixel_values"]
+    black, white = pixels.reshape(2, 3, -1).float().mean(dim=2)
+    return Preprocessing(pixels.shape[-1], black, white)
+
+
+class Backbone(nn.Module):
+    """Maps float clips (B, 3, T, H, W) in [-1, 1] to pooled features (B, D), using pretrained weights.
+
+    Args:
+        name: ``OWNER/NAME[@REVISION]`` on the Hub, or a folder with the model's files.
+
+    Attributes:
+        input: The clip length and size that the model needs. Image models take any length.
+
+    Raises:
+        UserError: If the model cannot be downloaded, or is not a supported vision model in safetensors format.
+
+    Example:
+        >>> backbone = Backbone("timm/resnet18.a1_in1k").eval()  # doctest: +SKIP
+        >>> backbone(torch.zeros(1, 3, 8, 224, 224)).shape  # doctest: +SKIP
+        torch.Size([1, 512])
+    """
+
+    def __init__(self, name: str) -> None:
+        super().__init__()
+        folder, device = fetch(name), torch.get_default_device()
+        transformers.logging.set_verbosity_error()
+        transformers.logging.disable_progress_bar()
+        try:
+            # Weights cannot be loaded on the meta device, where shapes are inferred.
+            with torch.device("cpu"):
+                model, loaded = transformers.AutoModel.from_pretrained(
+                    folder, use_safetensors=True, trust_remote_code=False, output_loading_info=True, dtype=torch.float32
+                )
+                side, black, white = preprocessing(folder)
+        except (OSError, ValueError, KeyError, RuntimeError) as error:
+            reason = str(error).partition("\n")[0][:300]
+            raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error
+        # Classification checkpoints have no pooler, and it is not used here.
+        if missing := sorted(key for key in loaded["missing_keys"] if not key.startswith("pooler.")):
+            raise UserError(f"{name}: the checkpoint lacks {missing[0]}, which would stay random.")
+        self.family = model.config.model_type
+        # Of a vision-language model only the vision tower is kept.
+        self.model = getattr(model, "vision_model", model)
+        if self.family == "xclip":
+            self.projection, self.temporal = model.visual_projection, model.mit
+        config = self.model.config
+        self.input = ClipInput(3, getattr(config, "num_frames", getattr(config, "frames_per_clip", None)), side)
+        self.scale: Tensor
+        self.shift: Tensor
+        self.register_buffer("scale", ((white - black) / 2).view(3, 1, 1), persistent=False)
+        self.register_buffer("shift", ((white + black) / 2).view(3, 1, 1), persistent=False)
+        self.to(device).train()
+
+    @property
+    def clip_shape(self) -> tuple[int, int, int, int]:
+        """The (3, T, H, W) of the clips that frozen features are computed from."""
+        assert self.input.side is not None
+        return 3, self.input.num_frames or IMAGE_MODEL_FRAMES, self.input.side, self.input.side
+
+    def forward(self, clip_BCTHW: Tensor) -> Tensor:
+        """Embed a batch of clips."""
+        video = (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
+        if self.family == "vjepa2":
+            return torch.mean(self.model(video, skip_predictor=True).last_hidden_state, dim=1)
+        if self.family != "xclip" and self.input.num_frames:
+            return torch.mean(self.model(pixel_values=video).last_hidden_state, dim=1)
+        output = self.model(pixel_values=video.flatten(0, 1))
+        if self.family in ("xclip", "timm_wrapper"):
+            features = output.pooler_output
+        elif output.last_hidden_state.ndim == 4:
+            features = output.last_hidden_state.mean(dim=(2, 3))
+        else:
+            # The class token and the mean token, as in DINOv2's linear probe (Oquab et al. 2023, appendix B.3).
+            features = torch.cat([output.last_hidden_state[:, 0], output.last_hidden_state.mean(dim=1)], dim=1)
+        frames = features.view(video.shape[0], video.shape[1], -1)
+        if self.family == "xclip":
+            return torch.cat([frames.mean(dim=1), self.temporal(self.projection(frames)).pooler_output], dim=1)
+        return torch.mean(frames, dim=1)
+
+
+def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
+    """Build a pretrained backbone with a random linear classifier. See ``PretrainedOptions`` for ``options``.
+
+    Raises:
+        UserError: If an option is unknown, the input is not RGB, or the backbone cannot be loaded.
+    """
+    config = parsed(PretrainedOptions, options, "model.options")
+    if in_channels != 3:
+        raise UserError(f"{config.backbone} takes RGB; choose another model for flow.")
+    backbone = Backbone(config.backbone)
+    with torch.no_grad():
+        width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
+    # DistributedDataParallel waits for the gradient of every trainable parameter.
+    for name, parameter in backbone.model.named_parameters():
+        if backbone.family != "timm_wrapper" and any(part in name for part in ("pooler.", "mask_token", "predictor.")):
+            parameter.requires_grad_(False)
+    stages = {"features": nn.Sequential(backbone.train(), nn.Unflatten(1, (width, 1, 1, 1)))}
+    return StagedNetwork(stages, PooledHead(width, num_classes, config.dropout or 0.0), backbone.input, num_classes)

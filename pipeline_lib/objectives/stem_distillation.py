@@ -1,0 +1,65 @@
+"""Phase 1 of two-phase distillation: teach an RGB stem to give a flow teacher's early features.
+
+The student is a copy of the teacher with a new stem. All other layers stay frozen, BatchNorm statistics included, so
+they can read the stem's output as soon as it matches. No labels are used. docs/fit.md compares this with D3D's joint
+training from random weights.
+"""
+
+from typing import Self
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.objectives import StemDistillation
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
+
+
+class TrainStem(TrainModule):
+    """Training wrapper that freezes every layer after ``endpoint``."""
+
+    def __init__(self, network: VideoNetwork, endpoint: str) -> None:
+        super().__init__(network)
+        stem = network.parameters_before(endpoint)
+        for name, parameter in network.named_parameters():
+            parameter.requires_grad_(name in stem)
+
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode of the stem. The frozen layers stay in eval mode."""
+        for module in self.modules():
+            module.training = mode and any(parameter.requires_grad for parameter in module.parameters())
+        return self
+
+
+class StemDistillationObjective:
+    """The sum over ``endpoints`` of the mean squared error, each divided by the variance of the teacher's features."""
+
+    modalities: tuple[str, ...] = ("rgb", "flow")
+    views = None
+
+    def __init__(self, endpoints: list[str]) -> None:
+        self.endpoints = tuple(endpoints)
+
+    def attach(self, network: nn.Module) -> TrainModule:
+        """Freeze all layers after the earliest endpoint."""
+        assert isinstance(network, VideoNetwork)
+        return TrainStem(network, min(self.endpoints, key=network.endpoints.index))
+
+    def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
+        """Return the relative error at each endpoint, and their sum as ``total``."""
+        assert teacher is not None
+        with torch.no_grad():
+            targets = teacher(batch["flow"], self.endpoints)
+        errors = {}
+        for name, features in student(batch["rgb"], self.endpoints).items():
+            target = targets[name].float()
+            errors[name] = F.mse_loss(features.float(), target) / target.var().clamp(min=1e-6)
+        return {"total": torch.stack(list(errors.values())).sum()} | {name: x.detach() for name, x in errors.items()}
+
+
+def build(specification: TrainingSpec) -> StemDistillationObjective:
+    """Build the objective from a training spec."""
+    assert isinstance(specification.objective, StemDistillation)
+    return StemDistillationObjective(specification.objective.endpoints)
