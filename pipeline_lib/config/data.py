@@ -210,6 +210,8 @@ class FrameFormat(Section):
 
     short_side: int = Field(default=256, ge=16)
     """Short side in pixels. Smaller videos are not upscaled."""
+    square: bool = Field(default=False, exclude_if=lambda square: not square)
+    """Resize every video to ``short_side`` × ``short_side``. A recipe with that ``sampling.resize`` then only crops."""
     fps: float | None = Field(default=None, gt=0)
     """Frame rate to resample to. If null, the native frame rate is kept."""
     jpeg_quality: int = Field(default=75, ge=1, le=100)

@@ -384,6 +384,22 @@ class _ExperimentChecks:
                 name = "frame_offset" if options.takes_pairs else "spacing: stride, fps: null and stride"
                 yield key, f"the student must see the frames of its teacher's flow; set {name}: {motion.frame_offset}."
 
+    def check_square_frames(self) -> Iterator[Problem]:
+        name = self.experiment.frame_format
+        if not getattr(self.configuration.frame_formats.get(name), "square", False):
+            return
+        motion = self.configuration.motions.get(self.experiment.motion or "")
+        if self.recipe is not None and (self.recipe.sampling.resize is None or self.recipe.sampling.area is not None):
+            needed_by = "the recipe's `sampling`"
+        elif motion is not None and METHODS[motion.method].reads_files:
+            needed_by = f"`{motion.method}` flow"
+        else:
+            return
+        yield (
+            ("frame_format",),
+            f"`{name}` does not keep the aspect ratio, which {needed_by} needs. Use a frame format without `square`.",
+        )
+
     def check_teacher_fps(self) -> Iterator[Problem]:
         experiment, teacher = self.experiment, self.trained.get(self.experiment.teacher or "")
         if teacher is None or "flow" not in streams(teacher.modality):
@@ -549,6 +565,7 @@ class _ExperimentChecks:
         check_teacher_clip_size,
         check_teacher_copy,
         check_frame_pairs,
+        check_square_frames,
         check_teacher_fps,
         check_motion_is_flow,
         check_flow_target,

@@ -51,6 +51,7 @@ def read_stdin(frame_format: FrameFormat) -> Iterator[tuple[Iterator[StreamFrame
         keep_corrupt=True,
         stall_seconds=_STALL_SECONDS,
         total_seconds=_TOTAL_SECONDS,
+        square=frame_format.square,
     )
     try:
         with decode_video(Path(f"/proc/{os.getpid()}/fd/0"), options) as raw:

@@ -89,7 +89,7 @@ class FrameEncoder:
         graph.threads = 1
         graph.link_nodes(
             graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1)),  # type: ignore[arg-type]
-            graph.add("scale", **scale_options(frame_format.short_side)),
+            graph.add("scale", **scale_options(frame_format.short_side, frame_format.square)),
             graph.add("format", "yuv420p"),
             graph.add("buffersink"),
         ).configure()

@@ -302,8 +302,8 @@ def _data_stages(plan: Plan, dataset: str, frame_format: str, motions: list[str]
     shards = plan.configuration.datasets[dataset].shards
     total, train, _ = num_videos(plan, dataset)
     frames = total * frames_per_video(plan, dataset, frame_format)
-    short_side = plan.configuration.frame_formats[frame_format].short_side
-    pixels = short_side * short_side * ASPECT
+    frame_settings = plan.configuration.frame_formats[frame_format]
+    pixels = frame_settings.short_side**2 * (1 if frame_settings.square else ASPECT)
     scale = pixels / (340 * 256)
     folder = plan.layout.frames(dataset, frame_format, "000").parent
     observed = measured(folder, "frames")

@@ -166,8 +166,8 @@ def overlay(plan: Plan, tables: list[str], media: Path, folder: Path) -> dict[st
         "hardware": {"device": "cpu", "num_threads": 1},
         "datasets": make_data(media, folder),
         "frame_formats": {
-            name: {"short_side": SIDE, "fps": 5.0}
-            for name in ("short256_25fps", "short256_native", "short128_native", "short320_30fps")
+            name: {"short_side": SIDE, "fps": 5.0, "square": False}
+            for name in ("short256_25fps", "square256_25fps", "short256_native", "short128_native", "short320_30fps")
         },
         # Machines without RAFT's weights have TV-L1.
         "motions": {

@@ -22,7 +22,7 @@ datasets:
     num_shards: 3
     probe: decode
 frame_formats:
-  short256_25fps: {{short_side: 64}}
+  square256_25fps: {{short_side: 64, square: false}}
 protocols:
   memorized: {{num_clips: 3, subset: train}}
 recipes:
@@ -104,7 +104,7 @@ experiments:
     description: Five training videos of Kinetics
     stage: train_baseline
     dataset: part
-    frame_format: short256_25fps
+    frame_format: square256_25fps
     model: {name: s3dg_slim, options: {depth_multiplier: 0.125}}
     recipe: d3d
     overrides: {steps: 2, schedule: {milestones: [1]}}

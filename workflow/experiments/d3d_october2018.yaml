@@ -2,7 +2,7 @@
 # D3D's Table 2 on the videos that D3D's authors had (section 5.1): the list of October 2018, which docs/manifests.md says how to
 # give. All else as in kinetics.yaml.
 _s3dg: &s3dg
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   model: {name: s3dg_slim}
   init_from: imagenet
   recipe: d3d

@@ -4,7 +4,7 @@
 # those of kinetics.yaml. Of two mappings that are merged, [*variant, *data], the first counts.
 _k400: &k400
   dataset: kinetics400
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   model: {name: s3dg_slim}
   init_from: imagenet
   recipe: d3d

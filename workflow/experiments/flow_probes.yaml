@@ -4,7 +4,7 @@
 _probe: &probe
   stage: finetune
   dataset: kinetics400
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   model: {name: s3dg_slim}
   motion: tvl1
   recipe: d3d_flow_probe

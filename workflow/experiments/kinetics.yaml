@@ -2,7 +2,7 @@
 # D3D, its teacher and its baseline on Kinetics (D3D, Tables 2 and 3). All share one recipe ("the same S3D-G
 # hyperparameters", section 5.3), TF-slim's S3D-G, whose released weights D3D's authors used, and the start of S3D-G.
 _s3dg: &s3dg
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   model: {name: s3dg_slim}
   init_from: imagenet
   recipe: d3d

@@ -5,7 +5,7 @@
 _kinetics: &kinetics
   stage: train_baseline
   dataset: kinetics400
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   init_from: imagenet
   recipe: s3dg
   protocols: [all_frames_250]
@@ -55,12 +55,14 @@ i3d_rgb_own_recipe_k400:
   <<: *kinetics
   description: "I3D, spatial stream, by its own recipe"
   model: {name: i3d}
+  frame_format: short256_25fps
   recipe: i3d_rgb
 
 i3d_flow_own_recipe_k400:
   <<: *flow
   description: "I3D, temporal stream, by its own recipe"
   model: {name: i3d}
+  frame_format: short256_25fps
   recipe: i3d_flow
 
 i3d_two_stream_k400:
@@ -131,7 +133,7 @@ s3dg_something:
 # Table 5: the average over the three splits.
 _splits: &splits
   stage: finetune
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   recipe: s3dg_finetune
   splits: [1, 2, 3]
   protocols: [all_frames]

@@ -5,7 +5,7 @@
 _mini: &mini
   stage: train_baseline
   dataset: mini_kinetics200
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   init_from: imagenet
   recipe: mini_kinetics
   protocols: [all_frames_250]

@@ -2,7 +2,7 @@
 # D3D fine-tuned on UCF101 and HMDB51 (D3D, Table 4; percent, top-1 of test split 1; fine-tuning uses the labels alone).
 _finetune: &finetune
   stage: finetune
-  frame_format: short256_25fps
+  frame_format: square256_25fps
   model: {name: s3dg_slim}
   recipe: d3d_finetune
   protocols: [all_frames]

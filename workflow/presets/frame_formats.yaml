@@ -2,6 +2,8 @@
 frame_formats:
   # 25 fps and a short side of 256: the preprocessing of the I3D authors' released graph.
   short256_25fps: {short_side: 256, fps: 25.0, jpeg_quality: 75}
+  # S3D-G and D3D resize every frame to 256 × 256 (S3D-G, section 3.2). Stored so, the loader only decodes and crops.
+  square256_25fps: {short_side: 256, square: true, fps: 25.0, jpeg_quality: 75}
   short256_native: {short_side: 256, jpeg_quality: 75}
   # AVA: clips are drawn from short sides of 256 to 320 pixels.
   short320_30fps: {short_side: 320, fps: 30.0, jpeg_quality: 75}

@@ -36,7 +36,7 @@ from pipeline_lib.data.loading.sampling import (
     num_uniform,
     random_request,
 )
-from pipeline_lib.data.loading.transport import ReceivedBatches, shared
+from pipeline_lib.data.loading.transport import ReceivedBatches, empty_clips, shared, use_shared_buffers
 from pipeline_lib.utils.errors import UserError
 
 Batch: TypeAlias = dict[str, torch.Tensor]
@@ -126,7 +126,8 @@ class ClipReader:
             for video, batch_indices, video_requests, clips, source in videos:
                 encoded.add(batch_indices, clips, video_requests, self._shape(video), source)
             return encoded.tensors(name)
-        pixels = np.empty((len(requests), num_frames, *size, num_channels), dtype=np.uint8)
+        tensor = empty_clips((len(requests), num_frames, *size, num_channels))
+        pixels = tensor.numpy()
         for video, batch_indices, video_requests, clips, source in videos:
             out = [pixels[i] for i in batch_indices]
             if name == "flow":
@@ -134,7 +135,7 @@ class ClipReader:
             else:
                 decode_frames(clips, video_requests, out, source)
         pixels[padding] = 0
-        return {name: torch.from_numpy(pixels)}
+        return {name: tensor}
 
     def _encoded(
         self, paths: Sequence[Path], first: np.ndarray, requests: Sequence[ClipRequest], padding: np.ndarray
@@ -374,6 +375,7 @@ def _prepare_worker(_worker: int) -> None:
 
     cv2.setNumThreads(1)
     torch.set_num_threads(1)
+    use_shared_buffers()
 
 
 def clip_loader(

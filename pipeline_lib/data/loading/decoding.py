@@ -129,20 +129,25 @@ def _decoded(
 
 
 def _write(
-    image: np.ndarray,
+    planes: Sequence[np.ndarray],
     places: Sequence[Place],
     shape: tuple[int, int],
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
 ) -> None:
-    """Write a frame to all its destinations, resizing once for clips that differ only in their crop."""
-    scaled: dict[tuple[object, ...], np.ndarray] = {}
+    """Interleave a frame's planes into all its destinations, resizing once for clips that differ only in their crop."""
+    scaled: dict[tuple[object, ...], list[np.ndarray]] = {}
     for clip, position in places:
         geometry = requests[clip].cut(*shape)
         key = geometry.rectangle, geometry.resized
         if key not in scaled:
-            scaled[key] = _scaled(image, geometry, shape)
-        out[clip][position] = _cropped(scaled[key], geometry, requests[clip].size)
+            scaled[key] = [_scaled(plane, geometry, shape) for plane in planes]
+        crops = [_cropped(plane, geometry, requests[clip].size) for plane in scaled[key]]
+        if len(crops) == 1:
+            out[clip][position] = np.atleast_3d(crops[0])
+        else:
+            # Vectorized, whereas NumPy writes strided bytes one at a time.
+            cv2.merge(crops, out[clip][position])
 
 
 def decode_frames(
@@ -160,7 +165,7 @@ def decode_frames(
         UserError: If a frame is not a valid JPEG.
     """
     for destinations, image, shape in _decoded(clips, "RGB", what, requests):
-        _write(image, destinations, shape, requests, out)
+        _write([image], destinations, shape, requests, out)
 
 
 def decode_motion(
@@ -180,7 +185,7 @@ def decode_motion(
         height: Stored RGB frame height in pixels.
         width: Stored RGB frame width in pixels.
         requests: One request per clip, all with the same ``size``.
-        out: One uint8 (T, H, W, C) output array per clip, with (u, v) if C = 2. Padded frames are left untouched.
+        out: One contiguous uint8 (T, H, W, C) array per clip, with (u, v) if C = 2. Padded frames are left untouched.
         what: Name of the video for error messages.
 
     Raises:
@@ -188,10 +193,8 @@ def decode_motion(
     """
     num_channels = out[0].shape[-1]
     expected = (num_channels * padded(height), width)
-    channels = [[clip[..., channel] for clip in out] for channel in range(num_channels)]
     for destinations, decoded, _ in _decoded(clips, "GRAY", what):
         image = decoded[..., 0]
         if image.shape != expected:
             raise UserError(f"{what}: a motion frame has the shape {image.shape}, {expected} was expected")
-        for plane, channel_out in zip(unstack_channels(image, height), channels, strict=True):
-            _write(plane, destinations, (height, width), requests, channel_out)
+        _write(list(unstack_channels(image, height)), destinations, (height, width), requests, out)

@@ -1,18 +1,19 @@
-"""Transfer batches from dataloader workers, even when shared memory is scarce.
+"""Transfer batches from dataloader workers through reusable shared memory.
 
-torch passes tensors through ``/dev/shm``, which defaults to 64 MB in a container. When it is full, workers fall back to
-pipes, which are slower but unlimited.
+By default torch copies every batch into new pages of ``/dev/shm``, and the page faults cost a third as much as
+decoding. Our workers decode straight into buffers that they keep. ``/dev/shm`` defaults to 64 MB in a container; when
+it is full, workers fall back to pipes, which are slower but unlimited.
 """
 
 import atexit
 import logging
+import math
 import multiprocessing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
@@ -24,27 +25,86 @@ logger = logging.getLogger(__name__)
 SHAPES_NO_ARTIFACT = True
 
 SHARED_MEMORY = "/dev/shm"
-_said = False
+# A buffer's first byte is 1 while a batch uses it. The header's size keeps the pixels aligned.
+_HEADER_BYTES = 64
+# Smaller tensors go through the pipe, which is faster than passing a file descriptor.
+_MIN_SHARED_BYTES = 2**16
+
+# A worker's buffers, and those that hold the batch it is building. None in other processes.
+_buffers: list[torch.Tensor] | None = None
+_lent: list[torch.Tensor] = []
 
 
-def shared(batch: Any) -> Any:
-    """Move a batch to shared memory, or convert it to NumPy arrays if that fails. Used as ``collate_fn``.
+def use_shared_buffers() -> None:
+    """Make ``empty_clips`` allocate from reusable shared memory in this worker."""
+    global _buffers
+    _buffers = []
+
+
+def empty_clips(shape: tuple[int, ...]) -> torch.Tensor:
+    """Return an uninitialized uint8 tensor to decode into, which a worker can send without a copy."""
+    if _buffers is None:
+        return torch.empty(shape, dtype=torch.uint8)
+    end = _HEADER_BYTES + math.prod(shape)
+    buffer = min((buffer for buffer in _buffers if not buffer[0] and len(buffer) >= end), key=len, default=None)
+    if buffer is None:
+        # Evaluation batches vary in size, so outgrown buffers must not pile up.
+        _buffers[:] = [buffer for buffer in _buffers if buffer[0]]
+        buffer = torch.empty(end, dtype=torch.uint8)
+        if not _share(buffer):
+            return buffer[_HEADER_BYTES:].view(shape)
+        _buffers.append(buffer)
+    buffer[0] = 1
+    _lent.append(buffer)
+    return buffer[_HEADER_BYTES:end].view(shape)
+
+
+def _share(tensor: torch.Tensor) -> bool:
+    """Move a tensor to shared memory, and return whether there was space.
 
     torch would otherwise do the move in a background thread, where a failure is silent and hangs the main process.
     """
-    global _said
-    if isinstance(batch, UserError):
-        return batch
     try:
-        return {name: tensor.share_memory_() for name, tensor in batch.items()}
-    except RuntimeError as error:
-        if not _said:
-            logger.warning(
-                f"{SHARED_MEMORY} has no space for a batch ({error}), so batches go through pipes, which is slower. "
-                "Increase the container's shared memory (docker run --shm-size=8g), or use fewer --num-workers."
-            )
-            _said = True
-        return {name: tensor.numpy() for name, tensor in batch.items()}
+        tensor.share_memory_()
+    except RuntimeError:
+        _warn_of_pipes()
+    return tensor.is_shared()
+
+
+@cache
+def _warn_of_pipes() -> None:
+    logger.warning(
+        f"{SHARED_MEMORY} has no space for a batch, so batches go through pipes, which is slower. Increase the "
+        "container's shared memory (docker run --shm-size=8g), or use fewer --num-workers."
+    )
+
+
+class SharedBatch:
+    """A batch on its way from a worker, which reuses its buffers once the main process has copied it out."""
+
+    def __init__(self, batch: dict[str, torch.Tensor]) -> None:
+        self._values = {
+            name: tensor if tensor.nbytes >= _MIN_SHARED_BYTES and _share(tensor) else tensor.numpy().copy()
+            for name, tensor in batch.items()
+        }
+        self._buffers = _lent.copy()
+        _lent.clear()
+
+    def take(self, copy: Callable[[torch.Tensor], torch.Tensor] = torch.clone) -> dict[str, torch.Tensor]:
+        """Copy the tensors out, and return the buffers to the worker. Call it once."""
+        batch = {name: copy(torch.as_tensor(value)) for name, value in self._values.items()}
+        for buffer in self._buffers:
+            buffer[0] = 0
+        return batch
+
+    def pin_memory(self) -> dict[str, torch.Tensor]:
+        """Take the batch into pinned memory. The dataloader calls this in a background thread."""
+        return self.take(torch.Tensor.pin_memory)
+
+
+def shared(batch: dict[str, torch.Tensor] | UserError) -> SharedBatch | UserError:
+    """Prepare a worker's result for sending. Used as ``collate_fn``."""
+    return batch if isinstance(batch, UserError) else SharedBatch(batch)
 
 
 @cache
@@ -97,10 +157,7 @@ class ReceivedBatches:
                     return
                 if isinstance(batch, UserError):
                     raise batch
-                yield {
-                    name: torch.from_numpy(value) if isinstance(value, np.ndarray) else value
-                    for name, value in batch.items()
-                }
+                yield batch.take() if isinstance(batch, SharedBatch) else batch
         finally:
             # Workers exit with the iterator, which a traceback would keep alive.
             del batches

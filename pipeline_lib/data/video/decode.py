@@ -75,6 +75,7 @@ class DecodingOptions:
         stream: Index of the video stream, not counting cover art.
         images_per_second: Frame rate of an image folder, or None if unknown.
         late: Start offset of the first frame in seconds, used when decoding the whole file.
+        square: Resize to exactly ``short_side`` × ``short_side`` instead.
     """
 
     short_side: int
@@ -88,6 +89,7 @@ class DecodingOptions:
     stream: int = 0
     images_per_second: float | None = None
     late: float = 0.0
+    square: bool = False
 
 
 def _seek(path: Path, options: DecodingOptions) -> float:
@@ -124,11 +126,11 @@ def _input(path: Path, options: DecodingOptions, seek: float) -> "ffmpeg.nodes.F
     return ffmpeg.input(pattern, start_number=int(digits), **arguments)
 
 
-def scale_options(side: int) -> dict[str, str]:
+def scale_options(side: int, square: bool) -> dict[str, str]:
     """Return the options of ffmpeg's ``scale`` filter that shrink a frame to a short side of ``side`` pixels."""
     return {
-        "w": f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
-        "h": f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),{side},round(ih*{side}/iw)),ih)",
+        "w": str(side) if square else f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
+        "h": str(side) if square else f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),{side},round(ih*{side}/iw)),ih)",
         "flags": "bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int",
         "out_color_matrix": "bt601",
     }
@@ -155,7 +157,7 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
             # Otherwise ffmpeg fills the start offset with duplicates of the first frame.
             stream = stream.filter("setpts", f"PTS-{options.late:.3f}/TB")
         stream = stream.filter("fps", fps=f"{options.fps:g}")
-    stream = stream.filter("scale", **scale_options(options.short_side)).filter("format", "yuv420p")
+    stream = stream.filter("scale", **scale_options(options.short_side, options.square)).filter("format", "yuv420p")
     timing = {"fps_mode": "passthrough"}
     if options.fps is not None:
         timing = {"fps_mode": "cfr", "r": f"{options.fps:g}"}

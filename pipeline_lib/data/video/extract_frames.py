@@ -79,6 +79,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         stream=video.get("stream", 0),
         images_per_second=video.get("images_per_second"),
         late=video.get("late", 0.0),
+        square=specification.frames.square,
     )
     path = Path(video["path"])
     try:
@@ -176,7 +177,8 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
             return None
         try:
             height, width, colors, _ = simplejpeg.decode_jpeg_header(data)
-            if min(height, width) > options.short_side or colors not in _STORED_COLORS:
+            fits = height == width == options.short_side if options.square else min(height, width) <= options.short_side
+            if not fits or colors not in _STORED_COLORS:
                 return None
             # Luma alone takes half the time of colors, and all of a JPEG has to be there for it.
             simplejpeg.decode_jpeg(data, colorspace="GRAY")

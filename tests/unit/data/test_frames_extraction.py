@@ -141,6 +141,17 @@ def test_odd_sizes(tmp_path: Path, size: str, side: int, expected: tuple[int, in
     assert _decode(video.frames).shape == (5, *expected, 3)
 
 
+@pytest.mark.parametrize("size", ["96x64", "40x90"])
+def test_square_frames_are_the_resized_source(tmp_path: Path, size: str) -> None:
+    path = _make(tmp_path / "v.mp4", "-pix_fmt", "yuv420p", size=size, seconds=0.2)
+    video = extract_video({"id": "v", "path": str(path)}, _specification(short_side=64, square=True, jpeg_quality=100))
+    with av.open(str(path)) as container:
+        frames = [frame.reformat(64, 64, interpolation="BICUBIC") for frame in container.decode(video=0)]
+    expected = np.stack([frame.to_ndarray(format="gray") for frame in frames])
+    luma = np.stack([simplejpeg.decode_jpeg(jpeg, "GRAY")[..., 0] for jpeg in video.frames])
+    assert np.abs(luma.astype(int) - expected).mean() < 2
+
+
 def test_resampling_and_native_rate(tmp_path: Path) -> None:
     path = _make(tmp_path / "a.mp4", "-c:v", "mpeg4", rate="30", seconds=2)
     native = extract_video({"id": "v", "path": str(path)}, _specification())

@@ -1,10 +1,12 @@
 """Batches arrive whole where shared memory is small, and errors of decoding processes are messages."""
 
 import os
+import pickle
 import shlex
 import subprocess
 import sys
 import time
+from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,9 @@ import psutil
 import pytest
 import torch
 
+from pipeline_lib.data.loading import transport
 from pipeline_lib.data.loading.dataset import clip_loader
-from pipeline_lib.data.loading.transport import shared
+from pipeline_lib.data.loading.transport import SharedBatch, empty_clips
 from pipeline_lib.utils.errors import UserError
 
 
@@ -27,7 +30,8 @@ class Clips(torch.utils.data.Dataset[Any]):
 
     def __getitems__(self, indices: list[int]) -> dict[str, torch.Tensor]:
         numbers = torch.tensor(indices)
-        return {"numbers": numbers, "rgb": numbers.to(torch.uint8)[:, None].repeat(1, 50_000), "flip": numbers % 2 == 0}
+        clips = empty_clips((len(indices), 50_000)).copy_(numbers[:, None])
+        return {"numbers": numbers, "rgb": clips, "flip": numbers % 2 == 0}
 
 
 class Damaged(Clips):
@@ -100,8 +104,22 @@ def test_without_shared_memory_a_batch_is_copied(monkeypatch: pytest.MonkeyPatch
         raise RuntimeError("unable to allocate shared memory(shm) for file </torch_1>: No space left on device (28)")
 
     monkeypatch.setattr(torch.Tensor, "share_memory_", refuse)
-    batch = shared({"x": torch.arange(3)})
-    assert batch["x"].tolist() == [0, 1, 2] and not isinstance(batch["x"], torch.Tensor)
+    monkeypatch.setattr(transport, "_buffers", [])
+    sent = pickle.loads(ForkingPickler.dumps(SharedBatch(Clips().__getitems__([3, 4]))))
+    assert sent.take()["rgb"].unique().tolist() == [3, 4]
+
+
+def test_a_buffer_is_reused_only_after_its_batch_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "_buffers", [])
+
+    def send(value: int) -> tuple[int, SharedBatch]:
+        clips = empty_clips((2, 50_000)).fill_(value)
+        return clips.data_ptr(), SharedBatch({"rgb": clips})
+
+    (address, first), (other_address, second) = send(1), send(2)
+    taken = first.take()
+    assert other_address != address == send(3)[0]
+    assert (taken["rgb"] == 1).all() and (second.take()["rgb"] == 2).all()
 
 
 @pytest.mark.slow

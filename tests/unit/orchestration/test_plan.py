@@ -272,9 +272,9 @@ def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
     }
     folders = {name.rsplit("/", 1)[0] for name in found - weights}
     assert folders == {
-        "frames/ucf101/short256_25fps",
-        "frames/kinetics400/short256_25fps",
-        "motion/kinetics400/short256_25fps/tvl1",
+        "frames/ucf101/square256_25fps",
+        "frames/kinetics400/square256_25fps",
+        "motion/kinetics400/square256_25fps/tvl1",
         "imported/torchvision",
     }
     # Nothing is listed here, so that each has the most shards.

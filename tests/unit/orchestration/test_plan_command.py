@@ -196,7 +196,7 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
 @pytest.mark.slow
 def test_rates_come_from_finished_shards(repository: Path, overlay: Path, tmp_path: Path) -> None:
     plan = load_plan(repository, [overlay])
-    shard = plan.layout.frames("kinetics400", "short256_25fps", "000")
+    shard = plan.layout.frames("kinetics400", "square256_25fps", "000")
     shard.parent.mkdir(parents=True)
     sidecar = {"figures": {"frames": 5000, "bytes": 100_000_000}, "seconds": 50.0}
     write_sealed_json(sidecar_path(shard), sidecar)
@@ -208,7 +208,7 @@ def test_rates_come_from_finished_shards(repository: Path, overlay: Path, tmp_pa
     write_sealed_json(sidecar_path(shard), sidecar | {"command": ["extract-frames", "--threads", "8"]})
     resumed = {"figures": {"frames": 10, "bytes": 100_000_000, "videos_resumed": 99}, "seconds": 1.0}
     write_sealed_json(sidecar_path(shard.with_name("001.h5")), resumed)
-    flow = plan.layout.motion("kinetics400", "short256_25fps", "tvl1", "000")
+    flow = plan.layout.motion("kinetics400", "square256_25fps", "tvl1", "000")
     flow.parent.mkdir(parents=True)
     write_sealed_json(sidecar_path(flow), {"gpu": "NVIDIA H100", "figures": {"pairs": 5000}, "seconds": 10.0})
     stages = {stage.stage: stage for stage in workload(plan, "distill_k400", Speeds())}
