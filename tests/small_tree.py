@@ -72,7 +72,9 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
     rows.append(rows[0] | {"id": "torn", "subset_1": "validation", "status": "rejected", "reason": "1 frame"})
     layout.manifest_folder("tiny").mkdir(parents=True)
     write_table(layout.manifest("tiny"), pa.Table.from_pandas(pd.DataFrame(rows)))
+    split = {"check": "split", "level": "warning", "found": "Groups <leak>.", "num_videos": 3, "done": "Nothing."}
     summary: dict[str, Any] = {
+        "findings": [split],
         "classes": list(CLASSES),
         "digest": digest(rows),
         "provenance": {

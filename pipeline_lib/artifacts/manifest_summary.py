@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.sealing import corruption_named, read_sealed_json
@@ -26,12 +27,8 @@ class ManifestSummary:
     """Rejection reason → number of videos."""
     subsets: Mapping[str, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
     """Split (``subset_1`` …) → subset → status → number of videos."""
-    one_sided_classes: Mapping[str, Mapping[str, Mapping[str, str]]] = field(default_factory=dict)
-    """Split → subset → class without a usable video in that subset → the subset's most similar class name."""
-    leaking_groups: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    """Split → groups with usable videos in both the training and the validation subset."""
-    skipped_files: Mapping[str, int] = field(default_factory=dict)
-    """Reason a file was not listed as a video → number of files."""
+    findings: Sequence[Mapping[str, Any]] = ()
+    """Results of the data checks (``data.manifest.findings.read_findings``)."""
     keyframes: Mapping[str, int] = field(default_factory=dict)
     """Status → number of keyframes, for detection datasets."""
     num_boxes: int = 0

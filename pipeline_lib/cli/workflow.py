@@ -217,6 +217,7 @@ def results(
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
+    from pipeline_lib.data.manifest.findings import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.compare import compare
     from pipeline_lib.report.costs import costs_text
@@ -225,5 +226,6 @@ def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
 
     report, page = collect(plan.report(target), layout.root), layout.report(target)
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(compare(report))]
-    print("\n\n".join(filter(None, [*tables, costs_text(report)])))
+    checks = [findings_text(dataset.findings, f"Data checks of {dataset.name}") for dataset in report.datasets]
+    print("\n\n".join(filter(None, [*checks, *tables, costs_text(report)])))
     print(f"\nReport: {page}" + ("" if page.is_file() else " (not yet written: `flowdistill run` writes it)"))

@@ -22,6 +22,7 @@ from pipeline_lib.artifacts.records import (
 )
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.data.manifest.findings import findings_html
 from pipeline_lib.evaluation.results import NUM_NEIGHBORS
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.compare import Comparison, compare, pair_labels, teacher_distances
@@ -166,6 +167,7 @@ def page(
         costs_name=costs_path(report.layout.report(report.specification.name)).name,
         wheel=color_wheel_image() if shown else None,
         datasets=report.datasets,
+        findings_html=findings_html,
         versions=versions,
         origins=provenance,
         specifications=[

@@ -14,6 +14,7 @@ from pipeline_lib.artifacts.records import check_beside, read_metadata
 from pipeline_lib.artifacts.sealing import corruption_named
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
+from pipeline_lib.data.manifest.findings import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.results import read_metrics
 from pipeline_lib.tasks.results import EvaluatedRun, Result
@@ -68,6 +69,7 @@ class DatasetSummary:
     split: int = 1
     groups: dict[str, str] = field(default_factory=dict)
     """Video id → group, for the videos that have one."""
+    findings: list[Finding] = field(default_factory=list)
 
 
 @dataclass
@@ -188,6 +190,7 @@ def read_dataset(
         len(rejects),
         split,
         dict(zip(grouped["id"], grouped["group"], strict=True)),
+        read_findings(layout.manifest_folder(name)),
     )
 
 

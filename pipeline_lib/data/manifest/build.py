@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -27,18 +28,11 @@ from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.data.datasets.importers import read_listing
 from pipeline_lib.data.datasets.text_files import composed
 from pipeline_lib.data.manifest.cache import ProbeCache
-from pipeline_lib.data.manifest.class_checks import one_sided_lines
+from pipeline_lib.data.manifest.checks import manifest_findings
 from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
-from pipeline_lib.data.manifest.counts import (
-    check_fraction,
-    count_by_subset,
-    counted_reasons,
-    leakage_warnings,
-    leaking_groups,
-    one_sided,
-    skipped_lines,
-)
+from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
+from pipeline_lib.data.manifest.findings import findings_text
 from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
 from pipeline_lib.data.manifest.parameters import listed_inputs, manifest_parameters
 from pipeline_lib.data.manifest.probe import Probe, unreadable
@@ -423,10 +417,8 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
-        missing = one_sided(columns, dataset.num_splits)
-        divided = leaking_groups(columns, dataset.num_splits)
-        for line in (*one_sided_lines(missing, 10), *leakage_warnings(divided, 10), *skipped_lines(listing.skipped)):
-            logger.warning(f"{name}: {line}")
+        findings = manifest_findings(columns, dataset.num_splits, "The split is as listed.", listing.skipped)
+        logger.info(findings_text(findings, f"Data checks of {name}"))
         summary = {
             "dataset": name,
             "format": dataset.format,
@@ -439,9 +431,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
             "classes": sorted(classes),
             "filter": identity,
             "annotations": inputs if listing.sources else {},
-            "one_sided_classes": missing,
-            "leaking_groups": divided,
-            "skipped_files": listing.skipped,
+            "findings": [asdict(finding) for finding in findings],
             "keyframes": keyframe_counts,
             "num_boxes": len(listing.boxes),
             "mean_seconds": _mean_seconds(videos, columns, probes),

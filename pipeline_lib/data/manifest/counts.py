@@ -1,12 +1,10 @@
 """Summary statistics and sanity checks of a manifest."""
 
-import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.manifest.class_checks import one_sided_classes
 from pipeline_lib.data.manifest.schema import ACCEPTED, MISSING, REJECTED, subset_columns
 from pipeline_lib.utils.errors import UserError
 
@@ -31,49 +29,6 @@ def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str,
 def counted_reasons(columns: Mapping[str, Sequence[str]]) -> dict[str, int]:
     """Count the unusable videos by reason category."""
     return dict(sorted(Counter(reason_code(reason) for reason in columns["reason"] if reason).items()))
-
-
-def one_sided(columns: dict[str, list[Any]], num_splits: int) -> dict[str, dict[str, dict[str, str]]]:
-    """Find the classes that occur in only one of train and validation, for each split that has any."""
-    usable = [status == ACCEPTED for status in columns["status"]]
-    by_split = {
-        name: one_sided_classes(itertools.compress(zip(columns[name], columns["labels"], strict=True), usable))
-        for name in subset_columns(num_splits)
-    }
-    return {name: classes for name, classes in by_split.items() if classes}
-
-
-def leaking_groups(columns: dict[str, list[Any]], num_splits: int) -> dict[str, list[str]]:
-    """Find the groups with usable videos in both train and validation (leakage), for each split that has any."""
-    by_split = {}
-    for name in subset_columns(num_splits):
-        groups: dict[str, set[str]] = {"train": set(), "validation": set()}
-        for subset, group, status in zip(columns[name], columns["group"], columns["status"], strict=True):
-            if group and status == ACCEPTED and subset in groups:
-                groups[subset].add(group)
-        by_split[name] = sorted(groups["train"] & groups["validation"])
-    return {name: groups for name, groups in by_split.items() if groups}
-
-
-def leakage_warnings(divided: Mapping[str, Sequence[str]], limit: int) -> list[str]:
-    """Format warnings about leaking groups, naming at most ``limit`` per split."""
-    lines = []
-    for split, groups in divided.items():
-        phrase, more = "group has" if len(groups) == 1 else "groups have", " …" if len(groups) > limit else ""
-        names = ", ".join(groups[:limit])
-        lines.append(
-            f"{split}: {len(groups)} {phrase} videos in both the training and the validation subset, which inflates "
-            f"the metrics: {names}{more}"
-        )
-    return lines
-
-
-def skipped_lines(skipped: Mapping[str, int]) -> list[str]:
-    """Format a warning about the files that were skipped."""
-    if not skipped:
-        return []
-    parts = ", ".join(f"{count} × {reason}" for reason, count in skipped.items())
-    return [f"{sum(skipped.values())} files are skipped: {parts}"]
 
 
 def _check_lists(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]]) -> None:

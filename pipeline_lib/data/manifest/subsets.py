@@ -1,6 +1,7 @@
 """Build the manifest of a ``subset_of`` dataset by filtering its parent's rows, without probing again."""
 
 from collections import Counter
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -15,13 +16,8 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest.build import rows_digest
-from pipeline_lib.data.manifest.counts import (
-    check_fraction,
-    count_by_subset,
-    counted_reasons,
-    leaking_groups,
-    one_sided,
-)
+from pipeline_lib.data.manifest.checks import manifest_findings
+from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
 from pipeline_lib.data.manifest.parameters import manifest_parameters
 from pipeline_lib.data.manifest.schema import ACCEPTED, ListedVideo, subset_columns
@@ -77,6 +73,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             annotated = {path: write_table(path, one) for path, one in tables.items()}
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
+        findings = manifest_findings(columns, dataset.num_splits, f"The split is that of {dataset.subset_of}.")
         summary = {
             "dataset": name,
             "format": parent_summary.format,
@@ -90,8 +87,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             "reasons": counted_reasons(columns),
             "classes": sorted({label for labels in columns["labels"] for label in labels}),
             "filter": identity,
-            "one_sided_classes": one_sided(columns, dataset.num_splits),
-            "leaking_groups": leaking_groups(columns, dataset.num_splits),
+            "findings": [asdict(finding) for finding in findings],
             "keyframes": {status: keyframes[status] for status in parent_summary.keyframes},
             "num_boxes": num_boxes,
             "mean_seconds": parent_summary.mean_seconds,

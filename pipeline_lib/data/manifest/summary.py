@@ -7,15 +7,10 @@ import pyarrow.compute as pc
 from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.data.manifest.class_checks import one_sided_lines
-from pipeline_lib.data.manifest.counts import leakage_warnings, reason_code, skipped_lines
+from pipeline_lib.data.manifest.counts import reason_code
+from pipeline_lib.data.manifest.findings import findings_text, one_line, read_findings
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.text import text_table
-
-
-def _one_line(text: str) -> str:
-    r"""Escape line breaks and control characters, e.g. as ``\n`` or ``\x1b``."""
-    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
@@ -46,7 +41,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
         if not matching:
             known = ", ".join(sorted(summary.reasons)) or "none"
             raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
-        return "\n".join("\t".join(map(_one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
+        return "\n".join("\t".join(map(one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
     lines = [
         f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes",
         f"digest {summary.digest}",
@@ -63,13 +58,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count
         )
         lines += ["", f"keyframes: {breakdown}; {summary.num_boxes} boxes"]
-    warnings = [
-        *one_sided_lines(summary.one_sided_classes, 10),
-        *leakage_warnings(summary.leaking_groups, 10),
-        *skipped_lines(summary.skipped_files),
-    ]
-    if warnings:
-        lines += ["", *map(_one_line, warnings)]
+    lines += ["", findings_text(read_findings(folder))]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
         lines += ["", text_table(["reason", "videos"], reasons), ""]
@@ -78,5 +67,5 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             code = reason_code(row["reason"])
             num_examples[code] = num_examples.get(code, 0) + 1
             if num_examples[code] <= limit:
-                lines.append(_one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
+                lines.append(one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
     return "\n".join(lines)

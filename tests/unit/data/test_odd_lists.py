@@ -16,8 +16,9 @@ from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.importers import read_listing
 from pipeline_lib.data.datasets.text_files import read_lines
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.class_checks import one_sided_classes, one_sided_lines
+from pipeline_lib.data.manifest.checks import one_sided_classes
 from pipeline_lib.data.manifest.filters import apply_filter
+from pipeline_lib.data.manifest.findings import read_findings
 from pipeline_lib.data.manifest.matching import FileIndex
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.manifest.summary import check_table
@@ -143,9 +144,6 @@ def test_classes_that_one_list_lacks_are_named_with_the_nearest_spelling() -> No
             "sit": "",
         },
     }
-    lines = one_sided_lines({"subset_1": found}, 3)
-    assert lines[0].startswith("subset_1: 3 classes have no train clip: Abseiling (there is abseiling), ")
-    assert lines[1].endswith(" and 1 more") and "sit" not in lines[1]
     assert one_sided_classes(rows[:5]) == {}
     assert one_sided_classes([("train", ("a",)), ("validation", ("a",)), ("", ("b",))]) == {}
     many = [("train", (f"class {number}",)) for number in range(20000)]
@@ -183,37 +181,25 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
     output = tmp_path / "manifest"
     rows = _rows(DatasetConfig(format="folder", videos=[str(videos)], num_shards=1), output)
     assert len(rows) == 4 and {row["status"] for row in rows.values()} == {"accepted"}
-    summary = json.loads((output / "summary.json").read_text())
-    assert summary["one_sided_classes"] == {
-        "subset_1": {"train": {"Abseiling": "abseiling"}, "validation": {"abseiling": "Abseiling"}}
-    }
-    assert summary["skipped_files"] == {
-        "suffix .dat": 1,
-        "suffix .txt": 1,
-        "no suffix": 1,
-        "not directly in a class folder": 2,
-    }
-    lines = [
-        "subset_1: 1 class has no train clip: Abseiling (there is abseiling)",
-        "subset_1: 1 class has no validation clip: abseiling (there is Abseiling)",
-        "5 files are skipped: 1 × suffix .dat, 1 × suffix .txt, 1 × no suffix, 2 × not directly in a class folder",
-    ]
-    said, table = capsys.readouterr().err, check_table(output)
-    for line in lines:
-        assert f"few: {line}" in said and line in table.splitlines()
+    findings = {finding.check: finding for finding in read_findings(output)}
+    assert findings["classes_without_train"].examples == "Abseiling (there is abseiling)"
+    assert findings["classes_without_validation"].examples == "abseiling (there is Abseiling)"
+    assert [part[0] for part in findings["skipped_files"].examples.split("; ")] == ["1", "1", "1", "2"]
+    for text in (capsys.readouterr().err, check_table(output)):
+        assert "Abseiling (there is abseiling)" in text and "1 × suffix .dat" in text
 
 
-def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for name in "abc":
-        _clip(tmp_path / f"videos/{name}.mp4", seconds=4)
+def test_a_video_whose_parts_are_on_both_lists_is_named(tmp_path: Path) -> None:
+    for index, name in enumerate("abc"):
+        _clip(tmp_path / f"videos/{name}.mp4", seconds=4 + index / 5)
     rows = ["path,label,start,end,subset", "a.mp4,x,0,2,train", "a.mp4,x,2,4,validation", "b.mp4,x,0,2,train"]
     (tmp_path / "list.csv").write_text("\n".join([*rows, "b.mp4,x,2,4,train", "c.mp4,x,0,2,validation"]))
     dataset = DatasetConfig(
         format="table", annotations={"all": str(tmp_path / "list.csv")}, videos=[str(tmp_path / "videos")], num_shards=1
     )
     _rows(dataset, tmp_path / "manifest")
-    line = "subset_1: 1 group has videos in both the training and the validation subset, which inflates the metrics: a"
-    assert f"few: {line}" in capsys.readouterr().err and line in check_table(tmp_path / "manifest").splitlines()
+    split = read_findings(tmp_path / "manifest")[0]
+    assert (split.check, split.level, split.num_videos, split.examples) == ("split", "warning", 1, "a")
 
 
 def test_parts_that_are_too_short_or_lie_past_the_end(tmp_path: Path) -> None:

@@ -44,7 +44,7 @@ def test_a_part_has_the_manifest_of_a_data_set_of_its_own(media: Path, tmp_path:
     summary = build_subset(ManifestSpec(name="part", dataset=part), tmp_path / "part")
     expected = read_summary(tmp_path / "own" / "summary.json")
     assert pq.read_table(tmp_path / "part/manifest.parquet").equals(pq.read_table(tmp_path / "own/manifest.parquet"))
-    for key in ("digest", "classes", "status", "subsets", "reasons", "one_sided_classes"):
+    for key in ("digest", "classes", "status", "subsets", "reasons"):
         assert summary[key] == getattr(expected, key), key
     assert (summary["shard_owner"], expected.shard_owner) == ("whole", None)
     for shard in ("000", "001", "002"):

@@ -86,6 +86,8 @@ def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path
     for anchor in set(re.findall(r'<a href="#(\w+)"', content)):
         assert f'id="{anchor}"' in content
     assert "&lt;d3d&gt; &amp; co" in content
+    # A split that leaks is named above the first number, and again among the data checks.
+    assert content.count("Groups &lt;leak&gt;.") == 2 and content.index("Groups &lt;") < content.index('class="tiles"')
 
 
 def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,130 @@
+"""Check a manifest for leakage, misspelled classes and unusable videos."""
+
+import difflib
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.data.manifest.counts import counted_reasons
+from pipeline_lib.data.manifest.findings import SPLIT, Finding, first_few
+from pipeline_lib.data.manifest.schema import ACCEPTED, subset_columns
+
+Columns = Mapping[str, Sequence[Any]]
+_LISTS = ("train", "validation")
+# Above this, pairwise fuzzy matching takes seconds.
+_MAX_COMPARED = 1000
+
+
+def _letters(name: str) -> str:
+    """Casefold a name and keep only its alphanumeric characters."""
+    return "".join(character for character in composed(name).casefold() if character.isalnum())
+
+
+def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, dict[str, str]]:
+    """Find the classes that have no usable video in train or none in validation.
+
+    Args:
+        rows: Subset and labels of each usable video in one split.
+
+    Returns:
+        Subset → class missing from it → most similar class that occurs only in that subset ("" if none is similar).
+            Empty if either subset has no videos.
+    """
+    classes: dict[str, set[str]] = defaultdict(set)
+    for subset, labels in rows:
+        classes[subset].update(labels)
+    if not all(classes[subset] for subset in _LISTS):
+        return {}
+    missing_by_subset = {}
+    for subset, other in (_LISTS, _LISTS[::-1]):
+        missing = sorted(classes[other] - classes[subset])
+        if missing:
+            missing_by_subset[subset] = _nearest(missing, sorted(classes[subset] - classes[other]))
+    return missing_by_subset
+
+
+def _nearest(names: Sequence[str], candidates: Sequence[str]) -> dict[str, str]:
+    by_letters = {_letters(name): name for name in candidates}
+    compared = list(by_letters) if max(len(names), len(candidates)) <= _MAX_COMPARED else []
+    closest = {}
+    for name in names:
+        letters = _letters(name)
+        close = [letters] if letters in by_letters else difflib.get_close_matches(letters, compared, 1, 0.8)
+        closest[name] = by_letters[close[0]] if close else ""
+    return closest
+
+
+def _accepted(columns: Columns, *names: str) -> Iterator[tuple[Any, ...]]:
+    rows = zip(*(columns[name] for name in names), strict=True)
+    return (row for row, status in zip(rows, columns["status"], strict=True) if status == ACCEPTED)
+
+
+def _class_findings(columns: Columns, num_splits: int) -> Iterator[Finding]:
+    """Name the classes that the training or the validation subset of any split lacks."""
+    by_split = [one_sided_classes(_accepted(columns, name, "labels")) for name in subset_columns(num_splits)]
+    for subset, effect in zip(_LISTS, ("learned", "evaluated"), strict=True):
+        nearest = {name: other for missing in by_split for name, other in missing.get(subset, {}).items()}
+        # Put likely misspellings first.
+        names = sorted(nearest, key=lambda name: (not nearest[name], name))
+        if names:
+            yield Finding(
+                f"classes_without_{subset}",
+                "warning",
+                f"Some classes have no video in the {subset} subset{' of a split' * (num_splits > 1)}.",
+                sum(any(label in nearest for label in labels) for (labels,) in _accepted(columns, "labels")),
+                f"They are kept, but cannot be {effect} there.",
+                "Check their spelling, or add videos from other recordings.",
+                first_few((name + (nearest[name] and f" (there is {nearest[name]})") for name in names), 10),
+            )
+
+
+def _split_finding(columns: Columns, num_splits: int, origin: str) -> Finding:
+    """Say how the split was made, and name the groups that have videos on both sides of it."""
+    groups: set[str] = set()
+    leaked: set[str] = set()
+    for name in subset_columns(num_splits):
+        trained = {group for group, subset in _accepted(columns, "group", name) if group and subset == "train"}
+        for id, group, subset in _accepted(columns, "id", "group", name):
+            if subset == "validation" and group in trained:
+                groups.add(group)
+                leaked.add(id)
+    if not leaked:
+        return Finding(SPLIT, "info", f"{origin} No leakage was found.", columns["status"].count(ACCEPTED), "")
+    return Finding(
+        SPLIT,
+        "warning",
+        f"{origin} It cannot be trusted: {len(groups)} group(s) have videos in both the training and a held-out "
+        "subset, which inflates the metrics.",
+        len(leaked),
+        "The split is used as it is.",
+        "Move each group to one side.",
+        first_few(sorted(groups), 10),
+    )
+
+
+def manifest_findings(
+    columns: Columns, num_splits: int, origin: str, skipped: Mapping[str, int] | None = None
+) -> list[Finding]:
+    """Run the checks that need only the manifest's columns.
+
+    Args:
+        columns: Manifest columns.
+        num_splits: Number of subset columns.
+        origin: A sentence that says how the split was made.
+        skipped: Number of ignored files in the video folders, by reason.
+    """
+    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits)]
+    if reasons := counted_reasons(columns):
+        advice = "`flowdistill data check MANIFEST --reason REASON` lists them."
+        examples = first_few((f"{count} × {reason}" for reason, count in Counter(reasons).most_common()), 10)
+        found = "Some videos are missing or unusable."
+        findings.append(
+            Finding("unusable", "warning", found, sum(reasons.values()), "They are left out.", advice, examples)
+        )
+    if skipped:
+        found = f"{sum(skipped.values())} file(s) in the video folders are not listed as videos."
+        examples = first_few((f"{count} × {reason}" for reason, count in skipped.items()), 10)
+        advice = "If they are videos, put them directly into a class folder or list them in a CSV."
+        findings.append(Finding("skipped_files", "info", found, 0, "They are ignored.", advice, examples))
+    return findings
