@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from pipeline_lib.config import overrides as command_line
 from pipeline_lib.config.errors import validation_message
-from pipeline_lib.config.merge import WORKFLOW_FOLDER, read_sources
+from pipeline_lib.config.merge import WORKFLOW_FOLDER, Sources, read_sources
 from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.validate import check_references
@@ -33,8 +33,8 @@ def load(
     changes: Mapping[str, Any] | None = None,
     networks: Mapping[str, ModelEntry] | None = None,
     settings: Sequence[str] = (),
-) -> Config:
-    """Read, merge and validate the configuration.
+) -> tuple[Config, Sources]:
+    """Read, merge and validate the configuration. Also return the file that set each value.
 
     Args:
         base: Path of config.yaml. The files in ``workflow/`` next to it are read too.
@@ -66,7 +66,7 @@ def load(
         raise validation_message(error, Config, sources) from None
     check_references(configuration, sources, networks)
     _find_lists_beside(base, configuration)
-    return configuration
+    return configuration, sources
 
 
 def _find_lists_beside(base: Path, configuration: Config) -> None:

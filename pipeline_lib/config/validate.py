@@ -1,6 +1,6 @@
 """Validation across configuration sections: references must resolve and dependencies must be acyclic."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from pipeline_lib.config.data import SUBSET_KEYS
@@ -101,7 +101,7 @@ def _subset_problems(configuration: Config, given: Mapping[str, Any]) -> Iterato
                 )
 
 
-def _problems(configuration: Config, networks: Networks | None) -> Iterator[Problem]:
+def _problems(configuration: Config) -> Iterator[Problem]:
     for name, dataset in configuration.datasets.items():
         if dataset.is_synthetic != (dataset.synthetic is not None):
             yield (
@@ -127,10 +127,8 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
     for name, motion in configuration.motions.items():
         for key, text in validated(METHODS[motion.method].parameters, motion.parameters)[1]:
             yield ("motions", name, "parameters", *key), text
-    for name in configuration.experiments:
-        if name in (RANDOM, IMAGENET):
-            yield ("experiments", name), "this name is reserved for `init_from`. Choose another one."
-        yield from _of_entry(name, configuration, networks, ensemble_problems, experiment_problems)
+    for name in sorted({RANDOM, IMAGENET} & set(configuration.experiments)):
+        yield ("experiments", name), "this name is reserved for `init_from`. Choose another one."
     for section in ("targets", "tables"):
         for name in sorted(RULES & set(getattr(configuration, section))):
             yield (section, name), "a rule of the workflow has this name. Choose another one."
@@ -161,59 +159,40 @@ def _problems(configuration: Config, networks: Networks | None) -> Iterator[Prob
         yield ("experiments", cycle[0]), f"experiments depend on each other in a cycle: {chain}."
 
 
-def _of_entry(
-    name: str,
-    configuration: Config,
-    networks: Networks | None,
-    of_ensemble: Callable[[Ensemble, Config], Iterator[Problem]],
-    of_experiment: Callable[[Experiment, Config, Networks | None], Iterator[Problem]],
+def _entry_problems(
+    configuration: Config, networks: Networks | None, names: Iterable[str], compatibility: bool = False
 ) -> Iterator[Problem]:
-    """Run the ensemble or the experiment check on an entry, and make the keys absolute."""
-    entry = configuration.experiments[name]
-    if isinstance(entry, Ensemble):
-        problems = of_ensemble(entry, configuration)
-    else:
-        problems = of_experiment(entry, configuration, networks)
-    for key, text in problems:
-        yield ("experiments", name, *key), text
-
-
-def incompatibilities(configuration: Config, networks: Networks | None, names: Iterable[str]) -> Iterator[Problem]:
-    """Yield incompatibilities between the entries ``names`` and their dependencies (see ``experiment_checks``)."""
+    """Yield errors in the entries' own settings or, with ``compatibility``, between them and their dependencies."""
     for name in names:
-        yield from _of_entry(name, configuration, networks, ensemble_incompatibilities, experiment_incompatibilities)
+        entry = configuration.experiments[name]
+        if isinstance(entry, Ensemble):
+            problems = (ensemble_incompatibilities if compatibility else ensemble_problems)(entry, configuration)
+        else:
+            check = experiment_incompatibilities if compatibility else experiment_problems
+            problems = check(entry, configuration, networks)
+        yield from ((("experiments", name, *key), text) for key, text in problems)
 
 
-def check_compatibility(configuration: Config, networks: Networks | None, names: Iterable[str]) -> None:
-    """Check that the experiments ``names`` are compatible with their dependencies.
+def _raise(problems: Iterable[Problem], sources: Sources) -> None:
+    if messages := [f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in problems]:
+        raise combine_errors(messages)
 
-    Built-in experiments are checked only when requested, so that a user can shrink one model without updating every
-    experiment that is initialized from it.
 
-    Raises:
-        UserError: With all incompatibilities in one message.
+def check_experiments(
+    configuration: Config, sources: Sources, networks: Networks, names: Iterable[str], compatibility: bool = False
+) -> None:
+    """Check the experiments that a command asks for. Raise ``UserError`` with all problems in one message.
+
+    The papers' experiments are checked only then. That saves time on every start, and lets a user shrink one model
+    without updating every experiment that is initialized from it.
     """
-    problems = [f"{'.'.join(key)}: {text}" for key, text in incompatibilities(configuration, networks, names)]
-    if problems:
-        raise combine_errors(problems)
+    _raise(_entry_problems(configuration, networks, names, compatibility), sources)
 
 
 def check_references(configuration: Config, sources: Sources, networks: Networks | None = None) -> None:
-    """Check what pydantic cannot: cross-references, recipe overrides, models, initial weights, ensembles and cycles.
-
-    Args:
-        configuration: The configuration as validated by pydantic.
-        sources: The file that set each value, for error messages.
-        networks: The model registry. If None, ``model`` is not checked.
-
-    Raises:
-        UserError: With all problems in one message.
-    """
+    """Check what pydantic cannot: cross-references, cycles, and the experiments that the user defines or modifies."""
     modified = sources.users_experiments()
     names = [name for name in configuration.experiments if name in modified]
-    errors = list(_subset_problems(configuration, sources.values.get("datasets", {})))
-    if not errors:
-        errors = [*_problems(configuration, networks), *incompatibilities(configuration, networks, names)]
-    problems = [f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in errors]
-    if problems:
-        raise combine_errors(problems)
+    _raise(_subset_problems(configuration, sources.values.get("datasets", {})), sources)
+    own, between = (_entry_problems(configuration, networks, names, compatibility) for compatibility in (False, True))
+    _raise([*_problems(configuration), *own, *between], sources)

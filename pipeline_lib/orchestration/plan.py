@@ -23,7 +23,8 @@ from pipeline_lib.config.job_specs import (
 )
 from pipeline_lib.config.load import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.config.validate import check_compatibility
+from pipeline_lib.config.validate import ancestors, check_experiments
+from pipeline_lib.config.merge import Sources
 from pipeline_lib.data.datasets.annotation_files import files_below
 from pipeline_lib.models.pretrained.check import check_starts
 from pipeline_lib.models.registry import NETWORKS
@@ -56,8 +57,8 @@ def load_plan(
     """
     base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
     return Plan(
-        load(base, [Path(path) for path in overlays], changes, NETWORKS, settings),
-        lambda: load(base, (), None, NETWORKS),
+        *load(base, [Path(path) for path in overlays], changes, NETWORKS, settings),
+        lambda: load(base, (), None, NETWORKS)[0],
     )
 
 
@@ -66,15 +67,19 @@ class Plan:
 
     Args:
         configuration: A validated configuration.
+        sources: The file that set each value, for error messages.
         brought: Loads the built-in configuration without the user's overlays. Defaults to ``configuration``.
     """
 
-    def __init__(self, configuration: Config, brought: Callable[[], Config] | None = None) -> None:
+    def __init__(
+        self, configuration: Config, sources: Sources | None = None, brought: Callable[[], Config] | None = None
+    ) -> None:
         self.layout = Layout(Path(configuration.output))
         self.configuration = with_shards(configuration, self.layout)
         self.targets = configuration.named()
         self._runs: dict[str, list[Run]] = {}
-        self._brought = brought
+        self._sources, self._brought = sources or Sources(), brought
+        self._checked = self._sources.users_experiments()
 
     @cached_property
     def published(self) -> Config:
@@ -153,12 +158,21 @@ class Plan:
         """
         for name in names:
             if name not in self._runs:
+                self._check(name)
                 self._runs[name] = [
                     Run(name, split, seed, self.configuration)
                     for split in self._splits(name)
                     for seed in self._seeds(name)
                 ]
         return [run for name in names for run in self._runs[name]]
+
+    def _check(self, name: str) -> None:
+        """Check an experiment and its dependencies when it is first asked for."""
+        for source in ancestors(self.configuration, name):
+            self._check(source)
+        if name not in self._checked:
+            check_experiments(self.configuration, self._sources, NETWORKS, [name])
+            self._checked.add(name)
 
     def _splits(self, name: str) -> list[int]:
         entry = self.configuration.experiments[name]
@@ -192,6 +206,7 @@ class Plan:
             check_not_imported(experiment)
             valid = self.configuration.experiments
             raise UserError(f"There is no experiment `{experiment}`. {nearest(experiment, valid)}")
+        self._check(experiment)
         split = self._splits(experiment)[0] if split is None else int(split)
         seed = self._seeds(experiment)[0] if seed is None else int(seed)
         for run in self.runs(experiment):
@@ -304,7 +319,8 @@ class Plan:
             UserError: If an experiment is incompatible with its teacher or initial weights.
         """
         runs = with_sources(self.runs(*self.experiments_of(name)))
-        check_compatibility(self.configuration, NETWORKS, dict.fromkeys(run.experiment for run in runs))
+        names = dict.fromkeys(run.experiment for run in runs)
+        check_experiments(self.configuration, self._sources, NETWORKS, names, compatibility=True)
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
 

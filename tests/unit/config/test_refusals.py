@@ -460,8 +460,12 @@ def test_the_file_that_gave_a_value_is_named_not_the_overlay(repository: Path, t
     shutil.copytree(repository / "workflow", tmp_path / "workflow")
     path = tmp_path / "workflow" / "experiments" / "demo.yaml"
     path.write_text(path.read_text().replace("teacher: teacher_demo", "teacher: teacher_dmeo"))
-    with pytest.raises(UserError, match=r"demo\.yaml: experiments\.d3d_demo\.teacher: .*`teacher_dmeo`"):
-        load(tmp_path / "config.yaml")
+    plan = load_plan(tmp_path)
+    # A built-in experiment is checked when it, or one that depends on it, is asked for.
+    assert plan.run("baseline_demo")
+    for name in ("d3d_demo", "d3d_demo_transfer"):
+        with pytest.raises(UserError, match=r"demo\.yaml: experiments\.d3d_demo\.teacher: .*`teacher_dmeo`"):
+            plan.run(name)
 
 
 @pytest.mark.parametrize(
