@@ -48,9 +48,10 @@ lock: $(STAMP) ## declare that the code gives the same results as before (docs/r
 	$(BIN)/python -m pipeline_lib.artifacts.fingerprint
 
 .PHONY: lint
-lint: $(STAMP) ## format, lint, types, snakemake --lint, Dockerfile
+lint: $(STAMP) ## format, lint, import order, types, snakemake --lint, Dockerfile
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/ruff check --quiet .
+	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/snakefmt --check Snakefile rules
 	$(BIN)/hadolint Dockerfile

@@ -26,7 +26,7 @@ sys.path.insert(0, str(REPOSITORY))
 
 from pipeline_lib.artifacts.layout import Layout  # noqa: E402
 from pipeline_lib.artifacts.stage import read_sidecar  # noqa: E402
-from pipeline_lib.evaluation.results import read_metrics  # noqa: E402
+from pipeline_lib.tasks.files import read_metrics  # noqa: E402
 
 BATCH = 12
 STARTS = ("random", "labels", "distilled")

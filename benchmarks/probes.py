@@ -23,9 +23,9 @@ sys.path.insert(0, str(REPOSITORY))
 from pipeline_lib.artifacts.atomic import write_json  # noqa: E402
 from pipeline_lib.config.objectives import FlowRegression  # noqa: E402
 from pipeline_lib.evaluation.evaluate import evaluate  # noqa: E402
-from pipeline_lib.evaluation.results import read_metrics  # noqa: E402
 from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
 from pipeline_lib.orchestration.run import Run  # noqa: E402
+from pipeline_lib.tasks.files import read_metrics  # noqa: E402
 from pipeline_lib.tasks.flow_probe.metrics import error_difference, mean_error  # noqa: E402
 from pipeline_lib.training.train import train  # noqa: E402
 

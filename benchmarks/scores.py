@@ -16,8 +16,8 @@ from pathlib import Path
 import numpy as np
 from common import emit, say
 
-from pipeline_lib.tasks.classification.combination import combine
 from pipeline_lib.tasks.classification.metrics import figures
+from pipeline_lib.tasks.classification.predictions import combine
 from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
 from pipeline_lib.tasks.results import load_presentation
 

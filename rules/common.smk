@@ -24,10 +24,10 @@ from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after
-from pipeline_lib.models.pretrained.prefetch import fetch_named_weights
+from pipeline_lib.orchestration.pretrained import fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.models.pretrained.check import check_fetchable
+from pipeline_lib.orchestration.pretrained import check_fetchable
 
 log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent

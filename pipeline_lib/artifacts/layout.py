@@ -179,14 +179,6 @@ class Layout:
         """Return the folder of one training run."""
         return self.root / "experiments" / experiment / f"{split}-{seed}"
 
-    def folder_of(self, experiment: str) -> Path:
-        """Return the folder of all training runs of an experiment."""
-        return self.root / "experiments" / experiment
-
-    def evaluations_of(self, experiment: str) -> Path:
-        """Return the folder of all evaluations of an experiment."""
-        return self.root / "evaluations" / experiment
-
     def trial(self, experiment: str, split: int | str, seed: int | str) -> Path:
         """Return the folder of a one-off run with command-line overrides. No rule reads it."""
         return self.root / "trials" / experiment / f"{split}-{seed}"

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from pipeline_lib import __version__
+from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unreadable, unsealed
@@ -305,3 +306,42 @@ class ContentDigest:
     def hexdigest(self) -> str:
         """Return the digest as 64 hex digits."""
         return self._hasher.hexdigest()
+
+
+_PAGE_KEY = "page"
+_EMPTY_DIGEST = "0" * 64
+
+
+def with_placeholder(record: Record) -> Record:
+    """Add a placeholder for the page digest to the provenance."""
+    return record | {_PAGE_KEY: _EMPTY_DIGEST}
+
+
+def _digest_offset(content: bytes) -> int:
+    """Return the byte offset of the digest."""
+    marker = f'"{_PAGE_KEY}": "'.encode()
+    return content.rindex(marker) + len(marker)
+
+
+def _page_digest(content: bytes, place: int) -> bytes:
+    return (
+        hashlib.sha256(content[:place] + _EMPTY_DIGEST.encode() + content[place + len(_EMPTY_DIGEST) :])
+        .hexdigest()
+        .encode()
+    )
+
+
+def write_page(path: Path, page: str) -> None:
+    """Fill in the digest placeholder and write the page atomically."""
+    content = page.encode()
+    offset = _digest_offset(content)
+    write_bytes(path, content[:offset] + _page_digest(content, offset) + content[offset + len(_EMPTY_DIGEST) :])
+
+
+def check_page(path: Path) -> None:
+    """Verify a page's digest. Raise ``UserError`` if it is missing, ``CorruptFileError`` if it is corrupt."""
+    with corruption_named(path, "the target that shows it has not run"):
+        content = path.read_bytes()
+        offset = _digest_offset(content)
+    if content[offset : offset + len(_EMPTY_DIGEST)] != _page_digest(content, offset):
+        raise CorruptFileError(path, "the page does not match its digest")

@@ -274,7 +274,7 @@ def predicted_flow(
     """Render the flow that probes decode from a model's features, next to the reference flow."""
     _check_clip_output(output, video, num_columns)
 
-    from pipeline_lib.tasks.flow_probe.render import write_predicted_flow
+    from pipeline_lib.tasks.flow_probe.visualize import write_predicted_flow
 
     probes = (common.load_predictor(name, root, split, seed, device, threads, plugins) for name in experiment)
     results = [probe.flow(video, "all_frames" if clips == "all_frames" else 1) for probe in probes]
@@ -309,7 +309,7 @@ def gradcam(
     if compare_endpoint and not compare_to:
         raise UserError("--compare-endpoint needs --compare-to.")
 
-    from pipeline_lib.inference.gradcam.render import write_gradcam
+    from pipeline_lib.inference.gradcam.plots import write_gradcam
 
     cams = []
     for name, layer in [(experiment, endpoint), *([(compare_to, compare_endpoint or endpoint)] if compare_to else [])]:
@@ -333,8 +333,8 @@ def weights(
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
     from pipeline_lib.inference.load import find_imported, find_weights
-    from pipeline_lib.report.plots.save import save_figure
-    from pipeline_lib.report.plots.temporal_weights import QUANTILES, chosen, make_figure, read_layers
+    from pipeline_lib.report.plots.representations import QUANTILES, chosen, make_figure, read_layers
+    from pipeline_lib.tasks.plotting import save_figure
     from pipeline_lib.utils.text import text_table
 
     common.check_output(output, (".png", ".svg"))
@@ -368,9 +368,9 @@ def plot(
     """Save a plot of a target's report. If it has several figures, the files are numbered."""
     from pipeline_lib.config.errors import nearest
     from pipeline_lib.report.collect import collect
-    from pipeline_lib.report.plots.inputs import PlotInputs
+    from pipeline_lib.report.compare import PlotInputs
     from pipeline_lib.report.plots.registry import plots
-    from pipeline_lib.report.plots.save import save_figure
+    from pipeline_lib.tasks.plotting import save_figure
 
     known = plots()
     if name not in known:

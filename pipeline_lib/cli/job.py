@@ -15,10 +15,10 @@ from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job, describe, read_state, write_state
-from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.records import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
+from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.utils.errors import UserError
 
 

@@ -90,7 +90,7 @@ def schema(
 ) -> int:
     """Check or update the config's JSON schemas in workflow/schemas."""
     from pipeline_lib.artifacts.atomic import write_bytes
-    from pipeline_lib.config.schemas import FOLDER, outdated, schemas
+    from pipeline_lib.config.root import FOLDER, outdated, schemas
 
     folder = Path(project or ".", FOLDER)
     names = outdated(folder)

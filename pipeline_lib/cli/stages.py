@@ -196,7 +196,7 @@ def retrieve(
     specification: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
     """Compute nearest-neighbor retrieval and k-NN accuracy from a run's features."""
-    from pipeline_lib.evaluation.retrieval import retrieve
+    from pipeline_lib.evaluation.features import retrieve
 
     result = retrieve(specification, root, output or Layout(root).retrieval(*specification.place), num_workers)
     labels = {"recall_at_1": "R@1", "recall_at_5": "R@5", "recall_at_10": "R@10", "knn_top1": "k-NN"}
@@ -222,7 +222,7 @@ def explain(
     specification: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
 ) -> None:
     """Compute Grad-CAM maps of a few validation videos, for the report."""
-    from pipeline_lib.inference.gradcam.stage import explain
+    from pipeline_lib.inference.gradcam.compute import explain
 
     for video in explain(specification, root, output or Layout(root).gradcam(*specification.place), num_workers):
         prediction = f"{video.cam.class_name} ({100 * video.cam.probability:.1f} %) at {video.cam.endpoint}"

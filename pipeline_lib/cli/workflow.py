@@ -204,8 +204,7 @@ def results(
     root: common.ConfigRoot = None,
 ) -> None:
     """Print a target's results and the path of its report."""
-    from pipeline_lib.report.collect import collect
-    from pipeline_lib.report.run_records import run_records
+    from pipeline_lib.report.collect import collect, run_records
 
     plan = common.read_plan(project, configfiles, settings)
     target, layout = common.resolve_target(plan, target), common.output_layout(plan, project, root)

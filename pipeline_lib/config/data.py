@@ -113,7 +113,7 @@ class DatasetConfig(Section):
     right (Something-Something)."""
     num_shards: int | None = Field(default=None, ge=1)
     """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number of annotated videos
-    (pipeline_lib/orchestration/sharding.py) and fixed once the manifest exists."""
+    (pipeline_lib/orchestration/plan.py) and fixed once the manifest exists."""
     group_pattern: str | None = None
     """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
     assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""

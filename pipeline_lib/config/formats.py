@@ -1,6 +1,16 @@
-"""Registry of dataset annotation formats."""
+"""Registry of dataset annotation formats, and the statuses of keyframes in those with boxes."""
 
 from typing import NamedTuple
+
+LABELED = "labeled"
+"""Annotated with boxes."""
+EMPTY = "empty"
+"""Annotated as having no boxes, so every detection is a false positive."""
+EXCLUDED = "excluded"
+"""Excluded from evaluation."""
+UNNAMED = "unnamed"
+"""Within AVA's annotated range but absent from its CSV. Published evaluators differ on whether it counts."""
+KEYFRAME_STATUSES = (LABELED, EMPTY, EXCLUDED, UNNAMED)
 
 
 class Format(NamedTuple):
@@ -34,7 +44,9 @@ _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc
 
 FORMATS: dict[str, Format] = {
     "synthetic": Format(None),
-    "kinetics": Format("pipeline_lib.data.datasets.kinetics:read", {"train": _KINETICS, "validation": _KINETICS}),
+    "kinetics": Format(
+        "pipeline_lib.data.datasets.kinetics:read_kinetics", {"train": _KINETICS, "validation": _KINETICS}
+    ),
     "ucf101": Format(
         "pipeline_lib.data.datasets.ucf101_hmdb51:read_ucf101",
         {"splits": "the folder with classInd.txt, trainlist01.txt … testlist03.txt"},
@@ -56,14 +68,14 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=4.0,
         fps=12.0,
     ),
-    "rawframes": Format("pipeline_lib.data.datasets.rawframes:read", folders_of_frames=True),
+    "rawframes": Format("pipeline_lib.data.datasets.custom:read_rawframes", folders_of_frames=True),
     "something_v2": Format(
         "pipeline_lib.data.datasets.ssv2:read_v2",
         {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
         seconds_per_video=4.0,
     ),
     "ava": Format(
-        "pipeline_lib.tasks.detection.datasets.ava:read",
+        "pipeline_lib.tasks.detection.box_tables:read_ava",
         {
             "train": "ava_train_v2.1.csv or ava_train_v2.2.csv",
             "validation": "ava_val_v2.1.csv or ava_val_v2.2.csv",
@@ -74,24 +86,24 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=901.0,
     ),
     "boxes": Format(
-        "pipeline_lib.tasks.detection.datasets.custom:read",
+        "pipeline_lib.tasks.detection.box_tables:read_boxes_table",
         any_list={"train": "a CSV with path,time,x1,y1,x2,y2,label[,person][,subset]"},
         has_boxes=True,
     ),
     "jhmdb": Format(
-        "pipeline_lib.tasks.detection.datasets.jhmdb:read",
+        "pipeline_lib.tasks.detection.tube_files:read_jhmdb",
         any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`: docs/manifests.md)"},
         has_boxes=True,
         seconds_per_video=1.1,
     ),
     "ucf101_24": Format(
-        "pipeline_lib.tasks.detection.datasets.tube_pickles:read",
+        "pipeline_lib.tasks.detection.tube_files:read_ucf101_24",
         {"boxes": "UCF101v2-GT.pkl, the ground-truth tubes, or pyannot.pkl (with `splits`)"},
         has_boxes=True,
         seconds_per_video=7.0,
     ),
     "sports1m": Format(
-        "pipeline_lib.data.datasets.sports1m:read",
+        "pipeline_lib.data.datasets.kinetics:read_sports1m",
         {
             "train": "train_partition.txt (url label,label,…)",
             "validation": "test_partition.txt (url label,label,…)",

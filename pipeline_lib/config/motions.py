@@ -231,7 +231,7 @@ METHODS: dict[str, MotionMethodEntry] = {
     "tvl1": MotionMethodEntry("pipeline_lib.motion.tvl1.method", TVL1Parameters, pairs_per_core=6.4),
     "farneback": MotionMethodEntry("pipeline_lib.motion.opencv", FarnebackParameters, pairs_per_core=60.0),
     "dis": MotionMethodEntry("pipeline_lib.motion.opencv", DISParameters, pairs_per_core=60.0),
-    "raft": MotionMethodEntry("pipeline_lib.motion.raft.method", RAFTParameters, pairs_per_core=1.5),
+    "raft": MotionMethodEntry("pipeline_lib.motion.raft", RAFTParameters, pairs_per_core=1.5),
     # The cost is that of the source flow method.
     "flow_edges": MotionMethodEntry(
         "pipeline_lib.motion.edges", FlowEdgesParameters, ("edges",), pairs_per_core=math.inf

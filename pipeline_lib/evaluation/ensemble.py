@@ -7,9 +7,8 @@ from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_record
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import EnsembleSpec
-from pipeline_lib.evaluation.results import read_metrics, write_metrics
-from pipeline_lib.evaluation.stage_modules import ensemble_modules
-from pipeline_lib.tasks.files import combine, metrics_of
+from pipeline_lib.config.stage_modules import ensemble_modules
+from pipeline_lib.tasks.files import combine, metrics_of, read_metrics, write_metrics
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:

@@ -14,14 +14,12 @@ from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import EvaluationSpec
+from pipeline_lib.config.stage_modules import evaluation_modules
 from pipeline_lib.config.tasks import TASKS, eval_modalities
 from pipeline_lib.data.loading.index import ClipIndex, build_index
-from pipeline_lib.evaluation.results import read_metrics, write_metrics
-from pipeline_lib.evaluation.stage_modules import evaluation_modules
 from pipeline_lib.evaluation.trained import TrainedNetwork, load_run
-from pipeline_lib.tasks.base import Task, load_task
-from pipeline_lib.tasks.files import metrics_of
-from pipeline_lib.tasks.outputs import Forward, VideoOutputs, video_outputs
+from pipeline_lib.tasks.base import Forward, Task, VideoOutputs, load_task, video_outputs
+from pipeline_lib.tasks.files import metrics_of, read_metrics, write_metrics
 from pipeline_lib.utils.device import loader_workers
 
 

@@ -13,7 +13,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.tasks.outputs import Forward
+from pipeline_lib.tasks.base import Forward
 from pipeline_lib.training.build_model import autocast, load_network, place
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError

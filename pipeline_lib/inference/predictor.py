@@ -22,11 +22,11 @@ from pipeline_lib.inference.gradcam.maps import GradCam, Over
 from pipeline_lib.inference.stream import StreamFrame, encode_stream, sliding_windows
 from pipeline_lib.inference.video import Frames, JpegFlow, JpegVideo, Video, decode_file, encode_frames, memory_index
 from pipeline_lib.motion.base import MotionMethod, create_method
+from pipeline_lib.tasks.base import Forward, video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.flow_probe.predict import predict_flow
-from pipeline_lib.tasks.flow_probe.sample import PredictedFlow
-from pipeline_lib.tasks.outputs import Forward, video_outputs
+from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
 
 NumClips: TypeAlias = int | Literal["all_frames"]

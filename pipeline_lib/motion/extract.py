@@ -25,17 +25,17 @@ import torch
 
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.journal import part_folder
-from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
+from pipeline_lib.config.stage_modules import motion_modules
 from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.motion.base import MotionMethod, all_motion, create_method, with_flow_of
 from pipeline_lib.motion.quantize import encode_image, stack_channels
-from pipeline_lib.motion.stage_modules import motion_modules
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
 

@@ -19,13 +19,11 @@ from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.tasks import streams
-from pipeline_lib.data.datasets.annotation_files import annotation_paths
-from pipeline_lib.data.datasets.importers import read_listing
-from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.data.datasets.annotation_files import annotation_paths, read_listing
+from pipeline_lib.data.manifest.keyframes import all_keyframes
+from pipeline_lib.data.synthetic.videos import KEYFRAME_GAP
+from pipeline_lib.orchestration.plan import Plan, listed_videos
 from pipeline_lib.orchestration.run import Run, sources_first
-from pipeline_lib.orchestration.sharding import listed_videos
-from pipeline_lib.tasks.detection.datasets.manifest import all_keyframes
-from pipeline_lib.tasks.detection.datasets.synthetic import KEYFRAME_GAP
 from pipeline_lib.tasks.detection.proposals_config import PersonDetector, TorchvisionDetector
 from pipeline_lib.utils.errors import UserError
 

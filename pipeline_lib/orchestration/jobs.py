@@ -9,6 +9,7 @@ from typing import Any
 from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.layout import FEATURES, GRADCAM, RETRIEVAL, SCORES, shard_names
 from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
+from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble
@@ -16,15 +17,9 @@ from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.config.plugin_registry import PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
-from pipeline_lib.data.manifest.stage_modules import manifest_modules
-from pipeline_lib.evaluation import stage_modules as evaluation
-from pipeline_lib.motion.stage_modules import STRENGTH, motion_modules
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import Run
-from pipeline_lib.report.stage_modules import REPORT
 from pipeline_lib.tasks.detection.proposals_config import BoxFile, TorchvisionDetector
-from pipeline_lib.tasks.detection.stage_modules import proposal_modules
-from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.utils.errors import UserError
 
 Planned = tuple[Job, list[str]]
@@ -33,10 +28,10 @@ Planned = tuple[Job, list[str]]
 THREADS = "{threads}"
 
 _EVALUATIONS = {
-    SCORES: ("evaluate", evaluation.evaluation_modules),
-    RETRIEVAL: ("retrieve", evaluation.retrieval_modules),
-    FEATURES: ("features", evaluation.features_modules),
-    GRADCAM: ("explain", evaluation.gradcam_modules),
+    SCORES: ("evaluate", stage_modules.evaluation_modules),
+    RETRIEVAL: ("retrieve", stage_modules.features_modules),
+    FEATURES: ("features", stage_modules.features_modules),
+    GRADCAM: ("explain", stage_modules.gradcam_modules),
 }
 
 
@@ -142,7 +137,7 @@ class Jobs:
             are_folders = FORMATS[source.format].folders_of_frames
             parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
         files = {path: path for path in self.plan.annotation_files(dataset)}
-        job = Job(name, "manifest", tuple(manifest_modules(source)), parameters, tuple(inputs), files)
+        job = Job(name, "manifest", tuple(stage_modules.manifest_modules(source)), parameters, tuple(inputs), files)
         return job, _command("manifest", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)
 
     def _shard_options(self, name: str, dataset: str) -> dict[str, Any]:
@@ -159,7 +154,7 @@ class Jobs:
         _require(motion, self.config.motions)
         if not name.endswith(".h5"):
             path = self.layout.motion(dataset, frame_format, motion, shard)
-            job = Job(name, "motion_strength", STRENGTH, {}, tuple(self._inputs([path])))
+            job = Job(name, "motion_strength", stage_modules.STRENGTH, {}, tuple(self._inputs([path])))
             return job, _command("motion-strength", None, motion=path, output=self.layout.root / name)
         config, frames = self.config.motions[motion], self.layout.frames(dataset, frame_format, shard)
         inputs, options = self._inputs([frames]), self._shard_options(name, dataset)
@@ -169,7 +164,7 @@ class Jobs:
         weights = config.parsed_parameters.weights_file
         parameters = non_default(config) | {"parameters": non_default(config.parsed_parameters)}
         files = {} if weights is None else {f"motions.{motion}": str(weights)}
-        job = Job(name, "extract_motion", tuple(motion_modules(config)), parameters, tuple(inputs), files)
+        job = Job(name, "extract_motion", tuple(stage_modules.motion_modules(config)), parameters, tuple(inputs), files)
         return job, _command(
             "extract-motion", self.plan.motion(dataset, frame_format, motion), frames=frames, **options
         )
@@ -181,7 +176,9 @@ class Jobs:
         file = config.weights_file if isinstance(config, TorchvisionDetector) else file
         files = {} if file is None else {f"proposals.{proposals}": str(file)}
         inputs = (*self._inputs([frames]), *self._listed(dataset))
-        job = Job(name, "propose", tuple(proposal_modules(config)), non_default(config, {"path"}), inputs, files)
+        job = Job(
+            name, "propose", tuple(stage_modules.proposal_modules(config)), non_default(config, {"path"}), inputs, files
+        )
         spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
@@ -191,7 +188,7 @@ class Jobs:
         for subset in dict.fromkeys([*spec.subsets, *["validation"] * bool(spec.recipe.val_every)]):
             inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
         files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
-        job = Job(name, "train", tuple(training_modules(spec)), spec.identity, tuple(inputs), files)
+        job = Job(name, "train", tuple(stage_modules.training_modules(spec)), spec.identity, tuple(inputs), files)
         runtime = {
             "activation_checkpointing": spec.hardware.activation_checkpointing,
             "runtime_options": json.dumps(spec.recipe.care),
@@ -204,7 +201,9 @@ class Jobs:
         if isinstance(run.entry, Ensemble) and file == SCORES:
             ensemble = run.ensemble(protocol)
             inputs = self._inputs(member.scores(protocol) for member in run.members) + self._listed(run.dataset)
-            job = Job(name, "ensemble", tuple(evaluation.ensemble_modules(run.task)), non_default(ensemble), (*inputs,))
+            job = Job(
+                name, "ensemble", tuple(stage_modules.ensemble_modules(run.task)), non_default(ensemble), (*inputs,)
+            )
             return job, _command("ensemble", ensemble, **paths)
         stage, modules = _EVALUATIONS[file]
         spec = run.stored_features(protocol) if file == FEATURES else run.evaluation(protocol)
@@ -219,6 +218,6 @@ class Jobs:
         paths = [*map(self.layout.summary, self.plan.datasets_behind(target)), *self.plan.report_inputs(target)]
         # Digests and no defaults, because a command-line argument holds at most 128 KiB.
         parameters = {key: digest(value) for key, value in non_default(spec).items()}
-        job = Job(name, "report", REPORT, parameters, tuple(self._inputs(paths, EVERYTHING)))
+        job = Job(name, "report", stage_modules.REPORT, parameters, tuple(self._inputs(paths, EVERYTHING)))
         options = {"specification": spec.model_dump_json(exclude_defaults=True), "root": self.layout.root}
         return job, _command("report", None, **options, output=self.layout.root / name)

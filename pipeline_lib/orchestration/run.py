@@ -297,13 +297,6 @@ class Run:
         """The shards that an evaluation reads. Motion is included only if the model or the task needs it."""
         return self._shards("flow" in eval_modalities(self.task, self.trained.modality))
 
-    @property
-    def proposal_shards(self) -> dict[str, list[Path]]:
-        """The proposal files used in training or evaluation, by the name of the proposals."""
-        learned = self.trained.objective.learned_boxes.proposals if isinstance(self.entry, Experiment) else None
-        evaluated = [self.configuration.protocols[protocol].proposals for protocol in self.entry.protocols]
-        return {name: self._proposals(name) for name in (learned, *evaluated) if name is not None}
-
     def proposals(self, protocol: str) -> list[Path]:
         """Return the proposal files of a protocol; empty if it uses ground-truth boxes."""
         return self._proposals(self.configuration.protocols[protocol].proposals)

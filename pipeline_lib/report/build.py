@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts.atomic import write_bytes
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import (
     Record,
@@ -19,22 +18,20 @@ from pipeline_lib.artifacts.records import (
     content_digest,
     distribution_versions,
     read_record,
+    with_placeholder,
+    write_page,
 )
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.data.manifest.findings import findings_html
-from pipeline_lib.evaluation.results import NUM_NEIGHBORS
 from pipeline_lib.report.collect import Report, collect
-from pipeline_lib.report.compare import Comparison, compare, pair_labels, teacher_distances
-from pipeline_lib.report.costs import costs_page, costs_path
-from pipeline_lib.report.flow_gallery import Gallery, color_wheel_image, galleries
-from pipeline_lib.report.page_file import with_placeholder, write_page
+from pipeline_lib.report.compare import Comparison, PlotInputs, compare, pair_labels, teacher_distances
+from pipeline_lib.report.galleries import Gallery, MistakeGallery, color_wheel_image, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
-from pipeline_lib.report.plots.inputs import PlotInputs
 from pipeline_lib.report.plots.registry import render_plots
 from pipeline_lib.report.results_table import Table, result_tables
-from pipeline_lib.report.stage_modules import REPORT
-from pipeline_lib.tasks.classification.gallery import MistakeGallery, mistake_galleries
+from pipeline_lib.tasks.files import NUM_NEIGHBORS
 from pipeline_lib.tasks.results import Section, load_presentation
 from pipeline_lib.utils.templates import templates
 
@@ -164,7 +161,6 @@ def page(
         num_neighbors=NUM_NEIGHBORS,
         galleries=shown,
         mistakes=mistakes,
-        costs_name=costs_path(report.layout.report(report.specification.name)).name,
         wheel=color_wheel_image() if shown else None,
         datasets=report.datasets,
         findings_html=findings_html,
@@ -193,6 +189,4 @@ def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
         if not stage.reuse(specification.model_dump(mode="json"), inputs, versions):
             write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
             stage.finish({"artifacts": len(inputs)})
-        # Timings depend on the machine, so they go in a separate file.
-        write_bytes(costs_path(output), costs_page(report).encode())
     return report

@@ -1,7 +1,7 @@
 """Loading of a report's data from the small artifacts of its experiments."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,8 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.data.manifest.findings import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.evaluation.results import read_metrics
-from pipeline_lib.tasks.results import EvaluatedRun, Result
+from pipeline_lib.tasks.files import read_metrics
+from pipeline_lib.tasks.results import EvaluatedRun, Result, load_presentation
 from pipeline_lib.utils.safe_load import parse_json
 
 NUM_REJECTS_LISTED = 60
@@ -251,3 +251,40 @@ def collect(specification: ReportSpec, root: Path) -> Report:
                     inputs.append(weights)
                     trainings[f"{experiment.name}/{split}-{seed}"] = read_metadata(weights)
     return Report(specification, layout, results, curves, list(datasets.values()), trainings, retrievals, inputs)
+
+
+def run_records(report: Report) -> Iterator[dict[str, Any]]:
+    """Yield one dict per experiment, protocol, split and seed, in report order.
+
+    Besides these four keys it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns, with
+    fractions in [0, 1]) and ``curves`` (validation metric → step → value). Classifiers add ``mistaken`` (sorted ids of
+    misclassified videos) and, if the dataset has groups, ``groups`` (name → [correct, wrong] counts).
+    """
+    for result in report.results:
+        presentation, groups = load_presentation(result.task), report.groups(result)
+        logs = {(curve.split, curve.seed): curve for curve in report.curves.get(result.name, [])}
+        for run in result.runs:
+            log, num_videos = logs.get((run.split, run.seed)), int(run.metrics["num_videos"])
+            columns = [column.name for column in presentation.columns if column.is_informative(run.metrics)]
+            row = {
+                "experiment": result.name,
+                "protocol": result.protocol,
+                "split": run.split,
+                "seed": run.seed,
+                "manifest": run.metrics["manifest"],
+                "num_videos": num_videos,
+                "metrics": {name: run.figure(name) for name in columns},
+                "curves": {},
+            }
+            if log is not None:
+                row["curves"] = {name: log.logged(name) for name in log.values if name.startswith("validation_")}
+            mistakes = presentation.mistakes(run.predictions, num_videos)
+            if mistakes.num_videos:
+                row["mistaken"] = sorted(mistake.id for mistake in mistakes.most_confident)
+                if groups:
+                    correct, wrong = (
+                        Counter(groups[id] for id in ids if id in groups)
+                        for ids in (presentation.recognized(run.predictions, list(groups)), row["mistaken"])
+                    )
+                    row["groups"] = {name: [correct[name], wrong[name]] for name in sorted(correct | wrong)}
+            yield row

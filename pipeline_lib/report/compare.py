@@ -1,4 +1,4 @@
-"""Pairwise comparisons of the experiments in a report."""
+"""Pairwise comparisons of the experiments in a report, and the inputs of its plots."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from pipeline_lib.report.collect import Report
 from pipeline_lib.tasks.differences import Difference
-from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, load_presentation, runs_by_split
+from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, TaskResults, load_presentation, runs_by_split
 from pipeline_lib.utils.errors import UserError
 
 
@@ -137,3 +137,26 @@ def teacher_distances(report: Report) -> list[TeacherDistance]:
             except UserError as error:
                 rows.append(TeacherDistance(student.name, teacher_name, result.protocol, None, str(error)))
     return [row for i, row in enumerate(rows) if row not in rows[:i]]
+
+
+@dataclass(frozen=True)
+class PlotInputs:
+    """A report's data and its comparisons."""
+
+    report: Report
+    comparisons: Sequence[Comparison]
+
+    @classmethod
+    def of(cls, report: Report) -> "PlotInputs":
+        """Build from a report, computing its comparisons."""
+        return cls(report, compare(report))
+
+    @property
+    def pairs(self) -> list[tuple[Result, Result]]:
+        """The pairs of results that were compared successfully."""
+        return [(entry.first, entry.second) for entry in self.comparisons if entry.difference is not None]
+
+    def of_task(self, task: str) -> TaskResults:
+        """Select the results and pairs of one task."""
+        results = [result for result in self.report.results if result.task == task]
+        return TaskResults(results, [pair for pair in self.pairs if pair[0].task == task])

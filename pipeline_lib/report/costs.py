@@ -1,24 +1,16 @@
 """Compute cost of a report's experiments (time, hardware, memory), read from artifact sidecars.
 
 These measurements vary between machines and runs, while the report must be reproducible. They therefore go to the
-terminal and to a separate page, ``{target}.cost.html``, which is not an artifact.
+terminal only.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.report.collect import Report
-from pipeline_lib.utils.templates import templates
 from pipeline_lib.utils.text import text_table
-
-SHAPES_NO_ARTIFACT = True
-
-DATA_FILES = ("costs.html.j2", "page.css")
-
-COSTS_SUFFIX = ".cost.html"
 
 HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "validation", "evaluation")
 
@@ -115,7 +107,6 @@ def costs(report: Report) -> list[Cost]:
             if sidecar.get("figures"):
                 sidecars.append(sidecar)
                 machines.append(_machine(sidecar, specification))
-        # Older sidecars lack training_seconds and have only the time of the last process.
         seconds = [float(sidecar["figures"].get("training_seconds", sidecar["seconds"])) for sidecar in sidecars]
         memory = [
             float(sidecar["figures"]["peak_gigabytes"])
@@ -155,14 +146,3 @@ def costs_text(report: Report) -> str:
         return ""
     table = text_table(HEADER, [row.cells for row in rows], left=(0, 3))
     return f"time (training: of one run), cost (of all runs) and memory, as measured\n{table}"
-
-
-def costs_page(report: Report) -> str:
-    """Render the cost table as an HTML page."""
-    template = templates(__package__, DATA_FILES).get_template("costs.html.j2")
-    return template.render(title=report.specification.title, header=HEADER, rows=[row.cells for row in costs(report)])
-
-
-def costs_path(page: Path) -> Path:
-    """Return the path of the cost page for a report page."""
-    return page.with_suffix(COSTS_SUFFIX)

@@ -26,12 +26,10 @@ from pipeline_lib.artifacts.layout import (
     Layout,
 )
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import check_beside, check_weights_file
+from pipeline_lib.artifacts.records import check_beside, check_page, check_weights_file
 from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.report.costs import COSTS_SUFFIX
-from pipeline_lib.report.page_file import check_page
 from pipeline_lib.tasks.files import check_predictions
 from pipeline_lib.utils.errors import UserError
 
@@ -155,11 +153,10 @@ def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] 
 
 
 def _files(folder: Path) -> Iterator[Path]:
-    """Yield a folder's files in sorted order, skipping logs, events, costs and hidden files."""
+    """Yield a folder's files in sorted order, skipping logs, events and hidden files."""
     for place, folders, names in os.walk(folder):
         folders[:] = sorted(name for name in folders if name[0] != "." and name not in ("logs", "tensorboard"))
-        # A page of costs is for people and from the sidecars; no artifact.
-        yield from (Path(place) / name for name in sorted(names) if name[0] != "." and not name.endswith(COSTS_SUFFIX))
+        yield from (Path(place) / name for name in sorted(names) if name[0] != ".")
 
 
 def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:

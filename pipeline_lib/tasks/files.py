@@ -1,4 +1,4 @@
-"""Lookup of task modules by name, and operations on predictions files that need no model."""
+"""Operations on predictions files and ``metrics.json`` that need no model."""
 
 import importlib
 from collections.abc import Callable, Mapping
@@ -7,25 +7,36 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, write_sealed_json
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.tasks import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
 
-
-def task_module(task: str) -> str:
-    """Return the name of a task's inference module."""
-    return f"{task_package(task)}.task"
-
-
-def metrics_module(task: str) -> str:
-    """Return the name of a task's metrics module."""
-    return f"{task_package(task)}.metrics"
+MAP = "tsne/"
+"""Prefix of the ``features.parquet`` columns with t-SNE coordinates. The layer name follows."""
+NUM_NEIGHBORS = 20
+"""Number of neighbors (k) in k-NN classification."""
 
 
-def combination_module(task: str) -> str:
-    """Return the name of a task's ensembling module."""
-    return f"{task_package(task)}.combination"
+def write_metrics(path: Path, record: Mapping[str, Any]) -> None:
+    """Write ``metrics.json`` atomically."""
+    write_sealed_json(path, record)
+
+
+def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
+    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given.
+
+    Raises:
+        UserError: If the file is missing.
+        CorruptFileError: If the file is corrupt or lacks the metric.
+    """
+    hint = "run the target evaluate first"
+    content = read_sealed_json(path, hint)
+    with corruption_named(path, hint):
+        if figure is not None:
+            content["metrics"][figure]
+        dict(content["metrics"])
+    return content
 
 
 def manifest_hash(record: Record) -> str:
@@ -78,7 +89,7 @@ def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
     Raises:
         UserError: the file is unreadable or has nothing to evaluate.
     """
-    compute_metrics: Callable[[Path], dict[str, Any]] = importlib.import_module(metrics_module(task)).figures
+    compute_metrics: Callable[[Path], dict[str, Any]] = importlib.import_module(f"{task_package(task)}.metrics").figures
     return compute_metrics(predictions)
 
 
@@ -88,4 +99,4 @@ def combine(task: str, members: Mapping[str, Path], output: Path, record: Record
     Raises:
         UserError: the members have different classes or no sample in common.
     """
-    importlib.import_module(combination_module(task)).combine(members, output, record, average)
+    importlib.import_module(f"{task_package(task)}.predictions").combine(members, output, record, average)

@@ -9,6 +9,7 @@ import io
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import matplotlib as mpl
@@ -16,9 +17,34 @@ from markupsafe import Markup
 from matplotlib.figure import Figure
 from PIL import Image
 
+from pipeline_lib.artifacts.atomic import write_bytes
+
+FILE_STYLE: Any = {
+    "font.size": 10,
+    "font.family": "sans-serif",
+    "svg.fonttype": "none",
+    "svg.hashsalt": "pipeline",
+    "text.parse_math": False,
+}
+"""Keep SVG text as text, treat dollar signs literally, and make ids deterministic with a fixed salt."""
+DPI = 150
+
+
+def save_figure(path: Path, figure: Figure) -> None:
+    """Write a figure atomically as PNG or SVG, depending on the suffix, without a timestamp."""
+    buffer = io.BytesIO()
+    file_format = path.suffix.lower().removeprefix(".")
+    metadata = {"Date": None, "Creator": None} if file_format == "svg" else {"Software": None}
+    with mpl.rc_context(FILE_STYLE):
+        # The tight bounding box keeps long labels from being clipped.
+        figure.savefig(buffer, format=file_format, dpi=DPI, metadata=metadata, bbox_inches="tight", pad_inches=0.05)
+    write_bytes(path, buffer.getvalue())
+
+
 INK = "#010203"
 # The Okabe-Ito colorblind-safe palette, adjusted to be legible on white and near-black.
 COLORS = ("#3b82d6", "#e0782f", "#2e9e6b", "#c05bb5", "#c9a227", "#d1495b", "#5fb3d9", "#8a8f98")
+MARKERS = "osD^vPX*<>hp"
 
 STYLE: Any = {
     "svg.fonttype": "none",

@@ -258,13 +258,13 @@ class Presentation(Protocol):
         """Compare two predictions files. Raise ``UserError`` if they do not cover the same videos."""
         ...
 
-    def mistakes(self, predictions: Path, count: int) -> Mistakes:
-        """Return up to ``count`` of a run's most confident mistakes."""
-        ...
+    def mistakes(self, predictions: Path, count: int) -> Mistakes:  # noqa: ARG002
+        """Return up to ``count`` of a run's most confident mistakes, if the task has one class per video."""
+        return Mistakes([], 0, 0)
 
-    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
+    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
         """Return the ids that a run classifies correctly."""
-        ...
+        return set()
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the task's additional report sections."""
@@ -273,13 +273,8 @@ class Presentation(Protocol):
 
 def load_presentation(task: str) -> Presentation:
     """Load a task's ``Presentation`` by task name."""
-    presentation: Presentation = importlib.import_module(presentation_module(task)).PRESENTATION
+    presentation: Presentation = importlib.import_module(f"{task_package(task)}.presentation").PRESENTATION
     return presentation
-
-
-def presentation_module(task: str) -> str:
-    """Return the name of a task's presentation module."""
-    return f"{task_package(task)}.presentation"
 
 
 def signed(value: float, places: int = 1) -> str:

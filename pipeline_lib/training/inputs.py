@@ -4,6 +4,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from typing import Protocol, cast
 
 import torch
 from torch.utils.data import Dataset
@@ -24,7 +25,6 @@ from pipeline_lib.data.loading.dataset import (
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
 from pipeline_lib.objectives.modist.views import PairedClips, StartCounts
-from pipeline_lib.tasks.detection.clips import TrainingKeyframes
 from pipeline_lib.training.batch_plan import BatchPlan
 from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError
@@ -93,6 +93,14 @@ def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | N
         return None
 
 
+class KeyframeObjective(TrainingObjective, Protocol):
+    """An objective with ``needs_keyframes``, which builds its own dataset."""
+
+    def training_clips(self, reader: ClipReader, no_flip_labels: frozenset[int]) -> Dataset[Batch]:
+        """Build the dataset of clips around keyframes."""
+        ...
+
+
 def training_clips(
     index: ClipIndex, objective: TrainingObjective, specification: TrainingSpec, decodes: bool = True
 ) -> Dataset[Batch]:
@@ -111,11 +119,7 @@ def training_clips(
     no_flip_labels = directional_labels(index.classes) if flip_mode == "by_label" else frozenset()
     recipe = specification.recipe
     if specification.objective.needs_keyframes:
-        settings, allow_flip = specification.objective, flip_mode != "forbidden"
-        boxes, whole_frames = settings.learned_boxes, settings.uses_whole_frames
-        return TrainingKeyframes(
-            reader, sampling, seed, allow_flip, no_flip_labels, recipe.global_batch_size, boxes, whole_frames
-        )
+        return cast(KeyframeObjective, objective).training_clips(reader, no_flip_labels)
     clips = TrainingClips(
         reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixup, recipe.global_batch_size
     )

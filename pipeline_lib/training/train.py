@@ -18,6 +18,7 @@ from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.root import Hardware
+from pipeline_lib.config.stage_modules import training_modules
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
@@ -53,7 +54,6 @@ from pipeline_lib.training.inputs import (
 from pipeline_lib.training.metrics_log import Metrics, peak_gigabytes
 from pipeline_lib.training.schedules import describe_lr
 from pipeline_lib.training.signals import EXIT_INTERRUPTED, stop_requests
-from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.training.trainer import Losses, Runtime, Trainer
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers

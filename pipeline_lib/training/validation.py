@@ -16,8 +16,7 @@ from pipeline_lib.config.tasks import eval_modalities
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import VALIDATION, generator
-from pipeline_lib.tasks.base import Task
-from pipeline_lib.tasks.outputs import video_outputs
+from pipeline_lib.tasks.base import Task, video_outputs
 from pipeline_lib.training.build_model import autocast
 from pipeline_lib.training.distributed import DistContext
 

@@ -25,7 +25,7 @@ WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM a
 # What holds times, hosts, progress or the ledger, and what the bytes of an artifact do not depend on.
 _PASSING = (
     *(".run.json", ".lock", ".partial", ".sqlite", "tensorboard", "outcomes.jsonl", ".log"),
-    *(".cost.html", "/.jobs/"),
+    "/.jobs/",
 )
 
 

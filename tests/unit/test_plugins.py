@@ -18,7 +18,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.plugin_registry import PLUGINS, SOURCES
 from pipeline_lib.config.training import merged
-from pipeline_lib.data.datasets.importers import read_listing
+from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.objectives.base import TrainModule

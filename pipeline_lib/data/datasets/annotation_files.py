@@ -1,9 +1,12 @@
-"""Helpers for locating and parsing annotation files."""
+"""Locate and parse annotation files, and look up the importer of a format."""
 
+import codecs
 import csv
+import importlib
 import itertools
 import math
 import os
+import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -11,8 +14,45 @@ from typing import Any
 
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.text_files import csv_lines, read_lines
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.data.manifest.schema import Listing
 from pipeline_lib.utils.errors import UserError
+
+# Order matters: the UTF-32 LE mark starts with the UTF-16 LE mark.
+_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+
+
+def _encoding(path: Path) -> str:
+    with open(path, "rb") as file:
+        start = file.read(4)
+    return next((name for mark, name in _MARKS.items() if start.startswith(mark)), "utf-8-sig")
+
+
+def composed(text: str) -> str:
+    """Normalize text to Unicode NFC. macOS stores file names decomposed."""
+    return text if text.isascii() else unicodedata.normalize("NFC", text)
+
+
+def read_text(path: Path) -> str:
+    r"""Read a text file as NFC with ``\n`` line endings. It must be UTF-8, or UTF-16/32 with a byte order mark."""
+    return composed(path.read_text(encoding=_encoding(path)))
+
+
+def csv_lines(path: Path) -> Iterator[str]:
+    """Yield the lines of a text file as NFC, with the line endings untranslated as :mod:`csv` requires."""
+    with open(path, encoding=_encoding(path), newline="") as file:
+        yield from map(composed, file)
+
+
+def read_lines(path: Path) -> list[str]:
+    """Return the stripped, non-empty lines of a text file as NFC."""
+    return [line.strip() for line in read_text(path).splitlines() if line.strip()]
+
 
 DOCUMENT = "docs/manifests.md"
 WHOLE_NUMBER = r"\d{1,18}(?!\d)"
@@ -147,3 +187,19 @@ def finite(value: Any) -> float:
     if not math.isfinite(number):
         raise ValueError(f"{value!r:.40} is not a finite number")
     return number
+
+
+def read_listing(dataset: DatasetConfig) -> Listing:
+    """Read a dataset's annotations with the importer for its ``format``. Raise ``UserError`` if they are malformed."""
+    format = FORMATS[dataset.format]
+    module, _, function = (format.importer or "").partition(":")
+    read = getattr(importlib.import_module(module), function)
+    try:
+        listing: Listing = read(dataset)
+        return listing
+    except (OSError, UnicodeDecodeError, csv.Error) as error:
+        files = ", ".join(str(path) for path in dataset.annotations.values() if path)
+        raise UserError(
+            f"{files or ', '.join(dataset.videos)} cannot be read as {dataset.format} ({error}); {DOCUMENT} shows the "
+            "format."
+        ) from error

@@ -1,26 +1,59 @@
-"""Importer for Kinetics-400, -600 and -700, from the official CSVs or the crawler's JSON.
+"""Importers for Kinetics and Sports-1M, whose videos are named by their YouTube ids.
 
-The CSV columns are label, youtube_id, time_start, time_end, split and, in some releases, is_cc (ActivityNet's
+Kinetics' CSV columns are label, youtube_id, time_start, time_end, split and, in some releases, is_cc (ActivityNet's
 Crawler/Kinetics). The JSON maps each YouTube ID to ``annotations`` (label, segment) and ``subset``. Each segment of a
 YouTube video is a separate video.
 """
 
+import re
 from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import (
+    DOCUMENT,
     SUBSET_NAMES,
+    WHOLE_NUMBER,
     all_sources,
+    annotation,
     annotation_paths,
     class_list,
     finite,
     number,
+    read_text,
     sniff_rows,
 )
-from pipeline_lib.data.datasets.text_files import read_text
 from pipeline_lib.data.manifest.schema import ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
+
+_LINE = re.compile(rf"^\S*[?&/](?:v=|v/)?([\w-]{{11}})\S*\s+({WHOLE_NUMBER}(?:\s*,\s*{WHOLE_NUMBER})*)$")
+
+
+def read_sports1m(dataset: DatasetConfig) -> Listing:
+    """Read ``train_partition.txt`` and ``test_partition.txt``, whose lines are a URL and comma-separated labels.
+
+    ``annotations.labels`` may point to ``labels.txt``, which names the 0-based label indices; otherwise the indices are
+    the class names. Video files are named by YouTube ID.
+
+    Raises:
+        UserError: If a line is malformed or a label is out of range.
+    """
+    classes = class_list(dataset)
+    videos = []
+    for key in ("train", "validation"):
+        path = annotation(dataset, key)
+        for line, text in enumerate(read_text(path).splitlines(), 1):
+            if not text.strip():
+                continue
+            match = _LINE.match(text.strip())
+            if match is None:
+                raise UserError(f"{path}:{line}: {text!r:.200} is not a YouTube URL and label numbers; see {DOCUMENT}.")
+            numbers = [int(word) for word in match[2].split(",")]
+            if classes is not None and max(numbers) >= len(classes):
+                raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
+            labels = tuple(str(number) if classes is None else classes[number] for number in numbers)
+            videos.append(ListedVideo(match[1], labels, (key,), (match[1],)))
+    return Listing(videos, all_sources(dataset), classes)
 
 
 def video_id(youtube_id: str, start: float, end: float) -> str:
@@ -70,7 +103,7 @@ def _read_json(path: Path, key: str) -> list[ListedVideo]:
         ) from error
 
 
-def read(dataset: DatasetConfig) -> Listing:
+def read_kinetics(dataset: DatasetConfig) -> Listing:
     """Read the Kinetics annotation files.
 
     ``annotations`` must have ``train`` and ``validation`` (CSV or JSON) and may have more files. ``annotations.labels``

@@ -6,8 +6,16 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import CLASS_LIST, DOCUMENT, all_sources, annotation, class_list
-from pipeline_lib.data.datasets.text_files import csv_lines, read_lines, read_text
+from pipeline_lib.data.datasets.annotation_files import (
+    CLASS_LIST,
+    DOCUMENT,
+    all_sources,
+    annotation,
+    class_list,
+    csv_lines,
+    read_lines,
+    read_text,
+)
 from pipeline_lib.data.manifest.schema import UNLABELED, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json

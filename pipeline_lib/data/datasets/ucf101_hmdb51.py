@@ -6,8 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import DOCUMENT, annotation, named_sources
-from pipeline_lib.data.datasets.text_files import read_text
+from pipeline_lib.data.datasets.annotation_files import DOCUMENT, annotation, named_sources, read_text
 from pipeline_lib.data.manifest.schema import ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
 

@@ -12,21 +12,21 @@ from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from pipeline_lib.artifacts.locking import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed, write_sealed_json
-from pipeline_lib.data.download.archives import extract
+from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.data.download.config import Download
-from pipeline_lib.data.download.items import Item, read_items
 from pipeline_lib.data.download.session import (
     FailedError,
+    Item,
     OutcomeError,
     Session,
     UnreachableError,
     any_reachable,
+    read_items,
     server_of,
 )
-from pipeline_lib.data.download.transfer import fetch
+from pipeline_lib.data.download.transfer import extract, fetch
 from pipeline_lib.data.download.youtube import fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
 from pipeline_lib.utils.safe_load import parse_json

@@ -7,9 +7,9 @@ import subprocess
 from pathlib import Path
 
 from pipeline_lib.artifacts.atomic import publish
-from pipeline_lib.data.download.items import Item
 from pipeline_lib.data.download.session import (
     FailedError,
+    Item,
     OutcomeError,
     RefusedError,
     Session,

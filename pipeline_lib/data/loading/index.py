@@ -19,10 +19,10 @@ from pipeline_lib.artifacts.records import contents_digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.columns import Labels, SharedArrays, Texts
+from pipeline_lib.data.loading.keyframes import Keyframes, read_keyframes
+from pipeline_lib.data.loading.motion_strength import Strengths, read_strengths
 from pipeline_lib.data.loading.sampling import StoredVideo
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.objectives.modist.motion_strength import Strengths, read_strengths
-from pipeline_lib.tasks.detection.keyframe_index import Keyframes, read_keyframes
 from pipeline_lib.utils.errors import UserError
 
 FLOW_STORED = (2, 128, 127)

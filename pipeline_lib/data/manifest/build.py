@@ -25,14 +25,15 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.path_checks import check_data
-from pipeline_lib.data.datasets.importers import read_listing
-from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.config.stage_modules import manifest_modules
+from pipeline_lib.data.datasets.annotation_files import composed, read_listing
 from pipeline_lib.data.manifest.cache import ProbeCache
 from pipeline_lib.data.manifest.checks import manifest_findings
 from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
 from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
 from pipeline_lib.data.manifest.findings import findings_text
+from pipeline_lib.data.manifest.keyframes import write_keyframes
 from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
 from pipeline_lib.data.manifest.parameters import listed_inputs, manifest_parameters
 from pipeline_lib.data.manifest.probe import Probe, unreadable
@@ -49,8 +50,6 @@ from pipeline_lib.data.manifest.schema import (
 )
 from pipeline_lib.data.manifest.shard_lists import write_shard_list
 from pipeline_lib.data.manifest.split import cross_validation_splits
-from pipeline_lib.data.manifest.stage_modules import manifest_modules
-from pipeline_lib.tasks.detection.datasets.manifest import write_keyframes
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)

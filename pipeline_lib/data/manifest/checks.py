@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.data.datasets.annotation_files import composed
 from pipeline_lib.data.manifest.counts import counted_reasons
 from pipeline_lib.data.manifest.findings import SPLIT, Finding, first_few
 from pipeline_lib.data.manifest.schema import ACCEPTED, subset_columns

@@ -8,7 +8,7 @@ from typing import Any
 
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.config.data import Filter
-from pipeline_lib.data.datasets.text_files import read_lines
+from pipeline_lib.data.datasets.annotation_files import read_lines
 from pipeline_lib.data.manifest.matching import YOUTUBE_ID_LENGTH
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError

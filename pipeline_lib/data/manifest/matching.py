@@ -9,7 +9,7 @@ from itertools import takewhile
 from os.path import normpath
 from pathlib import Path
 
-from pipeline_lib.data.datasets.text_files import composed
+from pipeline_lib.data.datasets.annotation_files import composed
 from pipeline_lib.data.manifest.content import content_digest
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError

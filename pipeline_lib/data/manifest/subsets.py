@@ -15,6 +15,7 @@ from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.manifest.build import rows_digest
 from pipeline_lib.data.manifest.checks import manifest_findings
 from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
@@ -22,7 +23,6 @@ from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
 from pipeline_lib.data.manifest.parameters import manifest_parameters
 from pipeline_lib.data.manifest.schema import ACCEPTED, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
-from pipeline_lib.data.manifest.stage_modules import manifest_modules
 
 
 def _kept_ids(table: pa.Table, specification: ManifestSpec) -> list[str]:

@@ -1,13 +1,289 @@
-"""Appearance and motion of the objects in synthetic videos."""
+"""Objects of synthetic videos: their motion classes, textures and rendering.
 
+In every class, the pose is a stationary process with the same marginal distribution. Position is uniform on a torus
+(objects wrap around the frame) and stays uniform under translation. The angle is uniform on the circle, and the log
+radius is uniform on an interval. An approaching object grows steadily and resets within a few frames, which is also
+uniform given a uniform phase. Classification therefore needs at least two frames.
+"""
+
+import colorsys
 from dataclasses import dataclass, replace
 
 import cv2
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.data.synthetic.motion_classes import CLASSES, MAX_RADIUS, SPEEDS, Pose, pose
-from pipeline_lib.data.synthetic.textures import PATTERNS, SHAPES, Floats, colorize, mask, pattern
+Doubles = npt.NDArray[np.float64]
+
+CLASSES = {
+    "motions": (
+        "move_left",
+        "move_right",
+        "move_up",
+        "move_down",
+        "rotate_clockwise",
+        "rotate_counterclockwise",
+        "approach",
+        "recede",
+    ),
+    "trajectories": (
+        "diagonal_rising",
+        "diagonal_falling",
+        "orbit_clockwise",
+        "orbit_counterclockwise",
+        "bounce",
+        "rock",
+    ),
+    "directions": (
+        "move_left",
+        "move_right",
+        "move_up",
+        "move_down",
+        "swing_sideways",
+        "swing_upright",
+    ),
+}
+"""Class names per family, in label order. A family's position in this dict is part of its random seed."""
+
+SPEEDS = {"motions": 1.0, "trajectories": 1.0, "directions": 1.5}
+"""Speed multiplier per family. Models pick up faster motion earlier in training."""
+
+MIN_RADIUS, MAX_RADIUS = 0.19, 0.36
+"""Range of the object radius, as a fraction of the frame's short side."""
+RETURN_FRAMES = 2.0
+"""Number of frames an object takes to reset after growing or shrinking through the full range."""
+
+
+@dataclass(frozen=True)
+class Pose:
+    """An object's trajectory over T frames.
+
+    ``x`` and ``y`` are in pixels and unwrapped, so differences are displacements. ``angle`` is in radians, clockwise on
+    screen, and ``radius`` is in pixels.
+    """
+
+    x: Doubles
+    y: Doubles
+    angle: Doubles
+    radius: Doubles
+
+
+def pose(
+    label: str,
+    num_frames: int,
+    height: int,
+    width: int,
+    speed_factor: float,
+    generator: np.random.Generator,
+    size: float | None = None,
+) -> Pose:
+    """Sample an object's trajectory, consuming the same random numbers for every class.
+
+    Args:
+        label: A class from ``CLASSES``, or an empty string for an object that only drifts.
+        num_frames: Number of frames T.
+        height: Frame height in pixels.
+        width: Frame width in pixels.
+        speed_factor: Multiplier for the sampled speed.
+        generator: RNG for position, phase and speed.
+        size: Reference length for radius and speed, in pixels. Defaults to the frame's short side.
+
+    Raises:
+        ValueError: If the label is unknown.
+    """
+    short = min(height, width) if size is None else size
+    time = np.arange(num_frames, dtype=np.float64)
+    start_x, start_y = generator.uniform(0, width), generator.uniform(0, height)
+    start_angle, phase = generator.uniform(0, 2 * np.pi), generator.uniform(0, 1)
+    speed = speed_factor * generator.uniform(0.6, 1.4)
+    drift = short * 0.0015 * generator.standard_normal(2)
+    spin = 0.008 * generator.standard_normal()
+
+    # Typical per-frame motion at factor 1 and short side 64: 2 px translation, 0.11 rad rotation (1.9 px at a 17 px
+    # radius), 7.6% growth (1.3 px). At half this speed, a small RGB model learns nothing in 400 steps.
+    step = speed * short * 0.0323
+    x, y = start_x + drift[0] * time, start_y + drift[1] * time
+    angle = start_angle + spin * time
+    span = np.log(MAX_RADIUS / MIN_RADIUS)
+    level = np.full(num_frames, phase)
+    turns = phase + time * speed / 14.0
+    swing = 2 * np.pi * (phase + time * speed / 21.0)
+    if label == "move_left":
+        x = x - step * time
+    elif label == "move_right":
+        x = x + step * time
+    elif label == "move_up":
+        y = y - step * time
+    elif label == "move_down":
+        y = y + step * time
+    elif label == "swing_sideways":
+        x = x + 0.2 * short * np.sin(swing)
+    elif label == "swing_upright":
+        y = y + 0.2 * short * np.sin(swing)
+    elif label in ("rotate_clockwise", "rotate_counterclockwise"):
+        angle = angle + (1 if label == "rotate_clockwise" else -1) * 0.11 * speed * time
+    elif label in ("approach", "recede"):
+        growth_frames = span / (0.0765 * speed)
+        growth_fraction = growth_frames / (growth_frames + RETURN_FRAMES)
+        cycle = np.mod(phase + (1 if label == "approach" else -1) * time / (growth_frames + RETURN_FRAMES), 1.0)
+        level = np.where(cycle < growth_fraction, cycle / growth_fraction, (1 - cycle) / (1 - growth_fraction))
+    elif label in ("diagonal_rising", "diagonal_falling"):
+        x = x + step * time * np.sqrt(0.5)
+        y = y + (-1 if label == "diagonal_rising" else 1) * step * time * np.sqrt(0.5)
+    elif label in ("orbit_clockwise", "orbit_counterclockwise"):
+        orbit = 2 * np.pi * turns * (1 if label == "orbit_clockwise" else -1)
+        x, y = x + 0.12 * short * np.cos(orbit), y + 0.12 * short * np.sin(orbit)
+    elif label == "bounce":
+        hop = np.mod(turns, 1.0)
+        y = y - 0.2 * short * 4 * hop * (1 - hop)
+    elif label == "rock":
+        angle = angle + 0.6 * np.sin(2 * np.pi * turns)
+    elif label:
+        raise ValueError(f"unknown class {label!r}")
+    return Pose(x=x, y=y, angle=angle, radius=short * MIN_RADIUS * np.exp(span * level))
+
+
+Floats = npt.NDArray[np.float32]
+
+PATTERNS = {
+    "motions": ("noise", "stripes", "checker", "spots"),
+    "trajectories": ("cells", "rings", "bricks"),
+}
+PATTERNS["directions"] = PATTERNS["motions"]
+"""Patterns per family. ``trajectories`` has no texture in common with the others."""
+
+SHAPES = {
+    "motions": ("ellipse", "triangle", "rectangle", "star"),
+    "trajectories": ("hexagon", "cross", "flower"),
+}
+SHAPES["directions"] = SHAPES["motions"]
+"""Shapes per family."""
+
+
+def _smooth_noise(height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
+    """Sample Gaussian noise in [0, 1], low-pass filtered to a feature size of about ``wavelength`` pixels."""
+    white_noise = generator.standard_normal((height, width)).astype(np.float32)
+    noise: Floats = cv2.GaussianBlur(
+        white_noise, (0, 0), max(wavelength / 4, 0.6), borderType=cv2.BORDER_REFLECT
+    ).astype(np.float32)
+    noise -= noise.mean()
+    scaled: Floats = np.clip(0.5 + noise / (4 * noise.std() + 1e-6), 0, 1).astype(np.float32)
+    return scaled
+
+
+def _ramp(values: npt.NDArray[np.floating]) -> Floats:
+    """Apply a smooth step at zero, since optical flow needs antialiased edges."""
+    ramp: Floats = (0.5 + 0.5 * np.tanh(2.5 * values)).astype(np.float32)
+    return ramp
+
+
+def pattern(kind: str, height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
+    """Sample a grayscale texture.
+
+    Args:
+        kind: A pattern from ``PATTERNS``.
+        height: Height in pixels.
+        width: Width in pixels.
+        wavelength: Feature size in pixels.
+        generator: RNG for orientation, phase and noise.
+
+    Returns:
+        float32 (height, width) in [0, 1].
+
+    Raises:
+        ValueError: If the pattern is unknown.
+    """
+    angle, phase_u, phase_v = generator.uniform(0, 2 * np.pi, size=3)
+    y, x = np.mgrid[0:height, 0:width].astype(np.float32)
+    u = (np.cos(angle) * x + np.sin(angle) * y) * (2 * np.pi / wavelength) + phase_u
+    v = (-np.sin(angle) * x + np.cos(angle) * y) * (2 * np.pi / wavelength) + phase_v
+    noise = _smooth_noise(height, width, wavelength, generator)
+    # Warp regular patterns with noise to make them locally distinctive and avoid the aperture problem.
+    u_bent, v_bent = u + 3 * (noise - 0.5), v - 3 * (noise - 0.5)
+    if kind == "noise":
+        gray = noise
+    elif kind == "stripes":
+        gray = _ramp(np.sin(u_bent))
+    elif kind == "checker":
+        gray = _ramp(1.5 * np.sin(u_bent) * np.sin(v_bent))
+    elif kind == "spots":
+        gray = _ramp(np.cos(u_bent) + np.cos(v_bent) - 0.7)
+    elif kind == "rings":
+        center = generator.uniform(0.2, 0.8, size=2) * (height, width)
+        gray = _ramp(np.sin(np.hypot(y - center[0], x - center[1]) * (2 * np.pi / wavelength) + 3 * noise))
+    elif kind == "bricks":
+        shifted = v_bent + np.pi * (np.floor(u_bent / (2 * np.pi)) % 2)
+        gray = _ramp(1.5 * np.minimum(np.cos(u_bent), np.cos(shifted)) + 0.5)
+    elif kind == "cells":
+        num_cells = max(int(height * width / wavelength**2), 4)
+        seeds = generator.uniform(0, 1, size=(num_cells, 2)) * (height, width)
+        levels = generator.uniform(0, 1, size=num_cells).astype(np.float32)
+        distance = (y[..., None] - seeds[:, 0]) ** 2 + (x[..., None] - seeds[:, 1]) ** 2
+        gray = cv2.GaussianBlur(levels[distance.argmin(axis=-1)], (0, 0), 0.8)
+    else:
+        raise ValueError(f"unknown pattern {kind!r}")
+    clipped: Floats = np.clip(gray + 0.3 * (noise - 0.5), 0, 1).astype(np.float32)
+    return clipped
+
+
+def colorize(gray: Floats, hue: float, saturation: float, values: tuple[float, float]) -> Floats:
+    """Map a grayscale texture to shades of one hue.
+
+    Args:
+        gray: (H, W) in [0, 1].
+        hue: Hue as a fraction of the color circle.
+        saturation: Saturation in [0, 1].
+        values: HSV values for gray levels 0 and 1.
+
+    Returns:
+        float32 (H, W, 3) RGB in [0, 1].
+    """
+    dark, bright = (np.array(colorsys.hsv_to_rgb(hue % 1.0, saturation, value), dtype=np.float32) for value in values)
+    rgb: Floats = dark + gray[..., None] * (bright - dark)
+    return rgb
+
+
+def outline(kind: str, num_points: int = 180) -> Doubles:
+    """Return a shape's closed outline within the unit disc, as (num_points, 2) (x, y) coordinates.
+
+    Raises:
+        ValueError: If the shape is unknown.
+    """
+    theta = np.linspace(0, 2 * np.pi, num_points, endpoint=False)
+    cos, sin = np.cos(theta), np.sin(theta)
+    radius: Doubles
+    if kind == "ellipse":
+        radius = 1 / np.hypot(cos, sin / 0.7)
+    elif kind == "rectangle":
+        radius = 1 / np.maximum(np.abs(cos) / 0.8, np.abs(sin) / 0.6)
+    elif kind == "cross":
+        reach_x, reach_y = 1 / (np.abs(cos) + 1e-9), 1 / (np.abs(sin) + 1e-9)
+        arms = np.maximum(np.minimum(0.95 * reach_x, 0.4 * reach_y), np.minimum(0.4 * reach_x, 0.95 * reach_y))
+        radius = np.minimum(arms, 1.0)
+    elif kind in ("triangle", "hexagon"):
+        corners = 3 if kind == "triangle" else 6
+        sector = np.mod(theta, 2 * np.pi / corners) - np.pi / corners
+        radius = np.cos(np.pi / corners) / np.cos(sector)
+    elif kind == "star":
+        radius = 0.75 + 0.25 * np.cos(5 * theta)
+    elif kind == "flower":
+        radius = 0.85 + 0.15 * np.cos(8 * theta)
+    else:
+        raise ValueError(f"unknown shape {kind!r}")
+    points: Doubles = np.stack([radius * cos, radius * sin], axis=1)
+    return points
+
+
+def mask(kind: str, radius: int) -> Floats:
+    """Render a shape's alpha mask as float32 (2·radius + 4, 2·radius + 4) in [0, 1], with ``radius`` in pixels."""
+    side, factor = 2 * radius + 4, 8
+    center = side / 2
+    points = (center + radius * outline(kind)) * factor
+    supersampled = np.zeros((side * factor, side * factor), dtype=np.uint8)
+    cv2.fillPoly(supersampled, [np.round(points).astype(np.int32)], 255)
+    alpha: Floats = (cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255).astype(np.float32)
+    return alpha
+
 
 STILL = ""
 """Label of an object with no action. It only has the slight drift that all objects have."""

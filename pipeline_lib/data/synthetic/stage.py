@@ -20,9 +20,8 @@ from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.videos import SUBSETS, Scene, render, sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import HEADER, SUBSETS, Scene, keyframe_rows, render, sample_scene, true_flow
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
-from pipeline_lib.tasks.detection.datasets.synthetic import HEADER, keyframe_rows
 from pipeline_lib.utils.errors import UserError
 
 MARKER = SYNTHETIC

@@ -5,20 +5,22 @@ so that their colors cannot be confused with the heatmap. Each model's maps are 
 magnitudes are not comparable between models.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 import cv2
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.cm import ScalarMappable
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.inference.gradcam.maps import GradCam, read_gradcams
-from pipeline_lib.report.plots.inputs import PlotInputs
-from pipeline_lib.tasks.plotting import STYLE, Plot, RenderedPlot
+from pipeline_lib.report.compare import PlotInputs
+from pipeline_lib.tasks.plotting import STYLE, Plot, RenderedPlot, save_figure
 
 COLOR_MAP = "viridis"
 OPACITY = 0.6
@@ -138,3 +140,46 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
 
 
 PLOT = Plot("gradcam", "inside", "a trained classifier", draw)
+
+
+def render_frames(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:
+    """Yield each frame of the first model's clips next to all models' heatmaps, as uint8 (H, W, 3) of fixed size."""
+    rows = rows_of(cams)
+    height, width = cams[0].frames.shape[2:4]
+    with mpl.rc_context(STYLE):
+        size = (2 * PANEL_INCHES * len(rows) * width / height + 0.9, 2 * PANEL_INCHES + 0.5)
+        figure = Figure(figsize=size, layout="constrained")
+        canvas = FigureCanvasAgg(figure)
+        grid = figure.subplots(1, len(rows), squeeze=False)[0]
+        images = []
+        for axes, row in zip(grid, rows, strict=True):
+            images.append(axes.imshow(row.at(0, 0), interpolation="none"))
+            name = row.name if row.overlaid else "frame\n0.00 s"
+            axes.set_title(name, fontsize=10, fontweight="normal", loc="center")
+            bare(axes)
+        color_bar(figure, [grid[-1]])
+        for clip, frame in cams[0].moments(cams[0].seconds.size):
+            second = float(cams[0].seconds[clip, frame])
+            grid[0].title.set_text(f"frame\n{second:.2f} s")
+            for image, row in zip(images, rows, strict=True):
+                image.set_data(row.beside(cams[0], clip, frame))
+            canvas.draw()  # type: ignore[no-untyped-call]
+            # Freeze the layout after the first frame so that the panels do not move.
+            figure.set_layout_engine("none")
+            yield np.array(canvas.buffer_rgba())[..., :3]  # type: ignore[no-untyped-call]
+
+
+def write_gradcam(path: Path, cams: Sequence[GradCam], count: int = MOMENTS) -> None:
+    """Write the Grad-CAM maps of one or more models for one video.
+
+    A ``.png`` or ``.svg`` path gives a figure of at most ``count`` timestamps, and ``.mp4`` a real-time video.
+    """
+    if path.suffix.lower() == ".mp4":
+        # It imports torch, which the report does not need.
+        from pipeline_lib.motion.visualize import write_video
+
+        steps = np.diff(cams[0].seconds, axis=1)
+        steps = steps[steps > 0]
+        write_video(path, render_frames(cams), float(1 / np.median(steps)) if len(steps) else 1.0)
+    else:
+        save_figure(path, make_figure(cams, count))

@@ -13,10 +13,10 @@ from pathlib import Path
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.data.download.reachability import unreachable
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.models.pretrained.sources import Source
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.network import unreachable
 
 logger = logging.getLogger(__name__)
 

@@ -17,9 +17,9 @@ from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.stage_modules import STRENGTH
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.quantize import Quantization, decode_image
-from pipeline_lib.motion.stage_modules import STRENGTH
 
 
 def frame_strength(quantized: np.ndarray, quantization: Quantization) -> float:

@@ -17,6 +17,7 @@ from torch.utils.data import Dataset
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.color_jitter import sample_colors
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders
+from pipeline_lib.data.loading.motion_strength import MotionStarts, strong_starts
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
     COLORS,
@@ -28,7 +29,6 @@ from pipeline_lib.data.loading.sampling import (
     random_request,
     stored_stride,
 )
-from pipeline_lib.objectives.modist.motion_strength import MotionStarts, strong_starts
 
 NUM_VIEWS = 2
 

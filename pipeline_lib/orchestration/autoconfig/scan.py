@@ -15,8 +15,7 @@ import numpy as np
 import torch
 
 from pipeline_lib.config.data import DatasetConfig, Motion
-from pipeline_lib.data.datasets.annotation_files import SUBSET_NAMES, sniff_rows
-from pipeline_lib.data.datasets.importers import read_listing
+from pipeline_lib.data.datasets.annotation_files import SUBSET_NAMES, read_listing, sniff_rows
 from pipeline_lib.data.manifest.counts import reason_code
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, match, split_suffix
 from pipeline_lib.data.manifest.probe import Probe

@@ -17,7 +17,7 @@ from pipeline_lib.data.loading.class_names import as_words
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.models.registry import INCEPTION, NETWORKS
 from pipeline_lib.orchestration.autoconfig.scan import DatasetScan, VideoStats
-from pipeline_lib.orchestration.sharding import shards_for
+from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
 

@@ -6,10 +6,9 @@ from markupsafe import Markup
 
 from pipeline_lib.config.tasks import TASKS
 from pipeline_lib.inference.gradcam import plots as gradcam
-from pipeline_lib.report.plots import clips, cost, differences, temporal_weights, training, tsne
-from pipeline_lib.report.plots import learning_gap as leads
-from pipeline_lib.report.plots.inputs import PlotInputs
-from pipeline_lib.tasks.flow_probe import flow_plots as predicted_flow
+from pipeline_lib.report.compare import PlotInputs
+from pipeline_lib.report.plots import comparisons, representations, tradeoffs, training
+from pipeline_lib.tasks.flow_probe import visualize as predicted_flow
 from pipeline_lib.tasks.plotting import Plot, svg
 from pipeline_lib.tasks.results import load_presentation
 
@@ -25,8 +24,14 @@ def _of_task(task: str) -> list[Plot[PlotInputs]]:
 
 def plots() -> dict[str, Plot[PlotInputs]]:
     """Return the plots by name, in page order."""
-    overview = (cost.PLOT, *clips.PLOTS, differences.PLOT, leads.PLOT, *training.PLOTS)
-    analysis = (gradcam.PLOT, tsne.PLOT, temporal_weights.PLOT)
+    overview = (
+        tradeoffs.COST,
+        *tradeoffs.CLIP_PLOTS,
+        comparisons.DIFFERENCES,
+        comparisons.LEARNING_GAP,
+        *training.PLOTS,
+    )
+    analysis = (gradcam.PLOT, representations.TSNE, representations.TEMPORAL_WEIGHTS)
     task_plots = [plot for task in TASKS for plot in _of_task(task)]
     return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.PLOT, *analysis)}
 

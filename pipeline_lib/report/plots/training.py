@@ -9,7 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.report.collect import Curve
-from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.report.compare import PlotInputs
 from pipeline_lib.tasks.plotting import COLORS, STYLE, Plot, RenderedPlot
 
 NON_LOSSES = ("top1", "validation_top1", "knn_top1", "positive")

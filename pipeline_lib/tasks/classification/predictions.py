@@ -1,14 +1,98 @@
-"""Text export of predicted classes, for inspection and for submission to evaluation servers."""
+"""Export and ensembling of score files.
+
+An ensemble averages softmax scores (D3D, section 5.3) or logits. Its output is a score file whose logits give the
+ensemble's scores under softmax. If all members were evaluated on the same clips, the clips are kept and Clip@1 is
+defined. Otherwise (e.g. different clip lengths) there is one row per video, with start −1. Videos missing from any
+member are dropped.
+"""
 
 import csv
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.tasks.classification.metrics import mean_probabilities
-from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, Scores
+from pipeline_lib.artifacts.records import Record
+from pipeline_lib.config.experiments import Averaged
+from pipeline_lib.tasks.classification.metrics import log_softmax, mean_probabilities
+from pipeline_lib.tasks.classification.scores import (
+    Clips,
+    LabeledVideo,
+    ScoreFile,
+    Scores,
+    on_common_videos,
+    pieces,
+    same_clips,
+    write_scores,
+)
 from pipeline_lib.tasks.files import ExportOptions
+from pipeline_lib.utils.errors import UserError
+
+
+def _average_logs(logs: Sequence[np.ndarray], average: Averaged) -> np.ndarray:
+    """Average log-probabilities as logits (equal up to a constant) or with a stable log-mean-exp."""
+    stacked = np.stack(logs)
+    if average == "logits":
+        mean: np.ndarray = stacked.mean(axis=0, dtype=np.float64).astype(np.float32)
+        return mean
+    peak = stacked.max(axis=0)
+    result: np.ndarray = (peak + np.log(np.exp(stacked - peak).mean(axis=0))).astype(np.float32)
+    return result
+
+
+def _check_members(members: Mapping[str, Scores]) -> None:
+    names = list(members)
+    if len(names) < 2:
+        raise UserError(f"an ensemble needs at least two members, not {len(names)} ({', '.join(names)}).")
+    first = members[names[0]]
+    for name in names[1:]:
+        other = members[name]
+        if set(other.classes) != set(first.classes):
+            missing = sorted(set(first.classes) ^ set(other.classes))
+            raise UserError(
+                f"the ensemble's members {names[0]} and {name} have different classes, for example {missing[0]!r}."
+            )
+
+
+def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
+    """Average the members' predictions, chunk by chunk, and write a score file.
+
+    ``files`` maps at least two member names to score files. A file listed under two names counts twice.
+
+    Raises:
+        UserError: the members have different manifests or classes, or no video in common.
+    """
+    members: dict[str, Scores] = {name: ScoreFile(path) for name, path in files.items()}
+    _check_members(members)
+    members = dict(zip(members, on_common_videos(list(members.values()), list(members)), strict=True))
+    first, *others = members.values()
+    # Reorder each member's columns to match the first member's classes.
+    orders = [[scores.classes.index(label) for label in first.classes] for scores in members.values()]
+
+    def of_clips() -> Iterator[Clips]:
+        for chunks in zip(*(pieces(scores) for scores in members.values()), strict=True):
+            log_probs = [log_softmax(chunk.logits)[:, order] for chunk, order in zip(chunks, orders, strict=True)]
+            yield chunks[0]._replace(logits=_average_logs(log_probs, average))
+
+    def of_videos() -> Iterator[Clips]:
+        tiny = np.finfo(np.float64).tiny
+        # The members share videos but not clips, so average per video.
+        for rows in zip(*(_each_video(scores) for scores in members.values()), strict=True):
+            log_probs = [
+                log_softmax(np.log(np.maximum(row, tiny)))[None, order] for row, order in zip(rows, orders, strict=True)
+            ]
+            yield Clips(np.zeros(1, np.int32), np.full(1, -1), np.zeros(1, np.int8), _average_logs(log_probs, average))
+
+    if all(same_clips(first, other) for other in others):
+        write_scores(output, first.videos, first.classes, first.counts, of_clips(), record)
+    else:
+        write_scores(output, first.videos, first.classes, np.ones_like(first.counts), of_videos(), record)
+
+
+def _each_video(scores: Scores) -> Iterator[np.ndarray]:
+    """Yield each video's probabilities, float64 (num_classes,)."""
+    for _, probabilities in mean_probabilities(scores):
+        yield from probabilities
 
 
 def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tuple[str, float]]]]:

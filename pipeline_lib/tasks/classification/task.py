@@ -13,6 +13,7 @@ from pipeline_lib.artifacts.records import Record
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.tasks.base import Forward, VideoOutputs
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import (
     Clips,
@@ -20,7 +21,6 @@ from pipeline_lib.tasks.classification.scores import (
     MemoryScores,
     PartialScores,
 )
-from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 from pipeline_lib.utils.errors import UserError
 
 

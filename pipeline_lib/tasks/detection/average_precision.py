@@ -11,9 +11,8 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, overlap
-from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED, UNNAMED
-from pipeline_lib.tasks.detection.matching import Positions, firsts, pairs, serve, sorting
+from pipeline_lib.config.formats import EXCLUDED, UNNAMED
+from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, Positions, firsts, overlap, pairs, serve, sorting
 
 _BLOCK = 1 << 20
 """Number of detections whose IoUs are computed at once, to bound memory."""

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pipeline_lib.data.datasets.text_files import csv_lines
+from pipeline_lib.data.datasets.annotation_files import csv_lines
 from pipeline_lib.data.manifest.probe_pool import limit_resources, run_in_subprocess
-from pipeline_lib.tasks.detection.datasets.tube_pickles import load_tubes
+from pipeline_lib.tasks.detection.tube_files import load_tubes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 
@@ -79,7 +79,7 @@ def _from_csv(path: Path, wanted: frozenset[str]) -> Iterator[DetectedBox]:
 
 
 def _from_pickle(path: Path, wanted: frozenset[str]) -> Iterator[DetectedBox]:
-    script = "import sys; from pipeline_lib.tasks.detection import box_files; box_files.print_boxes(sys.argv[1])"
+    script = "import sys; from pipeline_lib.tasks.detection.box_files import print_boxes; print_boxes(sys.argv[1])"
     try:
         process = run_in_subprocess(script, [os.fspath(path)], _SECONDS)
         content: dict[str, Any] = json.loads(process.stdout)

@@ -7,13 +7,16 @@ from typing import Any
 
 import numpy as np
 import torch
+from torchvision.ops import box_iou
 
 from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.formats import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
 from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips, eval_resize
 from pipeline_lib.data.loading.gpu_decoding import with_frames
 from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.keyframes import Keyframes, People, window
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
     BOX_JITTER,
@@ -24,12 +27,73 @@ from pipeline_lib.data.loading.sampling import (
     random_request,
     stored_stride,
 )
-from pipeline_lib.tasks.detection.box_transforms import boxes_in_clip
-from pipeline_lib.tasks.detection.keyframe_index import Keyframes, People, window
-from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED, KEYFRAME_STATUSES
-from pipeline_lib.tasks.detection.proposals_config import TrainingBoxes
-from pipeline_lib.tasks.detection.training_boxes import jittered, proposal_targets
+from pipeline_lib.tasks.detection.proposals_config import BoxJitter, TrainingBoxes
 from pipeline_lib.utils.errors import UserError
+
+MIN_BOX_SIZE = 1.0
+"""Minimum box width and height in pixels after cropping. Smaller boxes are dropped."""
+
+
+def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width: int) -> tuple[np.ndarray, np.ndarray]:
+    """Transform boxes from frame to clip coordinates.
+
+    Args:
+        corners: float64 (N, 4) boxes as (x1, y1, x2, y2), normalized to [0, 1].
+        request: The clip.
+        height: Stored frame height in pixels.
+        width: Stored frame width in pixels.
+
+    Returns:
+        float64 (N, 4) boxes in pixels, clamped to the clip, and a bool (N,) mask of those still visible.
+    """
+    clip_height, clip_width = request.size
+    cut = request.cut(height, width)
+    (scale_x, scale_y), (top, left, _, _) = cut.factors, cut.rectangle
+    offset = np.array([left * scale_x + cut.corner[1], top * scale_y + cut.corner[0]] * 2)
+    boxes = corners * np.array([width * scale_x, height * scale_y] * 2) - offset
+    if request.flip:
+        boxes = np.stack([clip_width - boxes[:, 2], boxes[:, 1], clip_width - boxes[:, 0], boxes[:, 3]], axis=1)
+    boxes = boxes.clip(0.0, np.array([clip_width, clip_height] * 2))
+    keep = (boxes[:, 2:] - boxes[:, :2] >= MIN_BOX_SIZE).all(axis=1)
+    return boxes, keep
+
+
+def jittered(corners: np.ndarray, jitter: BoxJitter, random: np.random.Generator) -> np.ndarray:
+    """Randomly shift each side of each box, as in AlphAction's ``BoxList.random_aug``.
+
+    Args:
+        corners: float64 (P, 4) normalized boxes as (x1, y1, x2, y2).
+        jitter: Maximum shifts as fractions of the box size.
+        random: RNG, from which 4P values are consumed.
+    """
+    outwards, inwards = np.tile(jitter.outwards, 2), np.tile(jitter.inwards, 2)
+    sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
+    shifts = random.uniform(-inwards, outwards, corners.shape) * sizes
+    shifts[:, :2] *= -1
+    clamped: np.ndarray = np.clip(corners + shifts, 0.0, 1.0)
+    return clamped
+
+
+def proposal_targets(people: People, proposed: np.ndarray, overlap: float) -> np.ndarray:
+    """Assign each proposal the labels of its best-matching ground-truth box.
+
+    Matches PySlowFast's training boxes (``ava_detection_train_boxes_and_labels_include_negative_v2.2.csv`` in
+    ``person_box_67091280_iou90``).
+
+    Args:
+        people: Ground truth of the keyframe.
+        proposed: float64 (P, 4) proposal boxes.
+        overlap: Minimum IoU for a match. Unmatched proposals are negatives.
+
+    Returns:
+        float32 (P, classes) multi-hot targets.
+    """
+    targets = np.zeros((len(proposed), people.targets.shape[1]), np.float32)
+    if len(people.corners) and len(proposed):
+        iou = box_iou(torch.from_numpy(proposed), torch.from_numpy(people.corners)).numpy()
+        matched = iou.max(axis=1) >= overlap
+        targets[matched] = people.targets[iou.argmax(axis=1)[matched]]
+    return targets
 
 
 def keyframes_of(index: ClipIndex) -> Keyframes:

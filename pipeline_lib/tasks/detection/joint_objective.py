@@ -14,7 +14,7 @@ from pipeline_lib.data.loading.sampling import ANCHORS, generator
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.tasks.detection.config import JointDetection
-from pipeline_lib.tasks.detection.objective import box_losses, freeze_after, with_head
+from pipeline_lib.tasks.detection.objective import OnKeyframes, box_losses, freeze_after, with_head
 from pipeline_lib.tasks.detection.rcnn_head import (
     IMAGE_ENDPOINT,
     RCNNHead,
@@ -121,10 +121,8 @@ class RCNNModule(TrainModule):
         }
 
 
-class JointDetectionObjective:
+class JointDetectionObjective(OnKeyframes):
     """The four Faster R-CNN losses, each averaged over the keyframes of a step."""
-
-    views = None
 
     def __init__(self, specification: TrainingSpec) -> None:
         assert isinstance(specification.objective, JointDetection)

@@ -22,8 +22,7 @@ from pipeline_lib.tasks.detection.average_precision import (
 )
 from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.scores import DetectionFile, status_names
-from pipeline_lib.tasks.detection.tubes import link, true_tubes
-from pipeline_lib.tasks.detection.video_average_precision import video_average_precisions
+from pipeline_lib.tasks.detection.tubes import link, true_tubes, video_average_precisions
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
 

@@ -9,9 +9,11 @@ from torch import nn
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.loading.batches import input_clip
+from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.objectives.distillation import check_endpoint
+from pipeline_lib.tasks.detection.clips import TrainingKeyframes
 from pipeline_lib.tasks.detection.config import Detection
 from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, recognized, roi_head_of
 
@@ -66,14 +68,33 @@ def box_losses(logits: torch.Tensor, targets: torch.Tensor, activation: str) -> 
     return F.cross_entropy(logits, with_background / with_background.sum(dim=1, keepdim=True), reduction="none")
 
 
-class DetectionObjective:
+class OnKeyframes:
+    """Base of the objectives that train on keyframes with boxes."""
+
+    views = None
+    specification: TrainingSpec
+
+    def training_clips(self, reader: ClipReader, no_flip_labels: frozenset[int]) -> TrainingKeyframes:
+        """Build the dataset of clips around keyframes."""
+        spec = self.specification
+        return TrainingKeyframes(
+            reader,
+            spec.recipe.sampling,
+            spec.seed,
+            spec.horizontal_flip != "forbidden",
+            no_flip_labels,
+            spec.recipe.global_batch_size,
+            spec.objective.learned_boxes,
+            spec.objective.uses_whole_frames,
+        )
+
+
+class DetectionObjective(OnKeyframes):
     """Classification loss averaged over all boxes in the global batch.
 
     Each micro-batch divides its summed loss by its number of clips times the step's mean boxes per clip. The trainer's
     average over clips then equals the mean over boxes, however the batch is split.
     """
-
-    views = None
 
     def __init__(self, specification: TrainingSpec) -> None:
         assert isinstance(specification.objective, Detection)

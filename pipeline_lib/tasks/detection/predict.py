@@ -14,21 +14,21 @@ from PIL import Image, ImageDraw, ImageFont
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.formats import EMPTY, KEYFRAME_STATUSES
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.datasets.annotation_files import number, sniff_rows
 from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.keyframes import Keyframes, frame_of
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.evaluation.trained import TrainedNetwork
 from pipeline_lib.inference.predictor import Predictor, top_classes
 from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.motion.visualize import write_video
-from pipeline_lib.tasks.detection.keyframe_index import Keyframes, frame_of
-from pipeline_lib.tasks.detection.keyframes_config import EMPTY, KEYFRAME_STATUSES
+from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.detection.proposals import load_detector
 from pipeline_lib.tasks.detection.proposals_config import HubDetector, PersonDetector, TorchvisionDetector
 from pipeline_lib.tasks.detection.task import TASK, own_boxes
-from pipeline_lib.tasks.outputs import video_outputs
 from pipeline_lib.utils.errors import UserError
 
 COLUMNS = ("second", "x1", "y1", "x2", "y2", "score", "rank", "class", "probability")

@@ -11,27 +11,22 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
-from pipeline_lib.artifacts.digest import digest
+from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, SUMMARY
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
+from pipeline_lib.config.formats import EXCLUDED
 from pipeline_lib.config.job_specs import ProposalsSpec
+from pipeline_lib.config.stage_modules import proposal_modules
+from pipeline_lib.data.loading.keyframes import frame_of
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.detection.average_precision import covered_fraction
 from pipeline_lib.tasks.detection.box_files import read_boxes
 from pipeline_lib.tasks.detection.boxes import Boxes, Doubles
-from pipeline_lib.tasks.detection.keyframe_index import frame_of
-from pipeline_lib.tasks.detection.keyframes_config import EXCLUDED
 from pipeline_lib.tasks.detection.proposals_config import BoxFile, JitteredBoxes, PersonDetector
-from pipeline_lib.tasks.detection.stage_modules import (
-    detector_module,
-    file_digests,
-    proposal_modules,
-    proposal_parameters,
-)
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -92,8 +87,8 @@ def jittered(people: pd.DataFrame, shift: float, seed: int) -> pd.DataFrame:
 def load_detector(settings: PersonDetector, device: str) -> Detector:
     """Load a person detector on ``auto``, ``cpu`` or ``cuda``. Raise ``UserError`` if its weights are unusable."""
     # Import by name, so that other proposal sources neither need torch nor fingerprint the detector code.
-    module = importlib.import_module(detector_module(settings))
-    detector: Detector = module.Detector(settings, device)
+    module = importlib.import_module("pipeline_lib.tasks.detection.detectors")
+    detector: Detector = module.DETECTORS[settings.source](settings, device)
     return detector
 
 
@@ -156,12 +151,14 @@ def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: 
     with Stage("propose", proposal_modules(settings), output) as stage:
         shard = Shard(frames)
         ids = sorted(video.id for video in shard.videos)
-        parameters = {"proposals": proposal_parameters(settings)}
+        parameters = {"proposals": settings.model_dump(mode="json", exclude={"path"})}
         inputs: dict[Path | str, str] = {frames: content_digest(frames)}
         inputs[manifest / SUMMARY] = content_digest(manifest / SUMMARY)
         if isinstance(settings, BoxFile):
             path = Path(settings.path).expanduser()
-            inputs |= {stage.key(path, name): checksum for name, checksum in file_digests(settings).items()}
+            if not path.is_file():
+                raise UserError(f"proposals: `path` is {path}, which does not exist.")
+            inputs[stage.key(path, "boxes")] = file_digest(path)
         detector = None
         if isinstance(settings, PersonDetector):
             detector = load_detector(settings, specification.device)

@@ -23,8 +23,8 @@ from pipeline_lib.artifacts.digest import canonical_json, digest
 from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
 from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
+from pipeline_lib.config.formats import KEYFRAME_STATUSES
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES
 
 _MAKER = "the rules evaluate_run and ensemble make it"
 _COLUMNS = (("keyframe", "<i4", ()), ("corners", "<f8", (4,)), ("proposal", "<f8", ()))

@@ -15,12 +15,12 @@ from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.tasks.base import Forward, VideoOutputs
 from pipeline_lib.tasks.detection.boxes import Boxes, overlap
 from pipeline_lib.tasks.detection.clips import KeyframeClips, eval_keyframes, keyframes_of
 from pipeline_lib.tasks.detection.rcnn_head import detect
 from pipeline_lib.tasks.detection.roi_head import recognized
 from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
-from pipeline_lib.tasks.outputs import Forward, VideoOutputs
 from pipeline_lib.utils.errors import UserError
 
 MIN_IOU = 0.5

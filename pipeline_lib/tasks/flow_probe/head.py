@@ -1,13 +1,99 @@
-"""Auxiliary head that predicts optical flow from an intermediate layer."""
+"""Decoders that predict flow from a hidden layer (D3D, section 3.1 and Figure 3; supplement, Figure 4).
+
+The decoders have no temporal kernels, so any motion they recover must already be encoded in the features.
+"""
+
+from typing import Literal
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder
 from pipeline_lib.utils.errors import UserError
+
+DecoderKind = Literal["simple", "spatial", "pwc"]
+PWC_WIDTHS = (128, 128, 96, 64, 32)
+
+
+class FlowDecoder(nn.Module):
+    """Flow decoder that predicts (magnitude, sin θ, cos θ) at the resolution of its input features.
+
+    Args:
+        kind: ``simple`` is a single 3×(1×1×1) layer. ``spatial`` adds two C×(1×3×3) layers before it. ``pwc`` is
+            PWC-Net's flow estimator without cost volume and warping: six 1×3×3 layers with 128, 128, 96, 64, 32 and 3
+            channels.
+        in_channels: Number of feature channels, C.
+        dense: Use dense connections in the ``pwc`` decoder (Sun et al., PWC-Net, section 3).
+        width: Width multiplier of the ``pwc`` decoder.
+    """
+
+    def __init__(self, kind: DecoderKind, in_channels: int, *, dense: bool = True, width: float = 1.0) -> None:
+        super().__init__()
+        widths: tuple[int, ...]
+        if kind == "simple":
+            widths, output_kernel = (), 1
+        elif kind == "spatial":
+            widths, output_kernel = (in_channels, in_channels), 1
+        elif kind == "pwc":
+            widths, output_kernel = tuple(max(1, round(width * channels)) for channels in PWC_WIDTHS), 3
+        else:
+            raise UserError(f"decoder {kind!r} is none of simple, spatial, pwc")
+        self.dense = dense and kind == "pwc"
+        # PWC-Net uses a leaky ReLU with slope 0.1. D3D does not specify the Spatial decoder's activation.
+        self.slope = 0.1 if kind == "pwc" else 0.0
+        self.hidden = nn.ModuleList()
+        channels = in_channels
+        for out_channels in widths:
+            self.hidden.append(nn.Conv3d(channels, out_channels, (1, 3, 3), padding=(0, 1, 1)))
+            channels = channels + out_channels if self.dense else out_channels
+        self.output = nn.Conv3d(
+            channels, 3, (1, output_kernel, output_kernel), padding=(0, output_kernel // 2, output_kernel // 2)
+        )
+
+    def forward(self, features_BCTHW: Tensor) -> Tensor:
+        """Map features (B, C, T, H, W) to unbounded (magnitude, sin θ, cos θ), shape (B, 3, T, H, W)."""
+        x = features_BCTHW
+        for layer in self.hidden:
+            y = F.leaky_relu(layer(x), self.slope)
+            x = torch.cat([x, y], 1) if self.dense else y
+        prediction: Tensor = self.output(x)
+        return prediction
+
+
+def flow_to_polar(flow_B2THW: Tensor) -> Tensor:
+    """Convert (u, v) to (magnitude, sin θ, cos θ), with θ measured from u towards v. Zero flow maps to all zeros."""
+    u, v = flow_B2THW.unbind(1)
+    magnitude = torch.hypot(u, v)
+    denominator = magnitude.clamp_min(torch.finfo(flow_B2THW.dtype).tiny)
+    return torch.stack([magnitude, v / denominator, u / denominator], 1)
+
+
+def squared_error(polar_B3THW: Tensor, flow_B2THW: Tensor) -> Tensor:
+    """Compute the squared error of (magnitude, sin θ, cos θ), weighting the angle terms by the target magnitude.
+
+    See D3D, section 3.1.
+
+    Args:
+        polar_B3THW: Predicted (magnitude, sin θ, cos θ).
+        flow_B2THW: Target (u, v) on the same grid, in the same unit as the predicted magnitude.
+
+    Returns:
+        Elementwise error, shape (B, 3, T, H, W).
+    """
+    target = flow_to_polar(flow_B2THW)
+    magnitude = target[:, :1]
+    weights = torch.cat([torch.ones_like(magnitude), magnitude, magnitude], dim=1)
+    return weights * (polar_B3THW - target).square()
+
+
+def polar_to_flow(polar_B3THW: Tensor) -> Tensor:
+    """Convert (magnitude, sin θ, cos θ) to (u, v), normalizing (sin θ, cos θ) to unit length first."""
+    magnitude, sine, cosine = polar_B3THW.unbind(1)
+    length = torch.hypot(sine, cosine).clamp_min(torch.finfo(polar_B3THW.dtype).tiny)
+    return torch.stack([magnitude * cosine / length, magnitude * sine / length], 1)
 
 
 class FlowHead(nn.Module):

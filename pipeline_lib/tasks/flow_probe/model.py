@@ -13,7 +13,7 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.models import inception3d
 from pipeline_lib.models.base import LOGITS, ClipInput, StagedNetwork
 from pipeline_lib.models.options import PredictedFlowOptions
-from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder
+from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.utils.errors import UserError
 
 PREDICTION, RESAMPLED = "predicted_flow", "resampled_flow"

@@ -11,8 +11,7 @@ from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, top1
 from pipeline_lib.objectives.distillation import check_endpoint
-from pipeline_lib.tasks.flow_probe.decoders import polar_to_flow, squared_error
-from pipeline_lib.tasks.flow_probe.head import FlowHead, longer
+from pipeline_lib.tasks.flow_probe.head import FlowHead, longer, polar_to_flow, squared_error
 from pipeline_lib.utils.errors import UserError
 
 PREDICTION = "predicted_flow"

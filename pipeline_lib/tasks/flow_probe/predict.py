@@ -9,10 +9,10 @@ from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
 from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.flow_probe.head import FlowHead, predicted_flow
-from pipeline_lib.tasks.flow_probe.sample import PredictedFlow
-from pipeline_lib.tasks.flow_probe.visualize import first_frames, flow_on_grid
-from pipeline_lib.tasks.outputs import video_outputs
+from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
+from pipeline_lib.tasks.flow_probe.task import first_frames, flow_on_grid
 from pipeline_lib.utils.errors import UserError
 
 

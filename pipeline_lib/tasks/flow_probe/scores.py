@@ -1,4 +1,4 @@
-"""I/O for files of flow errors, which hold per-video error sums (see ``sums``).
+"""I/O for files of flow errors, which hold per-video error sums.
 
 Layout of ``scores.h5``: ``videos/id``, ``videos/sums`` float64 (num_videos, num_sums), ``videos/clips`` int64; ``sums``
 (column names) and ``provenance`` as JSON. ``samples`` holds a group with the arrays of a ``FlowSample`` for each of the
@@ -6,6 +6,7 @@ first few videos. The provenance holds a digest of everything else. The tables t
 loaded whole.
 """
 
+import io
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -21,8 +22,53 @@ from pipeline_lib.artifacts.journal import Part
 from pipeline_lib.artifacts.records import ContentDigest, Record
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unsealed
 from pipeline_lib.tasks.files import manifest_hash
-from pipeline_lib.tasks.flow_probe.sample import FlowSample
 from pipeline_lib.utils.errors import UserError
+
+
+class FlowSample(NamedTuple):
+    """One clip, sampled at the T' time steps of the decoder's grid.
+
+    Attributes:
+        frames: uint8 (T', H, W, 3), first input frame of each step. Empty if the batch has no RGB.
+        seconds: float64 (T',), timestamps of these frames in the video.
+        predicted: float32 (T', 2, H', W'), (u, v) in pixels of the stored frames.
+        reference: target flow, with the same shape and unit.
+    """
+
+    frames: np.ndarray
+    seconds: np.ndarray
+    predicted: np.ndarray
+    reference: np.ndarray
+
+    def packed(self) -> bytes:
+        """Serialize to bytes."""
+        buffer = io.BytesIO()
+        for array in self:
+            np.save(buffer, array, allow_pickle=False)
+        return buffer.getvalue()
+
+    @classmethod
+    def unpacked(cls, packed: bytes) -> "FlowSample":
+        """Deserialize the output of ``packed``."""
+        buffer = io.BytesIO(packed)
+        return cls(*(np.load(buffer, allow_pickle=False) for _ in cls._fields))
+
+
+class PredictedFlow(NamedTuple):
+    """A ``FlowSample`` with its experiment, the probed layer and the ``method`` that computed the reference flow."""
+
+    experiment: str
+    endpoint: str
+    method: str
+    frames: np.ndarray
+    seconds: np.ndarray
+    predicted: np.ndarray
+    reference: np.ndarray
+
+    @property
+    def error(self) -> float:
+        """Mean end-point error, pixels."""
+        return float(np.linalg.norm(self.predicted - self.reference, axis=1).mean())
 
 
 class Sums(NamedTuple):

@@ -25,19 +25,19 @@ from pipeline_lib.artifacts.fingerprint import module_file, source_hashes
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.evaluation.stage_modules import (
+from pipeline_lib.config.stage_modules import (
+    REPORT,
     ensemble_modules,
     evaluation_modules,
     features_modules,
     gradcam_modules,
+    motion_modules,
+    proposal_modules,
+    training_modules,
 )
 from pipeline_lib.models.registry import INCEPTION, RESNET, SLOW
-from pipeline_lib.motion.stage_modules import motion_modules
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.report.stage_modules import REPORT
 from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector
-from pipeline_lib.tasks.detection.stage_modules import proposal_modules
-from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.utils.caches import PACKAGE
 
 REPOSITORY = Path(__file__).resolve().parents[3]

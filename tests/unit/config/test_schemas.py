@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.config.schemas import FOLDER, schemas
+from pipeline_lib.config.root import FOLDER, schemas
 
 FILES = [
     ("config.yaml", "config.json"),

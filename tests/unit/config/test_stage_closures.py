@@ -10,21 +10,21 @@ from golden_recipes import trained_names
 from pipeline_lib.artifacts.fingerprint import module_file, package_hashes, read_lock, source_hashes
 from pipeline_lib.config.data import DatasetConfig, Motion
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.data.manifest.stage_modules import manifest_modules
-from pipeline_lib.evaluation.stage_modules import (
+from pipeline_lib.config.stage_modules import (
+    REPORT,
+    STRENGTH,
     ensemble_modules,
     evaluation_modules,
     features_modules,
     gradcam_modules,
-    retrieval_modules,
+    manifest_modules,
+    motion_modules,
+    proposal_modules,
+    training_modules,
 )
 from pipeline_lib.models.registry import INCEPTION, RESNET, SLOW, resolve
-from pipeline_lib.motion.stage_modules import STRENGTH, motion_modules
 from pipeline_lib.orchestration.plan import Plan, load_plan
-from pipeline_lib.report.stage_modules import REPORT
 from pipeline_lib.tasks.detection.proposals_config import AnnotatedBoxes, HubDetector, TorchvisionDetector
-from pipeline_lib.tasks.detection.stage_modules import proposal_modules
-from pipeline_lib.training.stage_modules import training_modules
 from pipeline_lib.utils.caches import PACKAGE
 
 REPOSITORY = Path(__file__).resolve().parents[3]
@@ -60,7 +60,7 @@ def roots() -> dict[str, list[str]]:
         modules = evaluation_modules(network, "classification")
         found[f"evaluate {modules[-1].rsplit('.', 1)[1]}"] = modules
     found["evaluate flow"] = evaluation_modules("s3dg_slim", "flow")
-    found["retrieve slow_resnet"] = retrieval_modules("slow_r50", "classification")
+    found["retrieve slow_resnet"] = features_modules("slow_r50", "classification")
     found["features slow_resnet"] = features_modules("slow_r50", "classification")
     found["explain slow_resnet"] = gradcam_modules("slow_r50", "classification")
     return found
@@ -113,12 +113,13 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
     importers = {
         "kinetics": "data.datasets.kinetics",
         "table": "data.datasets.custom",
-        "ava": "tasks.detection.datasets.ava",
+        "ava": "tasks.detection.box_tables",
     }
     for name, modules in of_kind(closures, "manifest").items():
         assert packages(modules) <= {"artifacts", "data.manifest", "data.datasets", "data.video", "tasks"}
         assert [module for module in modules if module.startswith("data.video")] == ["data.video.formats"]
-        assert set(importers.values()) & set(modules) == {importers[name.split()[1]]}
+        assert importers[name.split()[1]] in modules
+        assert ("tasks" in packages(modules)) == (name == "manifest ava")
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -128,9 +129,10 @@ def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str
     assert packages(modules) <= {"artifacts", "data.video", "motion", *["data.manifest"] * METHODS[method].reads_files}
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
     assert "data.video.extract_frames" not in modules
-    others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS if other != method}
+    others = {METHODS[other].module.removeprefix("pipeline_lib.") for other in METHODS}
+    others.remove(METHODS[method].module.removeprefix("pipeline_lib."))
     # Flow edges are made from a flow; RAFT's by default.
-    assert others & set(modules) == ({"motion.raft.method"} if method == "flow_edges" else set())
+    assert others & set(modules) == ({"motion.raft"} if method == "flow_edges" else set())
 
 
 def test_flow_edges_know_the_flow_that_they_are_made_from() -> None:
@@ -171,8 +173,8 @@ def test_every_experiment_covers_its_own_and_its_teachers_network_and_its_object
 def test_an_objective_is_covered_only_where_it_is_used(closures: dict[str, list[str]]) -> None:
     assert "objectives.distillation" in closures["train d3d_demo"]
     assert "objectives.distillation" not in closures["train baseline_demo"]
-    assert "tasks.flow_probe.decoders" in closures["train s3dg_flow_loss_k400"]
-    assert "tasks.flow_probe.decoders" not in closures["train d3d_demo"]
+    assert "tasks.flow_probe.head" in closures["train s3dg_flow_loss_k400"]
+    assert "tasks.flow_probe.head" not in closures["train d3d_demo"]
 
 
 def test_training_reads_clips_and_computes_no_flow(closures: dict[str, list[str]]) -> None:
@@ -190,7 +192,7 @@ def test_an_edit_to_the_trainer_evaluates_nothing_again_by_itself(closures: dict
 
 def test_an_ensemble_needs_no_network(closures: dict[str, list[str]]) -> None:
     assert packages(closures["ensemble"]) <= {"artifacts", "evaluation", "tasks"}
-    assert "tasks.outputs" not in closures["ensemble"]
+    assert "tasks.base" not in closures["ensemble"]
 
 
 def test_the_reports_code_is_in_no_other_stage(closures: dict[str, list[str]]) -> None:

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.data.download.archives import extract
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.session import FailedError, Session, StoppedError
+from pipeline_lib.data.download.transfer import extract
 
 
 def member(name: str, kind: bytes = tarfile.REGTYPE, target: str = "", content: bytes = b"x") -> tuple:

@@ -6,11 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.data.loading.decoding import cut
+from pipeline_lib.data.loading.keyframes import People, window
 from pipeline_lib.data.loading.sampling import ClipRequest
-from pipeline_lib.tasks.detection.box_transforms import boxes_in_clip
-from pipeline_lib.tasks.detection.keyframe_index import People, window
+from pipeline_lib.tasks.detection.clips import boxes_in_clip, jittered, proposal_targets
 from pipeline_lib.tasks.detection.proposals_config import BoxJitter
-from pipeline_lib.tasks.detection.training_boxes import jittered, proposal_targets
 
 
 def request(**changes: object) -> ClipRequest:

@@ -15,17 +15,17 @@ from pipeline_lib.artifacts.sealing import sealed
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.data.download.config import Download
-from pipeline_lib.data.download.items import read_items
+from pipeline_lib.data.download.session import read_items
 from pipeline_lib.data.download.stage import _text_of
 from pipeline_lib.data.manifest.build import _columns, list_videos, rows_digest
 from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.matching import FileIndex, match
 from pipeline_lib.data.manifest.schema import ListedVideo, manifest_schema
 from pipeline_lib.data.manifest.shard_lists import read_shard_list
-from pipeline_lib.evaluation.results import read_metrics
 from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
 from pipeline_lib.orchestration.limits import Limits
 from pipeline_lib.report.collect import read_curve
+from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from pipeline_lib.data.manifest.probe_pool import run_in_subprocess
-from pipeline_lib.tasks.detection.datasets import tube_pickles as tubes
-from pipeline_lib.tasks.detection.datasets.tube_pickles import load_tubes
+from pipeline_lib.tasks.detection import tube_files as tubes
+from pipeline_lib.tasks.detection.tube_files import load_tubes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 
@@ -56,8 +56,8 @@ def test_a_hostile_pickle_is_one_message(tmp_path: Path, name: str, monkeypatch:
 
 # Each case is a process otherwise, of a third of a second.
 MANY = (
-    "import sys; from pathlib import Path; from pipeline_lib.tasks.detection.datasets import tube_pickles\n"
-    "for path in sorted(Path(sys.argv[1]).iterdir()): tube_pickles.print_tubes(str(path))\n"
+    "import sys; from pathlib import Path; from pipeline_lib.tasks.detection import tube_files\n"
+    "for path in sorted(Path(sys.argv[1]).iterdir()): tube_files.print_tubes(str(path))\n"
 )
 
 

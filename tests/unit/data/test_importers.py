@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.data import DatasetConfig, Filter
-from pipeline_lib.data.datasets.importers import read_listing
+from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.schema import ListedVideo, reject_unusable
 from pipeline_lib.data.manifest.split import divide

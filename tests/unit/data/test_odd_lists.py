@@ -13,8 +13,7 @@ import pytest
 
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.datasets.importers import read_listing
-from pipeline_lib.data.datasets.text_files import read_lines
+from pipeline_lib.data.datasets.annotation_files import read_lines, read_listing
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.checks import one_sided_classes
 from pipeline_lib.data.manifest.filters import apply_filter

@@ -8,10 +8,18 @@ import numpy as np
 import pytest
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.motion_classes import CLASSES
+from pipeline_lib.data.synthetic.objects import CLASSES
 from pipeline_lib.data.synthetic.stage import generate
-from pipeline_lib.data.synthetic.videos import Scene, render, render_frame, sample_scene, true_flow
-from pipeline_lib.tasks.detection.datasets.synthetic import KEYFRAME_GAP, keyframe_rows, object_boxes
+from pipeline_lib.data.synthetic.videos import (
+    KEYFRAME_GAP,
+    Scene,
+    keyframe_rows,
+    object_boxes,
+    render,
+    render_frame,
+    sample_scene,
+    true_flow,
+)
 
 COMPANY = SyntheticConfig(num_objects=3, num_frames=8, short_side=64, seed=3, num_train=8, num_validation=1)
 

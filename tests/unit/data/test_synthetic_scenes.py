@@ -8,8 +8,7 @@ from hypothesis import strategies as st
 from markers import slow_except
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.motion_classes import CLASSES
-from pipeline_lib.data.synthetic.textures import PATTERNS, SHAPES, mask, outline, pattern
+from pipeline_lib.data.synthetic.objects import CLASSES, PATTERNS, SHAPES, mask, outline, pattern
 from pipeline_lib.data.synthetic.videos import label_index, render, render_frame, sample_scene, true_flow
 
 

@@ -7,7 +7,7 @@ import torch
 from scipy import stats
 
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.synthetic.motion_classes import CLASSES
+from pipeline_lib.data.synthetic.objects import CLASSES
 from pipeline_lib.data.synthetic.videos import label_index, render_frame, sample_scene
 
 SIDE = 40

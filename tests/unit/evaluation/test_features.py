@@ -20,8 +20,8 @@ from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.evaluation import features as stage
 from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.features import on_map, store_features, tsne
+from pipeline_lib.inference.gradcam.compute import one_of_each_class
 from pipeline_lib.inference.gradcam.maps import read_gradcams
-from pipeline_lib.inference.gradcam.stage import one_of_each_class
 from pipeline_lib.utils.errors import UserError
 
 PROTOCOL = {"protocol_name": "two", "protocol": EvalConfig(num_clips=2)}

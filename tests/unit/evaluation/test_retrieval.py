@@ -19,8 +19,7 @@ from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.evaluation.pooled import pooled_features
-from pipeline_lib.evaluation.retrieval import neighbor_figures, retrieve
+from pipeline_lib.evaluation.features import neighbor_figures, pooled_features, retrieve
 from pipeline_lib.utils.errors import UserError
 
 

@@ -21,7 +21,7 @@ from pipeline_lib.data.loading import eval_clips as protocol_clips
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
-from pipeline_lib.tasks import outputs
+from pipeline_lib.tasks import base
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.files import manifest_hash
@@ -163,7 +163,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
     path = tree.evaluation("baseline", "1", "0", "p") / "scores.h5"
     whole = path.read_bytes()
     path.unlink()
-    original = outputs.to_model_input
+    original = base.to_model_input
     calls = {"limit": 2, "made": 0}
 
     def killed_after_limit(*arguments: object) -> object:
@@ -172,7 +172,7 @@ def test_a_killed_evaluation_resumes_to_the_same_bytes(tree: Layout, monkeypatch
         calls["made"] += 1
         return original(*arguments)
 
-    monkeypatch.setattr(outputs, "to_model_input", killed_after_limit)
+    monkeypatch.setattr(base, "to_model_input", killed_after_limit)
     with pytest.raises(KeyboardInterrupt):
         run_protocol(tree, num_clips=2)
     assert not path.exists()
@@ -189,13 +189,13 @@ def test_equal_clips_are_computed_once_and_stored_as_often_as_before(
     tree: Layout, monkeypatch: pytest.MonkeyPatch, options: dict[str, int]
 ) -> None:
     make_run(tree, training_specification("baseline"))
-    original, seen = outputs.to_model_input, []
+    original, seen = base.to_model_input, []
 
     def counted(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
         seen.append(len(batch["rgb"]))
         return original(batch, device)
 
-    monkeypatch.setattr(outputs, "to_model_input", counted)
+    monkeypatch.setattr(base, "to_model_input", counted)
     # One clip in a batch: sums over a batch of another size may round differently.
     monkeypatch.setattr(protocol_clips, "PIXELS_PER_PASS", 1)
     scores = run_protocol(tree, **options)

@@ -27,9 +27,9 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK
-from pipeline_lib.tasks.outputs import video_outputs
 from pipeline_lib.utils.errors import UserError
 
 FRAMES = frames_of(3, 20, HEIGHT, WIDTH)

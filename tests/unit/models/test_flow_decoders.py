@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.registry import resolve
-from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder, flow_to_polar, polar_to_flow
+from pipeline_lib.tasks.flow_probe.head import FlowDecoder, flow_to_polar, polar_to_flow
 from pipeline_lib.tasks.flow_probe.objective import PREDICTION, FlowModule, FlowRegressionObjective
 from pipeline_lib.utils.errors import UserError
 

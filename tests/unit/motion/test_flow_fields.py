@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from pipeline_lib.motion.color_wheel import color_wheel, flow_to_rgb
-from pipeline_lib.motion.endpoint_error import endpoint_error, summarize
+from pipeline_lib.motion.visualize import endpoint_error, summarize
 
 
 def test_endpoint_error_closed_form() -> None:

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from pipeline_lib.objectives.modist.contrast import EMPTY, MemoryBank, embed, info_nce, update_momentum, vote
+from pipeline_lib.objectives.modist.loss import EMPTY, MemoryBank, embed, info_nce, update_momentum, vote
 
 
 def numpy_info_nce(q: np.ndarray, k: np.ndarray, n: np.ndarray, allowed: np.ndarray, tau: float) -> float:

@@ -15,8 +15,8 @@ import yaml
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.cli.workflow import Teacher
+from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.data.datasets.custom import group_of
-from pipeline_lib.data.datasets.importers import read_listing
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.manifest.source_groups import RULES, recognized
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
@@ -24,8 +24,7 @@ from pipeline_lib.orchestration.autoconfig import scan as own_videos
 from pipeline_lib.orchestration.autoconfig.render import name_for, overlay_text
 from pipeline_lib.orchestration.autoconfig.scan import DatasetScan, VideoStats, look, measure, motion_quantile
 from pipeline_lib.orchestration.autoconfig.suggest import TEACHERS, Machine, propose, suggest_micro_batch_size
-from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.orchestration.sharding import shards_for
+from pipeline_lib.orchestration.plan import load_plan, shards_for
 from pipeline_lib.utils.errors import UserError
 
 LAPTOP, SERVER = Machine(2, False), Machine(32, True)

@@ -231,7 +231,7 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     plan = planned({"output": str(tmp_path / "output"), "experiments": {"teacher_demo": {"seeds": [5]}}})
-    plan.layout.evaluations_of("rgb_flow_demo").mkdir(parents=True)
+    (plan.layout.root / "evaluations" / "rgb_flow_demo").mkdir(parents=True)
     plan.layout.report("demo").parent.mkdir()
     plan.layout.report("demo").touch()
     assert scheduled(plan, plan.layout.report("baseline_demo"))

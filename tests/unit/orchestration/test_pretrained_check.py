@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline_lib.data.download.reachability import _unreachable, unreachable
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.models.pretrained import check as starts
 from pipeline_lib.models.pretrained import download as availability
+from pipeline_lib.orchestration import pretrained as starts
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import with_sources
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.network import _unreachable, unreachable
 
 GOOGLENET = "torchvision/googlenet"
 

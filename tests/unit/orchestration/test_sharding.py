@@ -7,8 +7,8 @@ import pytest
 
 from pipeline_lib.artifacts.ledger import State, write_state
 from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.sharding import shards_for
 
 
 def folder_of(path: Path, num_videos: int) -> Path:

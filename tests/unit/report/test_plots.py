@@ -20,25 +20,22 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.evaluation.results import MAP
 from pipeline_lib.inference.gradcam.maps import GradCam
 from pipeline_lib.inference.gradcam.plots import Row
 from pipeline_lib.report.collect import Curve, DatasetSummary, Report
-from pipeline_lib.report.compare import Comparison
+from pipeline_lib.report.compare import Comparison, PlotInputs
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.report.plots import learning_gap as leads
-from pipeline_lib.report.plots import tsne
-from pipeline_lib.report.plots.clips import by_length, by_number, num_clips
-from pipeline_lib.report.plots.cost import draw, families, family
-from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.report.plots import comparisons as leads
+from pipeline_lib.report.plots import representations
 from pipeline_lib.report.plots.registry import plots
+from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, family, num_clips
 from pipeline_lib.report.results_table import input_suffix
-from pipeline_lib.tasks.classification import plots as of_classes
+from pipeline_lib.tasks.classification import presentation as of_classes
 from pipeline_lib.tasks.classification.comparison import ClassDifference
-from pipeline_lib.tasks.classification.plots import class_accuracy, counts
-from pipeline_lib.tasks.classification.presentation import _class_tables
+from pipeline_lib.tasks.classification.presentation import _class_tables, class_accuracy, counts
 from pipeline_lib.tasks.detection.presentation import _class_tables as tables_of_actions
 from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.files import MAP
 from pipeline_lib.tasks.plotting import STYLE, svg
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
 
@@ -81,12 +78,12 @@ def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> N
     dearest = found["mc*_18"][-1]
     assert dearest.gmacs == pytest.approx(count("mc5_18", 8, 32, num_classes=3, counting="weights").gmacs)
     assert (dearest.share, dearest.spread) == pytest.approx((60.0, 100 * np.std([0.5, 0.7], ddof=1)))
-    (drawn,) = draw(PlotInputs(report(*results), []))
+    (drawn,) = draw_cost(PlotInputs(report(*results), []))
     bars = [one for one in drawn.figure.axes[0].containers if isinstance(one, ErrorbarContainer)]
     assert [len(one.lines[0].get_xydata()) for one in bars] == [2, 1]
     # Clips of another length, or one network under two names, are nothing to compare.
-    assert draw(PlotInputs(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5)), [])) == []
-    assert draw(PlotInputs(report(results[0], results[0]), [])) == []
+    assert draw_cost(PlotInputs(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5)), [])) == []
+    assert draw_cost(PlotInputs(report(results[0], results[0]), [])) == []
 
 
 def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
@@ -275,7 +272,7 @@ def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
     )
     write_table(layout.features("net", "1", "0", "two"), table, {})
     asked = ReportSpec(name="x", title="x", experiments=[one], protocols=PROTOCOLS)
-    (drawn,) = tsne.draw(SimpleNamespace(report=SimpleNamespace(specification=asked, layout=layout)))  # type: ignore[arg-type]
+    (drawn,) = representations.draw_tsne(SimpleNamespace(report=SimpleNamespace(specification=asked, layout=layout)))  # type: ignore[arg-type]
     lines = drawn.figure.axes[0].lines
     assert sum(len(line.get_xdata()) for line in lines) == 5 * count
     assert lines[0].get_label() == "other classes" and len(lines) == 11

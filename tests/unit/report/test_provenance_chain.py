@@ -19,7 +19,7 @@ from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
 from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
-from pipeline_lib.evaluation.retrieval import retrieve
+from pipeline_lib.evaluation.features import retrieve
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.report.provenance import chain_of
 from pipeline_lib.utils.errors import UserError

@@ -12,7 +12,7 @@ from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.models.inflate import inflate
-from pipeline_lib.report.plots.temporal_weights import temporal_weights
+from pipeline_lib.report.plots.representations import temporal_weights
 from pipeline_lib.utils.errors import UserError
 
 

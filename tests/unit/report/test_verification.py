@@ -15,6 +15,7 @@ from ledger_entries import decide, run_jobs
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import check_page
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
@@ -26,8 +27,8 @@ from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
+from pipeline_lib.inference.gradcam.compute import explain
 from pipeline_lib.inference.gradcam.maps import read_gradcams
-from pipeline_lib.inference.gradcam.stage import explain
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
@@ -35,7 +36,6 @@ from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.report import verify as verification
 from pipeline_lib.report.build import write_report
 from pipeline_lib.report.collect import collect
-from pipeline_lib.report.page_file import check_page
 from pipeline_lib.report.verify import check_file, verify
 from pipeline_lib.tasks.classification.scores import ScoreFile, pieces
 from pipeline_lib.training.checkpoints import Checkpoints

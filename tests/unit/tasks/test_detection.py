@@ -15,8 +15,8 @@ from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.tasks.detection import objective as detection
 from pipeline_lib.tasks.detection.average_precision import match_detections, mean_average_precision
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.combination import combine
 from pipeline_lib.tasks.detection.metrics import Evaluation
+from pipeline_lib.tasks.detection.predictions import combine
 from pipeline_lib.tasks.detection.presentation import PRESENTATION
 from pipeline_lib.tasks.detection.scores import DetectionFile, check
 from pipeline_lib.training.inputs import open_train_index, training_clips

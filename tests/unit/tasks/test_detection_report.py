@@ -13,11 +13,10 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.tasks.detection import comparison
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.combination import combine
-from pipeline_lib.tasks.detection.gallery import chosen_keyframes
+from pipeline_lib.tasks.detection.comparison import action_differences
 from pipeline_lib.tasks.detection.metrics import Evaluation, figures
-from pipeline_lib.tasks.detection.plots import action_differences
-from pipeline_lib.tasks.detection.presentation import DetectionPresentation, _class_tables
+from pipeline_lib.tasks.detection.predictions import combine
+from pipeline_lib.tasks.detection.presentation import DetectionPresentation, _class_tables, chosen_keyframes
 from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults, load_presentation
 from pipeline_lib.utils.errors import UserError

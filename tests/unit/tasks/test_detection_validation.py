@@ -10,9 +10,9 @@ import torch
 from packed_boxes import make_packed_boxes, tiny_detector
 
 from pipeline_lib.artifacts.tables import read_table, write_table
+from pipeline_lib.tasks.base import Forward
 from pipeline_lib.tasks.detection.clips import keyframes_of
 from pipeline_lib.tasks.detection.task import Detection
-from pipeline_lib.tasks.outputs import Forward
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import open_val_index
 from pipeline_lib.training.validation import Validation

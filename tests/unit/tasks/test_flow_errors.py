@@ -18,13 +18,11 @@ from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.data.loading.sampling import ClipRequest
 from pipeline_lib.data.synthetic.videos import sample_scene, true_flow
-from pipeline_lib.tasks.flow_probe.decoders import flow_to_polar
+from pipeline_lib.tasks.flow_probe.head import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import error_difference, figures
-from pipeline_lib.tasks.flow_probe.plots import draw, layer_curves
-from pipeline_lib.tasks.flow_probe.sample import FlowSample
-from pipeline_lib.tasks.flow_probe.scores import FlowScores, PartialFlowScores, Sums, check
-from pipeline_lib.tasks.flow_probe.sums import MOVING, error_sums
-from pipeline_lib.tasks.flow_probe.truth import stored_flow
+from pipeline_lib.tasks.flow_probe.presentation import draw, layer_curves
+from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, PartialFlowScores, Sums, check
+from pipeline_lib.tasks.flow_probe.task import MOVING, error_sums, stored_flow
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
 from pipeline_lib.utils.errors import UserError
 

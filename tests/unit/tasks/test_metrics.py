@@ -13,7 +13,7 @@ from sklearn import metrics as reference
 from whole_scores import replaced, whole
 
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.tasks.classification import combination, comparison, metrics
+from pipeline_lib.tasks.classification import comparison, metrics, predictions
 from pipeline_lib.tasks.classification import scores as score_files
 from pipeline_lib.tasks.classification.metrics import (
     Evaluation,
@@ -59,7 +59,7 @@ def combine(members: dict[str, Scores], folder: Path, average: Averaged = "score
         score_files.write_scores(
             files[name], scores.videos, scores.classes, scores.counts, pieces(scores), scores.record
         )
-    combination.combine(files, folder / "scores.h5", {}, average)
+    predictions.combine(files, folder / "scores.h5", {}, average)
     return ScoreFile(folder / "scores.h5")
 
 

@@ -10,9 +10,9 @@ import scipy.stats  # noqa: F401 (an import inside would count)
 
 from pipeline_lib.tasks.classification import metrics
 from pipeline_lib.tasks.classification import scores as score_files
-from pipeline_lib.tasks.classification.combination import combine
 from pipeline_lib.tasks.classification.comparison import student_teacher_distance
 from pipeline_lib.tasks.classification.metrics import Evaluation
+from pipeline_lib.tasks.classification.predictions import combine
 from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile
 
 NUM_VIDEOS, NUM_CLIPS, NUM_CLASSES = 600, 40, 400

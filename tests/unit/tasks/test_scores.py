@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from whole_scores import whole
 
-from pipeline_lib.evaluation.results import read_metrics, write_metrics
 from pipeline_lib.tasks.classification.metrics import figures
 from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile, label_indices
+from pipeline_lib.tasks.files import read_metrics, write_metrics
 from pipeline_lib.utils.errors import UserError
 
 CLASSES = ("air drumming", "abseiling", "çà et là")

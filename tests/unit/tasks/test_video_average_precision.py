@@ -4,8 +4,7 @@ import numpy as np
 import pytest
 
 from pipeline_lib.tasks.detection.boxes import Boxes, overlap
-from pipeline_lib.tasks.detection.tubes import Tube, link, true_tubes, tube_iou
-from pipeline_lib.tasks.detection.video_average_precision import video_average_precisions
+from pipeline_lib.tasks.detection.tubes import Tube, link, true_tubes, tube_iou, video_average_precisions
 
 FRAMES, VIDEOS, CLASSES = 20, 3, 2
 

@@ -10,7 +10,7 @@ from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.run import Run
-from pipeline_lib.tasks.flow_probe.decoders import FlowDecoder
+from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective, build, flow_loss
 from pipeline_lib.training.build_model import build_network
 from pipeline_lib.training.optimizers import build_optimizer

@@ -10,7 +10,7 @@ from packed_set import PackedSet, make_packed_set, tiny_teacher, tiny_training
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.tasks.flow_probe.decoders import polar_to_flow
+from pipeline_lib.tasks.flow_probe.head import polar_to_flow
 from pipeline_lib.tasks.flow_probe.model import Resampling
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective
 from pipeline_lib.training.build_model import build_network, grouped, load_network

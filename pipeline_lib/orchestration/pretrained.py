@@ -1,4 +1,4 @@
-"""Check that pretrained weights are compatible and downloadable before any job runs.
+"""Check and fetch pretrained weights before any job runs.
 
 Frame extraction can take days before a training loads its initial weights. The checks need only the file's header or,
 if it is not downloaded yet, the table of public sources.
@@ -14,11 +14,14 @@ from pipeline_lib.config.errors import combine_errors, parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import Start, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.models.pretrained.download import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES, Source
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.run import Run
+from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector
+from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
@@ -132,3 +135,31 @@ def _unfetchable(name: str, run: Run) -> str | None:
         imported, random = (f"`init_from: {init_from}` in the experiment" for init_from in ("imported/NAME", "random"))
     other = f"start from random weights, {random}" if run.recipe.steps != 0 else "leave out the experiment"
     return problem.with_workarounds(f"name a file of your own, {imported}", other)
+
+
+def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
+    """Download the weights that these artifacts are computed with into their library's cache.
+
+    Raises:
+        UserError: the weights have another name or cannot be downloaded; the message has the key.
+    """
+    keys: dict[tuple[str, ...], str] = {}
+    for artifact in artifacts:
+        match artifact.split("/"):
+            case ["motion", _, _, name, _] if named := config.motions[name].parsed_parameters.named_weights:
+                keys.setdefault(named, f"motions.{name}")
+            case ["proposals", _, _, name, _]:
+                detector = config.proposals[name]
+                if isinstance(detector, HubDetector):
+                    keys.setdefault((detector.model,), f"proposals.{name}")
+                if isinstance(detector, TorchvisionDetector) and detector.weights_file is None:
+                    keys.setdefault((detector.model, detector.weights), f"proposals.{name}")
+    for (model, *weights), key in keys.items():
+        # Imported here, because torchvision takes seconds to load.
+        from pipeline_lib.models.pretrained import hub
+        from pipeline_lib.models.pretrained import torchvision_weights as named_weights
+
+        try:
+            named_weights.fetch(model, *weights) if weights else hub.fetch(model)
+        except UserError as error:
+            raise UserError(f"{key}: {error}") from None

@@ -11,8 +11,8 @@ import pandas as pd
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import ContentDigest
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.formats import KEYFRAME_STATUSES
 from pipeline_lib.data.loading.sampling import frame_offsets
-from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES
 from pipeline_lib.utils.errors import UserError
 
 _CORNERS = ["x1", "y1", "x2", "y2"]

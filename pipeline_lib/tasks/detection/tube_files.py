@@ -1,4 +1,4 @@
-"""Importer for the ground-truth tube pickles of JHMDB and UCF101-24.
+"""Importers for action tubes: UCF101-24 and JHMDB.
 
 ``JHMDB-GT.pkl`` and ``UCF101v2-GT.pkl`` (Kalogeiton et al., Action Tubelet Detector, ICCV 2017) contain ``labels``,
 ``gttubes`` (video → class index → arrays of 1-based frame, x1, y1, x2, y2), ``nframes``, ``train_videos`` and
@@ -20,11 +20,11 @@ from typing import Any
 import numpy as np
 
 from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.formats import EMPTY
 from pipeline_lib.data.datasets.annotation_files import DOCUMENT, annotation, named_sources
-from pipeline_lib.data.datasets.ucf101_hmdb51 import official_group, read_ucf101_lists
+from pipeline_lib.data.datasets.ucf101_hmdb51 import official_group, read_hmdb51, read_ucf101_lists
 from pipeline_lib.data.manifest.probe_pool import limit_resources, run_in_subprocess
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.tasks.detection.keyframes_config import EMPTY
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 
@@ -62,8 +62,7 @@ def load_tubes(path: Path) -> dict[str, Any]:
     Raises:
         UserError: If the file is malformed, references anything but arrays and plain data, or exceeds the limits.
     """
-    script = "import sys; from pipeline_lib.tasks.detection.datasets import tube_pickles"
-    script += "; tube_pickles.print_tubes(sys.argv[1])"
+    script = "import sys; from pipeline_lib.tasks.detection.tube_files import print_tubes; print_tubes(sys.argv[1])"
     try:
         process = run_in_subprocess(script, [os.fspath(path)], _SECONDS)
     except subprocess.TimeoutExpired:
@@ -146,7 +145,7 @@ def _name(value: Any) -> str:
     return value
 
 
-def read(dataset: DatasetConfig) -> Listing:
+def read_ucf101_24(dataset: DatasetConfig) -> Listing:
     """Read tubes as videos, keyframes and boxes. The test sets become ``validation``.
 
     Every frame is a keyframe, with the status ``empty`` if it has no tube. A box's ``time`` is its 0-based frame index,
@@ -214,3 +213,69 @@ def _listing(dataset: DatasetConfig, paths: list[Path], content: dict[str, Any])
                     boxes.append(Box(video, frame - 1.0, x1, y1, x2, y2, labels[index], person))
                 person += 1
     return Listing(videos, named_sources(paths), labels, boxes, keyframes, counts_frames=True)
+
+
+def read_jhmdb(dataset: DatasetConfig) -> Listing:
+    """Read ``annotations.boxes`` (``JHMDB-GT.pkl``), or ``annotations.masks`` with ``annotations.splits``.
+
+    ``masks`` is the ``puppet_mask`` directory. It contains ``{class}/{video}/puppet_mask.mat`` or
+    ``{class}/{video}.mat``, each with a ``part_mask`` of shape (H, W, T). ``splits`` contains HMDB51-style
+    ``{class}_test_split1.txt`` files. Some clips have fewer masks than frames. Frames without a mask are not keyframes
+    here, whereas the pickle repeats the last mask.
+
+    Raises:
+        UserError: If a file is missing or malformed.
+    """
+    if dataset.annotations.get("boxes"):
+        return read_ucf101_24(dataset)
+    if not dataset.annotations.get("masks") or not dataset.annotations.get("splits"):
+        raise UserError(
+            f"jhmdb needs annotations.boxes (JHMDB-GT.pkl), or annotations.masks and .splits; see {DOCUMENT}."
+        )
+    listing = read_hmdb51(dataset)
+    folder = annotation(dataset, "masks")
+    paths, boxes, keyframes, videos = [], [], [], []
+    for video in listing.videos:
+        candidates = [folder / video.id / "puppet_mask.mat", folder / f"{video.id}.mat"]
+        path = next((candidate for candidate in candidates if candidate.is_file()), None)
+        if path is None:
+            videos.append(video._replace(reason="missing mask: no puppet_mask.mat of this clip"))
+            continue
+        paths.append(path)
+        videos.append(video)
+        for frame, corners in enumerate(mask_extents(path)):
+            if corners is None:
+                keyframes.append(Keyframe(video.id, float(frame), EMPTY))
+            else:
+                boxes.append(Box(video.id, float(frame), *corners, video.labels[0], 0))
+    sources = named_sources([*listing.sources.values(), *paths])
+    return Listing(videos, sources, listing.classes, boxes, keyframes, counts_frames=True)
+
+
+def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
+    """Return the normalized bounding box (x1, y1, x2, y2) of each frame's mask, or None for an empty mask.
+
+    Raises:
+        UserError: If the file has no valid ``part_mask``.
+    """
+    from scipy.io import loadmat
+
+    try:
+        masks = np.asarray(loadmat(path, variable_names=["part_mask"])["part_mask"]) > 0
+        if masks.ndim == 2:
+            masks = masks[..., None]
+        height, width, num_frames = masks.shape
+    # A corrupt file can raise any exception.
+    except Exception as error:
+        raise UserError(
+            f"{path} holds no part_mask ({type(error).__name__}: {error!s:.200}); see {DOCUMENT}."
+        ) from error
+    extents: list[tuple[float, float, float, float] | None] = []
+    for frame in range(num_frames):
+        rows, columns = (np.flatnonzero(masks[..., frame].any(axis=axis)) for axis in (1, 0))
+        if not len(rows):
+            extents.append(None)
+            continue
+        left, right, top, bottom = (int(edge) for edge in (columns[0], columns[-1] + 1, rows[0], rows[-1] + 1))
+        extents.append((left / width, top / height, right / width, bottom / height))
+    return extents

@@ -9,6 +9,14 @@ Uses torchvision's models with a faster forward pass that matches theirs up to r
 
 With autocast (the default on GPUs), the encoders and update block run in 16 bits. Coordinates and the correlation
 lookup stay in float32.
+
+A lookup samples a pixel's correlation at (2r + 1)² points around its estimated target. All points have the same
+subpixel offset, so (2r + 2)² values and four bilinear weights suffice. torchvision's ``CorrBlock.index_pyramid`` gives
+the same result but interpolates each point separately.
+
+The ConvGRU applies three convolutions to (hidden state, context, motion features). The context is constant across
+iterations and convolution is linear, so its term is computed once per pair. This saves a quarter of the GRU's compute
+in the small model and a third in the large one. The z and r gates are fused into one convolution.
 """
 
 import copy
@@ -21,6 +29,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 import torchvision
+from numba import njit
 from torch import nn
 from torchvision.models.optical_flow._utils import make_coords_grid, upsample_flow
 
@@ -30,10 +39,147 @@ from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.models.pretrained.raft import load_weights
 from pipeline_lib.motion.base import pair_indices
 from pipeline_lib.motion.quantize import Quantization
-from pipeline_lib.motion.raft.lookup import CorrelationPyramid
-from pipeline_lib.motion.raft.update import UpdateStep
 
 logger = logging.getLogger(__name__)
+
+
+@njit(nogil=True, cache=True, fastmath=True, error_model="numpy")
+def _look_up(level, points, scale, radius, out, offset):  # type: ignore[no-untyped-def]
+    """Sample ``level`` (N, H, W) around ``points`` (N, 2) · scale into ``out[:, offset:]``, with zero padding.
+
+    As in torchvision, the outer index runs along x.
+    """
+    num_points, height, width = level.shape
+    side = 2 * radius + 1
+    patch = np.empty((side + 1, side + 1), np.float32)
+    one = np.float32(1)
+    for n in range(num_points):
+        # Clamping is safe: beyond these bounds, all samples fall in the zero padding.
+        x = min(max(points[n, 0] * scale, np.float32(-radius - 2)), np.float32(width + radius + 1))
+        y = min(max(points[n, 1] * scale, np.float32(-radius - 2)), np.float32(height + radius + 1))
+        column, row = int(np.floor(x)), int(np.floor(y))
+        fx, fy = x - np.float32(column), y - np.float32(row)
+        left, top = column - radius, row - radius
+        for j in range(side + 1):
+            for i in range(side + 1):
+                inside = 0 <= top + j < height and 0 <= left + i < width
+                patch[i, j] = level[n, top + j, left + i] if inside else np.float32(0)
+        a, b, c, d = (one - fx) * (one - fy), fx * (one - fy), (one - fx) * fy, fx * fy
+        for i in range(side):
+            for j in range(side):
+                out[n, offset + i * side + j] = (
+                    a * patch[i, j] + b * patch[i + 1, j] + c * patch[i, j + 1] + d * patch[i + 1, j + 1]
+                )
+
+
+class CorrelationPyramid:
+    """Multi-scale all-pairs correlation volume of two feature maps.
+
+    Args:
+        first: Contiguous float32 (B, C, H, W) features of the first frame.
+        second: Features of the second frame, in the same format.
+        num_levels: Number of pyramid levels. Each one halves the resolution of ``second``.
+        radius: Lookup radius in pixels of each level.
+    """
+
+    def __init__(self, first: torch.Tensor, second: torch.Tensor, num_levels: int, radius: int) -> None:
+        self._radius = radius
+        # Correlation is linear, so scale and pool the features instead of the volume.
+        rows = (first / first.shape[1] ** 0.5).flatten(2).transpose(1, 2)
+        self._levels = []
+        for i in range(num_levels):
+            if i:
+                second = F.avg_pool2d(second, 2, 2)
+            # Matmul as a 1×1 convolution, because oneDNN is twice as fast as MKL on AMD CPUs.
+            parts = [F.conv2d(second[n : n + 1], row[:, :, None, None])[0] for n, row in enumerate(rows)]
+            level = parts[0] if len(parts) == 1 else torch.cat(parts)
+            self._levels.append(level.contiguous().numpy())
+
+    def look_up(self, points: torch.Tensor) -> torch.Tensor:
+        """Return channels-last (B, levels · (2r + 1)², H, W) correlations around (B, 2, H, W) points."""
+        batch, _, height, width = points.shape
+        flat = points.permute(0, 2, 3, 1).reshape(-1, 2).contiguous().numpy()
+        window_size = (2 * self._radius + 1) ** 2
+        out = np.empty((len(flat), window_size * len(self._levels)), np.float32)
+        for i, level in enumerate(self._levels):
+            _look_up(level, flat, np.float32(0.5**i), self._radius, out, i * window_size)
+        return torch.from_numpy(out).view(batch, height, width, -1).permute(0, 3, 1, 2)
+
+
+Fixed = list[tuple[torch.Tensor, torch.Tensor]]
+
+
+class _Unit(nn.Module):
+    """torchvision's ``ConvGRU`` with the weights of the ``num_context`` context channels split off."""
+
+    context_weight: torch.Tensor
+    bias: torch.Tensor
+    gate_weight: torch.Tensor
+    candidate_weight: torch.Tensor
+
+    def __init__(self, unit: Any, num_context: int) -> None:
+        super().__init__()
+        gates: list[Any] = [unit.convz, unit.convr, unit.convq]
+        num_hidden = gates[0].out_channels
+        self.padding: tuple[int, int] = gates[0].padding
+        context = slice(num_hidden, num_hidden + num_context)
+        non_context = [torch.cat([gate.weight[:, :num_hidden], gate.weight[:, context.stop :]], 1) for gate in gates]
+        kernels = {
+            "context_weight": torch.cat([gate.weight[:, context] for gate in gates]),
+            "gate_weight": torch.cat(non_context[:2]),
+            "candidate_weight": non_context[2],
+        }
+        for name, kernel in kernels.items():
+            packed = kernel.detach().clone(memory_format=torch.channels_last)
+            self.register_buffer(name, packed, persistent=False)
+        self.register_buffer("bias", torch.cat([gate.bias for gate in gates]).detach(), persistent=False)
+
+    def fixed(self, context: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Compute the context terms of the (z, r) gates and of the candidate, including biases."""
+        terms = F.conv2d(context, self.context_weight, self.bias, padding=self.padding)
+        gates = self.gate_weight.shape[0]
+        return terms[:, :gates], terms[:, gates:]
+
+    def forward(
+        self, hidden: torch.Tensor, motion: torch.Tensor, fixed: tuple[torch.Tensor, torch.Tensor]
+    ) -> torch.Tensor:
+        """Compute the next hidden state."""
+        gates = F.conv2d(torch.cat([hidden, motion], 1), self.gate_weight, padding=self.padding) + fixed[0]
+        z, r = torch.sigmoid(gates).chunk(2, 1)
+        candidate = F.conv2d(torch.cat([r * hidden, motion], 1), self.candidate_weight, padding=self.padding) + fixed[1]
+        # 2σ(2x) − 1 = tanh(x), and PyTorch's CPU sigmoid is 10× faster than its tanh.
+        return torch.lerp(hidden, 2 * torch.sigmoid(2 * candidate) - 1, z)
+
+
+class UpdateStep(nn.Module):
+    """One RAFT update iteration.
+
+    Args:
+        block: torchvision ``UpdateBlock`` with its weights loaded.
+        num_context: Number of context channels.
+    """
+
+    def __init__(self, block: Any, num_context: int) -> None:
+        super().__init__()
+        self.motion_encoder, self.flow_head = block.motion_encoder, block.flow_head
+        # The small model has one GRU, and torchvision puts a plain function in place of the second.
+        grus = (block.recurrent_block.convgru1, block.recurrent_block.convgru2)
+        self.units = nn.ModuleList(_Unit(unit, num_context) for unit in grus if isinstance(unit, nn.Module))
+
+    def fixed(self, context: torch.Tensor) -> Fixed:
+        """Precompute the context terms for ``forward`` from (B, num_context, H/8, W/8) features."""
+        units: Any = self.units
+        return [unit.fixed(context) for unit in units]
+
+    def forward(
+        self, hidden: torch.Tensor, fixed: Fixed, correlation: torch.Tensor, flow: torch.Tensor
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the next hidden state and the flow update. All tensors are (B, C, H/8, W/8)."""
+        motion = self.motion_encoder(flow, correlation)
+        for unit, context_terms in zip(self.units, fixed, strict=True):
+            hidden = unit(hidden, motion, context_terms)
+        return hidden, self.flow_head(hidden)
+
 
 # The encoders have stride 8 and the coarsest of the four correlation levels must be at least 2×2, so torchvision
 # rejects inputs below 128 px (older versions returned NaN, pytorch/vision#7338).

@@ -10,8 +10,8 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES
 from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.config.formats import KEYFRAME_STATUSES, LABELED
 from pipeline_lib.data.manifest.schema import ACCEPTED, Box, Keyframe, Listing
-from pipeline_lib.tasks.detection.keyframes_config import KEYFRAME_STATUSES, LABELED
 
 _KINDS = {"id": pa.string(), "label": pa.string(), "status": pa.string(), "person": pa.int64()}
 PAST_END = "past_end"

@@ -1,4 +1,4 @@
-"""Plot of the validation accuracy gap during training, to tell faster convergence from a better final model."""
+"""Plots that compare two experiments: their final difference, and their gap during training."""
 
 from collections.abc import Sequence
 
@@ -7,9 +7,45 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from pipeline_lib.report.collect import Curve
-from pipeline_lib.report.plots.inputs import PlotInputs
+from pipeline_lib.report.compare import Comparison, PlotInputs, pair_labels
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.plotting import COLORS, INK, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.results import Column
+
+
+def draw_differences(material: PlotInputs) -> list[RenderedPlot]:
+    """Plot each difference with its 95% CI, one figure per metric."""
+    comparable = [entry for entry in material.comparisons if entry.difference is not None]
+    columns = dict.fromkeys(entry.column for entry in comparable)
+    return [_of_column(column, [entry for entry in comparable if entry.column == column]) for column in columns]
+
+
+def _of_column(column: Column, shown: Sequence[Comparison]) -> RenderedPlot:
+    quantity = f"difference in {column.label}"
+    with mpl.rc_context(STYLE):
+        figure = Figure(figsize=(7.8, 0.75 + 0.36 * len(shown)), layout="constrained")
+        axes = figure.subplots()
+        axes.axvline(0, color=INK, linewidth=0.8)
+        axes.grid(axis="x")
+        for row, entry in enumerate(shown):
+            delta = entry.difference
+            assert delta is not None
+            mean, low, high = (column.factor * value for value in (delta.mean, delta.low, delta.high))
+            color = {"better": COLORS[2], "worse": COLORS[5]}.get(entry.verdict, COLORS[7])
+            axes.plot([low, high], [row, row], color=color, linewidth=2.2, solid_capstyle="butt")
+            axes.plot([mean], [row], "o", color=color, markersize=7)
+        axes.set_yticks(range(len(shown)), pair_labels(shown))
+        axes.set_ylim(len(shown) - 0.5, -0.5)
+        axes.spines["left"].set_visible(False)
+        axes.tick_params(axis="y", length=0)
+        axes.set_xlabel(f"{quantity}, {'percentage points' if column.unit == '%' else column.unit}")
+    return RenderedPlot(figure, f"{quantity[0].upper()}{quantity[1:]} with 95 % intervals")
+
+
+DIFFERENCES = Plot(
+    "differences", "differences", "two experiments that were evaluated on the same videos", draw_differences
+)
+
 
 RECOGNIZED = "validation_top1"
 COLUMNS = 3
@@ -44,7 +80,7 @@ def leads(first: Sequence[Curve], second: Sequence[Curve]) -> dict[int, Differen
     }
 
 
-def draw(material: PlotInputs) -> list[RenderedPlot]:
+def draw_learning_gap(material: PlotInputs) -> list[RenderedPlot]:
     """Plot one panel per compared pair that has several runs with validation curves."""
     curves = material.report.curves
     panels = {
@@ -79,4 +115,6 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
     return [RenderedPlot(figure, "Differences over the steps", caption)]
 
 
-PLOT = Plot("leads", "differences", "two compared experiments with validation curves of two equal seeds", draw)
+LEARNING_GAP = Plot(
+    "leads", "differences", "two compared experiments with validation curves of two equal seeds", draw_learning_gap
+)

@@ -1,0 +1,94 @@
+"""List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
+
+from pipeline_lib.config.data import DatasetConfig, Motion
+from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.motions import METHODS
+from pipeline_lib.config.plugin_registry import plugin_modules
+from pipeline_lib.config.tasks import TASKS, task_package
+from pipeline_lib.models.registry import resolve
+from pipeline_lib.tasks.detection.proposals_config import PersonDetector, Proposals
+
+SHAPES_NO_ARTIFACT = True
+
+
+def manifest_modules(dataset: DatasetConfig) -> list[str]:
+    """Return the stage's module and, unless the dataset is a subset of another, its format's importer."""
+    if dataset.subset_of is not None:
+        return ["pipeline_lib.data.manifest.subsets"]
+    return [
+        "pipeline_lib.data.manifest.build",
+        FORMATS[dataset.format].module,
+        *plugin_modules("dataset", dataset.format),
+    ]
+
+
+STRENGTH = ("pipeline_lib.objectives.modist.strength_stage",)
+"""The modules that compute per-frame motion strength."""
+
+
+def motion_modules(kind: Motion) -> list[str]:
+    """Return the modules of the stage, the motion method and its underlying flow method.
+
+    Precomputed flow has its own stage.
+    """
+    method = METHODS[kind.method]
+    if method.reads_files:
+        return [method.module]
+    return ["pipeline_lib.motion.extract", *(method.module for method in kind.methods)]
+
+
+def proposal_modules(settings: Proposals) -> list[str]:
+    """Return the modules of a proposal job."""
+    detector = ["pipeline_lib.tasks.detection.detectors"] if isinstance(settings, PersonDetector) else []
+    return ["pipeline_lib.tasks.detection.proposals", *detector]
+
+
+def training_modules(specification: TrainingSpec) -> list[str]:
+    """Return the modules of the trainer, the objective, the models and the teacher.
+
+    The trainer imports objectives and models by name, so that editing one model does not retrain the others.
+    """
+    networks = [specification.model, *specification.objective.networks.values()]
+    if specification.teacher is not None:
+        networks.append(specification.teacher.model)
+    modules = {
+        "pipeline_lib.training.train",
+        specification.objective.module,
+        *(resolve(model.name)[0] for model in networks),
+    }
+    modules.update(plugin_modules("objective", specification.objective.name))
+    modules.update(plugin_modules("distance", getattr(specification.objective, "distance", "")))
+    task = specification.objective.task
+    if specification.recipe.val_every and task is not None:
+        # Validation selects the best weights.
+        modules |= {f"{task_package(task)}.task", f"{task_package(task)}.metrics"}
+    return sorted(modules)
+
+
+def evaluation_modules(network: str, task: str) -> list[str]:
+    """Return the modules of an evaluation: the stage, the task and the registered model."""
+    return [
+        "pipeline_lib.evaluation.evaluate",
+        f"{task_package(task)}.task",
+        f"{task_package(task)}.metrics",
+        resolve(network)[0],
+    ]
+
+
+def features_modules(network: str, task: str) -> list[str]:
+    """Return the modules of a feature extraction or retrieval job."""
+    return ["pipeline_lib.evaluation.features", f"{task_package(task)}.task", resolve(network)[0]]
+
+
+def gradcam_modules(network: str, task: str) -> list[str]:
+    """Return the modules of the report's Grad-CAM job."""
+    return ["pipeline_lib.inference.gradcam.compute", f"{task_package(task)}.task", resolve(network)[0]]
+
+
+def ensemble_modules(task: str) -> list[str]:
+    """Return the modules of an ensemble job, which loads no model."""
+    return ["pipeline_lib.evaluation.ensemble", f"{task_package(task)}.predictions", f"{task_package(task)}.metrics"]
+
+
+REPORT = ("pipeline_lib.report.build", *(f"{task_package(task)}.presentation" for task in TASKS))
