@@ -62,6 +62,11 @@ SUBSET_KEYS = ("subset_of", "own_shards", "filter", "class_groups")
 """Keys that a dataset with ``subset_of`` may set. All others are inherited from the parent dataset."""
 
 
+def builtin_or_plugin(names: Iterable[str]) -> WithJsonSchema:
+    """Make editors complete the built-in ``names`` and accept others, since they cannot know the plug-ins."""
+    return WithJsonSchema({"anyOf": [{"enum": list(names)}, {"type": "string"}]})
+
+
 def one_of(names: Iterable[str]) -> Callable[[str], str]:
     """Return a validator that accepts only ``names``."""
 
@@ -82,9 +87,7 @@ class DatasetConfig(Section):
     own_shards: bool = False
     """With ``subset_of``: extract frames and motion for the selected videos only, instead of using the parent's
     shards."""
-    format: Annotated[str, WithJsonSchema({"type": "string", "enum": list(FORMATS)})] = Field(
-        default="", validate_default=True
-    )
+    format: Annotated[str, builtin_or_plugin(FORMATS)] = Field(default="", validate_default=True)
     """Annotation format. pipeline_lib/config/formats.py lists the annotations that each one requires."""
     annotations: dict[str, PathText | None] = {}
     """Annotation files (or directories of split files) by name, e.g. ``train`` and ``validation``."""

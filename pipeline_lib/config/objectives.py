@@ -4,9 +4,8 @@ from collections.abc import Iterator
 from typing import Annotated, Any, ClassVar, Literal, get_args
 
 from pydantic import ConfigDict, Discriminator, Field, Tag, WithJsonSchema, field_validator, model_validator
-from pydantic.json_schema import SkipJsonSchema
 
-from pipeline_lib.config.data import one_of
+from pipeline_lib.config.data import builtin_or_plugin, one_of
 from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
 from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.training import Recipe
@@ -78,7 +77,7 @@ class Distillation(ObjectiveSettings):
     weights. ``none`` raises an error. Logits and features of equal shape never use an adapter."""
     distill_weight: float = Field(default=1.0, ge=0)
     """Weight of the distillation loss (λ in equation 1)."""
-    distance: Annotated[str, WithJsonSchema({"type": "string", "enum": list(get_args(BuiltinDistance))})] = "mse"
+    distance: Annotated[str, builtin_or_plugin(get_args(BuiltinDistance))] = "mse"
     """Distillation loss. ``mse`` averages over all elements; ``mse_literal`` follows equation 2 literally (sum / (N −
     1)); ``kl`` is the KL divergence at ``temperature``. Plug-ins can add others."""
     temperature: float = Field(default=1.0, gt=0)
@@ -351,6 +350,8 @@ def _objective_tag(value: Any) -> str:
     return str(name) if name in BUILTIN_OBJECTIVES else "plugin"
 
 
+_PLUGIN_SCHEMA = {"type": "object", "not": {"properties": {"name": {"enum": list(BUILTIN_OBJECTIVES)}}}}
+
 Objective = Annotated[
     Annotated[Classification, Tag("classification")]
     | Annotated[Distillation, Tag("distillation")]
@@ -359,6 +360,6 @@ Objective = Annotated[
     | Annotated[MotionDistillation, Tag("modist")]
     | Annotated[Detection, Tag("detection")]
     | Annotated[JointDetection, Tag("joint_detection")]
-    | Annotated[SkipJsonSchema[PluginObjective], Tag("plugin")],
+    | Annotated[PluginObjective, WithJsonSchema(_PLUGIN_SCHEMA), Tag("plugin")],
     Discriminator(_objective_tag),
 ]

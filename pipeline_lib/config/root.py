@@ -191,10 +191,17 @@ def _by_name(kind: Any, title: str) -> dict[str, Any]:
 
 def schemas() -> dict[str, str]:
     """Return the JSON text of each schema, keyed by its file name in ``workflow/schemas``."""
+    # An overlay, or an experiment with `extends`, may set as little as one key.
+    config, complete = _partial(Config.model_json_schema()), _by_name(AnyExperiment, "A file of workflow/experiments")
+    experiments = _partial(complete)
+    required = [{"required": complete["$defs"][name]["required"]} for name in ("Experiment", "Ensemble")]
+    next(iter(experiments["patternProperties"].values()))["allOf"] = [{"anyOf": [{"required": ["extends"]}, *required]}]
+    for definitions in (config["$defs"], experiments["$defs"]):
+        for key in ("extends", "sweep"):
+            definitions["Ensemble"]["properties"][key] = definitions["Experiment"]["properties"][key]
     by_filename = {
-        # An overlay may set as little as one key of one experiment.
-        "config.json": _partial(Config.model_json_schema()) | {"title": "config.yaml and its overlays"},
-        "experiments.json": _by_name(AnyExperiment, "A file of workflow/experiments"),
+        "config.json": config | {"title": "config.yaml and its overlays"},
+        "experiments.json": experiments,
         "recipe.json": Recipe.model_json_schema() | {"title": "A file of workflow/recipes"},
         "targets.json": _by_name(Target, "workflow/targets.yaml"),
         "tables.json": _by_name(PaperTable, "A file of workflow/tables"),

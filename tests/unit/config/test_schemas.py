@@ -51,6 +51,9 @@ def test_every_file_of_the_project_fits_its_schema_and_names_it(repository: Path
         ("config.json", {"frame_formats": {"small": {"short_sidee": 64}}}),
         ("config.json", {"hardware": {"device": "gpu"}}),
         ("config.json", {"debug_scale": 2}),
+        ("config.json", {"experiments": {"d3d_demo": {"objective": {"distill_wieght": 1}}}}),
+        ("config.json", {"experiments": {"d3d_demo": {"objective": {"name": "distillation", "layer": "a"}}}}),
+        ("experiments.json", {"mine": {"description": "neither complete nor an extension"}}),
         ("recipe.json", {"steps": 3}),
         ("experiments.json", {"mine": {"stage": "distil"}}),
         ("experiments.json", {"mine": {"description": "two", "members": ["one"]}}),
@@ -70,6 +73,13 @@ def test_an_overlay_may_give_a_single_key_of_an_experiment(repository: Path) -> 
         "datasets": {"kinetics400": {"videos": ["/data/k400"]}},
     }
     assert problems(repository, "config.json", overlay) == []
+
+
+def test_plugin_names_and_extensions_are_not_marked(repository: Path) -> None:
+    example = yaml.safe_load((repository / "examples" / "plugin" / "my_lab.yaml").read_text(encoding="utf-8"))
+    example["experiments"]["fused"] = {"extends": "rgb_flow_demo", "members": ["tiny_teacher", "tiny_cosine"]}
+    assert problems(repository, "config.json", example) == []
+    assert problems(repository, "experiments.json", example["experiments"]) == []
 
 
 def test_keys_carry_their_explanation() -> None:
