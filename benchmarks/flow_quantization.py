@@ -13,9 +13,10 @@ from common import emit, say
 from tvl1 import MEDIA
 
 from pipeline_lib.config.data import Motion
+from pipeline_lib.inference.video import read_video
 from pipeline_lib.motion.quantize import decode_image, encode_image, stack_channels
 from pipeline_lib.motion.tvl1.method import create
-from pipeline_lib.motion.visualize import compute, endpoint_error, read_video
+from pipeline_lib.motion.visualize import compute, endpoint_error
 
 QUALITIES = (50, 75, 85, 90, 95, 98, 100)
 

@@ -30,7 +30,7 @@ SHAPES_NO_ARTIFACT = True
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
 MAX_HEADER_BYTES = 100_000_000
 
-FORMAT_VERSION = 1
+FORMAT_VERSION = 2
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 SEAL = "checksums"

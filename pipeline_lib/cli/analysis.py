@@ -23,7 +23,8 @@ Clips = Annotated[str, Option(help="Uniformly spaced clips, or all_frames.")]
 NumColumns = Annotated[int | None, Option(min=1, help="Time steps shown in an image.", show_default="6")]
 FrameOffset = Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")]
 ShortSide = Annotated[int, Option(min=16, help="Downscale frames to this short side.")]
-MaxFrames = Annotated[int, Option(min=2, help="Read at most this many frames.")]
+MaxFrames = Annotated[int | None, Option(min=2, help="Read at most this many frames.", show_default="1 GiB of flow")]
+NormalizeContrast = Annotated[bool, Option("--normalize-contrast", help="Stretch nearly flat frames.")]
 
 
 def _check_scores(path: Path) -> None:
@@ -167,17 +168,19 @@ def flow(
     parameters: Annotated[str, Option(help="The method's parameters as JSON.")] = "{}",
     frame_offset: FrameOffset = 1,
     short_side: ShortSide = 256,
-    max_frames: MaxFrames = 250,
+    max_frames: MaxFrames = None,
+    normalize_contrast: NormalizeContrast = False,
     device: common.Device = "auto",
     threads: common.Threads = None,
 ) -> None:
     """Compute a video's optical flow and render it next to the frames."""
-    from pipeline_lib.motion.visualize import compute, read_video, side_by_side, write_hdf5, write_video
+    from pipeline_lib.inference.video import read_video
+    from pipeline_lib.motion.visualize import side_by_side, video_motion, write_hdf5, write_video
 
     common.check_output(output, (".mp4", ".h5"), [video])
-    frames, fps = read_video(video, short_side, max_frames)
+    frames, fps = read_video(video, short_side, max_frames, normalize_contrast)
     estimator = _create_method("--method", method, _parse_parameters(parameters), frame_offset, device, threads)
-    fields = compute(estimator, frames, frame_offset)
+    fields = video_motion(estimator, frames, frame_offset)
     if output.suffix == ".mp4":
         write_video(output, side_by_side(frames, fields, frame_offset), fps)
     else:
@@ -203,7 +206,8 @@ def compare_flow(
     parameters: Annotated[str, Option(help="Parameters as JSON, by method.")] = "{}",
     frame_offset: FrameOffset = 1,
     short_side: ShortSide = 256,
-    max_frames: MaxFrames = 250,
+    max_frames: MaxFrames = None,
+    normalize_contrast: NormalizeContrast = False,
     device: common.Device = "auto",
     threads: common.Threads = None,
 ) -> None:
@@ -213,8 +217,9 @@ def compare_flow(
 
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.config.motions import METHODS
+    from pipeline_lib.inference.video import read_video
     from pipeline_lib.motion.base import pair_indices
-    from pipeline_lib.motion.visualize import comparison, comparison_image, compute, read_video
+    from pipeline_lib.motion.visualize import comparison, comparison_image, video_motion
 
     if output is not None:
         common.check_output(output, (".png",), [video])
@@ -224,13 +229,13 @@ def compare_flow(
     keys = {*names, *(name.partition(":")[0] for name in names)}
     if not all(key in keys and isinstance(value, dict) for key, value in by_method.items()):
         raise UserError(f'--parameters {parameters}: expected parameters by method, such as {{"{names[0]}": {{…}}}}.')
-    frames, _ = read_video(video, short_side, max_frames)
+    frames, _ = read_video(video, short_side, max_frames, normalize_contrast)
     fields, flow_names, flows = [], [], []
     for name in names:
         method, _, mode = name.partition(":")
         values = by_method.get(name, by_method.get(method, {})) | ({"mode": mode} if mode else {})
         estimator = _create_method("--methods", method, values, frame_offset, device, threads)
-        fields.append(compute(estimator, frames, frame_offset))
+        fields.append(video_motion(estimator, frames, frame_offset))
         if METHODS[method].is_flow:
             flow_names.append(name)
             flows.append(fields[-1])

@@ -3,6 +3,7 @@
 import csv
 import glob
 import json
+import math
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack
@@ -198,9 +199,13 @@ def _predict_stream(predictor: "Predictor", window: int | None, every: float, nu
 
     if sys.stdin.isatty():
         raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")
-    with read_stdin(predictor.frame_format) as (frames, fps):
-        window, stride = window or predictor.clip_span(fps), max(1, round(every * fps))
-        for prediction in predictor.predict_windows(frames, fps, window, stride, num_clips):
+    with read_stdin(predictor.config) as (frames, fps, frame_format):
+        # A source that is slower than the model has fewer frames in the same time.
+        length = (
+            math.ceil(window * fps / (frame_format.fps or fps)) if window else predictor.clip_span(fps, frame_format)
+        )
+        stride = max(1, round(every * fps))
+        for prediction in predictor.predict_windows(frames, fps, frame_format, length, stride, num_clips):
             yield Result(STDIN, prediction, ((prediction.last_frame or 0) + 1) / fps)
 
 

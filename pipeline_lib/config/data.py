@@ -216,8 +216,11 @@ class FrameFormat(Section):
     square: bool = Field(default=False, exclude_if=lambda square: not square)
     """Resize every video to ``short_side`` × ``short_side``. A recipe with that ``sampling.resize`` then only crops."""
     fps: float | None = Field(default=None, gt=0)
-    """Frame rate to resample to. If null, the native frame rate is kept."""
+    """Frame rate to resample to. Slower videos keep their frames, and their strides and flow are converted to this
+    rate. If null, the native frame rate is kept."""
     jpeg_quality: int = Field(default=75, ge=1, le=100)
+    normalize_contrast: bool = False
+    """Stretch the levels that a video uses to the full range, for thermal, infrared or very dark footage."""
 
 
 def _not_zero(frame_offset: int) -> int:

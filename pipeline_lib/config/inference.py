@@ -5,7 +5,7 @@ remove one of its keys, increase ``pipeline_lib.artifacts.records.FORMAT_VERSION
 next to it as provenance and is never validated, so training keys can change freely.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -55,6 +55,11 @@ class InferenceConfig(Section):
     sampling: SamplingConfig | None = None
     """How clips are sampled and resized. None if the publisher of an imported checkpoint does not document it."""
     frame_format: FrameFormat | None = None
+    fps: float | None = None
+    """Frame rate of the training frames, to which videos are resampled: the frame format's, or else the median of the
+    training videos. None if it is unknown, or for an imported model, whose ``sampling`` has the rate."""
+    fps_range: tuple[float, float] | None = None
+    """Rates of the central 80% of the training videos, if they kept their own. These rates are not resampled."""
     motion: Motion | None = None
     """How flow is computed. None unless flow is the model's input or target."""
     precision: Literal["float32", "bfloat16"] = "float32"
@@ -69,8 +74,18 @@ class InferenceConfig(Section):
         return None if motion is None else motion.model_dump(mode="json", exclude={"training_videos_only"})
 
     @classmethod
-    def from_training(cls, spec: TrainingSpec, classes: Sequence[str], frame_format: Mapping[str, Any] | None) -> Self:
-        """Extract the config of the model that a training produces."""
+    def from_training(
+        cls,
+        spec: TrainingSpec,
+        classes: Sequence[str],
+        frame_format: Mapping[str, Any] | None,
+        frame_rates: Iterable[float] = (),
+    ) -> Self:
+        """Extract the config of the model that a training produces. ``frame_rates`` are those of its videos."""
+        fps, fps_range = (frame_format or {}).get("fps"), None
+        if fps is None and (rates := sorted(float(rate) for rate in frame_rates if rate > 0)):
+            tail = len(rates) // 10
+            fps, fps_range = rates[len(rates) // 2], (rates[tail], rates[-1 - tail])
         objective, head = spec.objective, None
         if objective.aux_head is not None:
             options = objective.model_dump(mode="json", include=_HEADS[objective.name][1])
@@ -86,6 +101,8 @@ class InferenceConfig(Section):
             classes=classes,
             sampling=spec.recipe.sampling,
             frame_format=frame_format,
+            fps=fps,
+            fps_range=fps_range,
             motion=spec.motion_kind if uses_flow else None,
             precision=spec.recipe.precision,
         )
@@ -117,6 +134,14 @@ class InferenceConfig(Section):
                 "`--plugin FILE` or `load_model(..., plugins=[FILE])`, or upgrade pipeline_lib if it is a newer model."
             )
         return config
+
+    def frame_format_for(self, fps: float | None) -> FrameFormat:
+        """Return the frame format in which a video with this frame rate matches the training data."""
+        assert self.frame_format is not None
+        # The tolerance makes 29.97 and 30 the same rate.
+        if self.fps_range is None or (fps and 0.99 * self.fps_range[0] <= fps <= 1.01 * self.fps_range[1]):
+            return self.frame_format
+        return self.frame_format.model_copy(update={"fps": self.fps})
 
     def _check_names(self) -> None:
         for key, name, known in (

@@ -156,7 +156,7 @@ class SamplingConfig(Section):
 
     num_frames: int = Field(default=64, ge=1)
     stride: int = Field(default=1, ge=1)
-    """Temporal stride, in stored frames or, if ``fps`` is set, in units of 1 / ``fps`` seconds."""
+    """Temporal stride, in frames of the frame format or, if ``fps`` is set, in units of 1 / ``fps`` seconds."""
     fps: float | None = Field(default=None, gt=0)
     """Frame rate at which ``stride`` is measured, regardless of the stored frame rate (PySlowFast's ``TARGET_FPS``). At
     30, a stride of 8 is 8/30 seconds. If null, ``stride`` counts stored frames."""
@@ -165,7 +165,7 @@ class SamplingConfig(Section):
     and takes one frame from each: a random one for training and the center one for evaluation. It ignores ``stride``
     and ``fps``."""
     frame_offset: int | None = Field(default=None, ge=1)
-    """With ``segments``: pair each frame with the one this many stored frames later, as flow does. An RGB clip then has
+    """With ``segments``: pair each frame with the one this many frames later, as flow does. An RGB clip then has
     2 · ``num_frames`` frames, and the clips of an evaluation differ in their position within the segments."""
     pad_mode: PadMode = "loop"
     """Padding for videos shorter than the clip: ``loop`` repeats the video, ``clamp`` repeats the last frame, and

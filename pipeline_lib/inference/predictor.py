@@ -1,5 +1,6 @@
 """Run a trained model on a video file, an array of frames or a live stream."""
 
+import logging
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -10,6 +11,7 @@ from typing import Any, Literal, TypeAlias
 import numpy as np
 import torch
 
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.tasks import eval_modalities, streams
 from pipeline_lib.data.loading.batches import input_clip
@@ -20,7 +22,17 @@ from pipeline_lib.evaluation.trained import TrainedNetwork
 from pipeline_lib.inference.gradcam.compute import grad_cam
 from pipeline_lib.inference.gradcam.maps import GradCam, Over
 from pipeline_lib.inference.stream import StreamFrame, encode_stream, sliding_windows
-from pipeline_lib.inference.video import Frames, JpegFlow, JpegVideo, Video, decode_file, encode_frames, memory_index
+from pipeline_lib.inference.video import (
+    Frames,
+    JpegFlow,
+    JpegVideo,
+    Video,
+    decode_file,
+    encode_frames,
+    memory_index,
+    probe_video,
+    stored_fps,
+)
 from pipeline_lib.motion.base import MotionMethod, create_method
 from pipeline_lib.tasks.base import Forward, video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
@@ -28,6 +40,8 @@ from pipeline_lib.tasks.classification.task import TASK
 from pipeline_lib.tasks.flow_probe.predict import predict_flow
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 NumClips: TypeAlias = int | Literal["all_frames"]
 
@@ -90,7 +104,7 @@ class Predictor:
 
     ``video`` is the path of any file that ffmpeg decodes, or a uint8 RGB array or tensor of shape (T, H, W, 3) or
     (T, 3, H, W). It is preprocessed in memory exactly as the training data was, including optical flow if the model
-    needs it.
+    needs it, and is resampled to the frame rate of the training (``config.fps``).
 
     ``fps`` is the frame rate of an array or tensor. It defaults to the rate the model was trained at, or 25. A file
     has its own rate, so passing ``fps`` with a path is an error.
@@ -254,22 +268,30 @@ class Predictor:
             if value is not None and value < 1:
                 raise UserError(f"{name} must be at least 1, got {value}.")
         fps = self._array_fps(fps)
-        stored_fps = self.frame_format.fps or fps
-        length = max(1, round(window * stored_fps / fps)) if window else self.clip_span(stored_fps)
-        every = every or max(1, round(length * fps / stored_fps) // 2)
-        return self.predict_windows(encode_stream(frames, fps, self.frame_format), stored_fps, length, every, num_clips)
+        frame_format = self._frame_format(fps, "the stream")
+        rate = stored_fps(fps, frame_format)
+        length = max(1, round(window * rate / fps)) if window else self.clip_span(rate, frame_format)
+        every = every or max(1, round(length * fps / rate) // 2)
+        jpegs = encode_stream(frames, fps, frame_format)
+        return self.predict_windows(jpegs, rate, frame_format, length, every, num_clips)
 
     def predict_windows(
-        self, frames: Iterable[StreamFrame], fps: float, window: int, every: int, num_clips: int
+        self,
+        frames: Iterable[StreamFrame],
+        fps: float,
+        frame_format: FrameFormat,
+        window: int,
+        every: int,
+        num_clips: int,
     ) -> Iterator[Prediction]:
         """Classify the ``sliding_windows`` of frames that are already in the model's frame format."""
         protocol = _protocol(num_clips)
         return (
-            replace(self._classify(JpegVideo.from_jpegs(jpegs, fps), protocol), last_frame=last_frame)
+            replace(self._classify(JpegVideo.from_jpegs(jpegs, fps, frame_format.fps), protocol), last_frame=last_frame)
             for last_frame, jpegs in sliding_windows(frames, window, every)
         )
 
-    def clip_span(self, fps: float) -> int:
+    def clip_span(self, fps: float, frame_format: FrameFormat) -> int:
         """Return the number of frames that a training clip spans in a video with this frame rate."""
         sampling = self.trained.sampling
         if sampling.spacing == "segments":
@@ -277,17 +299,28 @@ class Predictor:
                 f"{self.trained.name} samples frames across the whole video (`spacing: segments`), so a stream needs "
                 "an explicit window length: pass window=N, or --window N on the command line."
             )
-        return clip_span(
-            sampling.num_frames, stored_stride(sampling.stride, sampling.fps, StoredVideo(0, 1, 1, 1, fps))
-        )
+        video = StoredVideo(0, 1, 1, 1, fps, format_fps=frame_format.fps)
+        return clip_span(sampling.num_frames, stored_stride(sampling.stride, sampling.fps, video))
 
     def read(self, video: Video, fps: float | None = None) -> JpegVideo:
-        """Convert a video to the model's frame format."""
+        """Convert a video to the model's frame format and frame rate."""
         if not isinstance(video, str | os.PathLike):
-            return encode_frames(video, self._array_fps(fps), self.frame_format)
+            fps = self._array_fps(fps)
+            return encode_frames(video, fps, self._frame_format(fps, "the array"))
         if fps is not None:
             raise UserError(f"fps applies only to arrays and tensors; {video} has its own frame rate.")
-        return decode_file(Path(video), self.frame_format, self.num_threads)
+        probe = probe_video(Path(video))
+        return decode_file(Path(video), self._frame_format(probe.fps, str(video)), self.num_threads, probe)
+
+    def _frame_format(self, fps: float | None, name: str) -> FrameFormat:
+        frame_format, sampling = self.config.frame_format_for(fps), self.trained.sampling
+        clip_fps = (sampling.fps or frame_format.fps or 0) / sampling.stride
+        if fps and fps < clip_fps / 2 and sampling.spacing == "stride":
+            logger.warning(
+                f"{name} has {fps:.3g} frames per second, but the clips of {self.trained.name} have {clip_fps:.3g}. "
+                "The prediction may be unreliable."
+            )
+        return frame_format
 
     def index(self, video: JpegVideo) -> ClipIndex:
         """Build the index that clips are read from, with flow if the model needs it."""
@@ -306,7 +339,7 @@ class Predictor:
     def _array_fps(self, fps: float | None) -> float:
         if fps is not None and not 0 < fps < np.inf:
             raise UserError(f"fps must be positive, got {fps}.")
-        return fps or self.frame_format.fps or self.trained.sampling.fps or DEFAULT_FPS
+        return fps or self.frame_format.fps or self.config.fps or self.trained.sampling.fps or DEFAULT_FPS
 
     def _run(self, video: JpegVideo, protocol: EvalConfig, forward: Forward) -> torch.Tensor:
         clips = ProtocolClips(self.index(video), protocol, self.trained.sampling, streams(self.config.modality))

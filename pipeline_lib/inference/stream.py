@@ -1,24 +1,30 @@
 """Read frames from a live source and slide a window over them."""
 
 import os
+import subprocess
+import tempfile
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TypeAlias
 
 import simplejpeg
 
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.probe_pool import probe_safely
 from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
-from pipeline_lib.inference.video import FrameEncoder, Frames, num_repeats, to_uint8
+from pipeline_lib.inference.video import FrameEncoder, Frames, is_kept, probe_video, to_uint8
 from pipeline_lib.utils.errors import UserError
 
 # A camera may pause for a long time and never ends. poll() accepts at most 2³¹ ms.
 _STALL_SECONDS, _TOTAL_SECONDS = 86_400.0, 1e9
-# For a Matroska stream without a frame rate, ffmpeg reports its time base instead.
-_MATROSKA_TIME_BASE = 1000.0
+# A pipe is probed when this much has arrived, and again at each doubling until the header and a few frames are there.
+_FIRST_BYTES, _MAX_HEAD_BYTES = 1 << 15, 1 << 28
 
 StreamFrame: TypeAlias = tuple[int, bytes]
 """The index of a frame in its source, and its JPEG."""
@@ -32,36 +38,55 @@ def encode_stream(frames: Iterable[Frames], fps: float, frame_format: FrameForma
             shape, encode = frame.shape, FrameEncoder(frame.shape[0], frame.shape[1], frame_format)
         if frame.shape != shape:
             raise UserError(f"frame {position} has shape {frame.shape}, but the stream started with {shape}.")
-        if repeats := num_repeats(position, fps, frame_format):
-            yield from [(position, encode(frame))] * repeats
+        if is_kept(position, fps, frame_format):
+            yield position, encode(frame)
 
 
 @contextmanager
-def read_stdin(frame_format: FrameFormat) -> Iterator[tuple[Iterator[StreamFrame], float]]:
-    """Decode a video from standard input, and yield its frames and their rate.
+def _probed_stdin() -> Iterator[tuple[Path, Probe]]:
+    """Probe standard input, and yield a path from which all of it can be read."""
+    descriptors = Path(f"/proc/{os.getpid()}/fd")
+    if (descriptors / "0").is_file():
+        yield descriptors / "0", probe_video(descriptors / "0")
+        return
+    with tempfile.NamedTemporaryFile(buffering=0) as head:
+        size, probe = _FIRST_BYTES, Probe()
+        while size <= _MAX_HEAD_BYTES and not (probe.usable and not probe.problem):
+            while head.tell() < size and (data := os.read(0, size - head.tell())):
+                head.write(data)
+            probe, has_ended = probe_safely(head.name, decode=False), head.tell() < size
+            size = _MAX_HEAD_BYTES + 1 if has_ended or probe.problem.startswith("not a video") else 2 * size
+        if not probe.usable:
+            raise DecodingError(probe.problem)
+        with subprocess.Popen(["cat", head.name, "-"], stdout=subprocess.PIPE) as pipe:
+            assert pipe.stdout is not None
+            try:
+                yield descriptors / str(pipe.stdout.fileno()), probe
+            finally:
+                pipe.kill()
+
+
+@contextmanager
+def read_stdin(config: InferenceConfig) -> Iterator[tuple[Iterator[StreamFrame], float, FrameFormat]]:
+    """Decode a video from standard input for a model, and yield its frames, their rate and their frame format.
 
     A pipe needs a container that can be read without seeking: Matroska, NUT, MPEG-TS, YUV4MPEG, FLV, fragmented MP4.
 
     Raises:
-        UserError: If the input is not a video or has no frame rate.
+        UserError: If the input is not a video.
     """
-    options = DecodingOptions(
-        frame_format.short_side,
-        frame_format.fps,
-        keep_corrupt=True,
-        stall_seconds=_STALL_SECONDS,
-        total_seconds=_TOTAL_SECONDS,
-        square=frame_format.square,
-    )
     try:
-        with decode_video(Path(f"/proc/{os.getpid()}/fd/0"), options) as raw:
-            if frame_format.fps is None and raw.fps >= _MATROSKA_TIME_BASE:
-                raise UserError(
-                    "standard input: the video has no frame rate. Set one: ffmpeg -i VIDEO -r 25 -c:v ffv1 -f nut - | "
-                    "flowdistill predict - …"
-                )
-            jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
-            yield enumerate(jpegs), raw.fps or DEFAULT_FPS
+        with _probed_stdin() as (path, probe):
+            frame_format = config.frame_format_for(probe.fps)
+            limits = {"stall_seconds": _STALL_SECONDS, "total_seconds": _TOTAL_SECONDS}
+            # A pipe cannot be checked in advance, so ffmpeg reports its corrupt frames.
+            options = DecodingOptions.of(probe.to_json(), frame_format, keep_corrupt=True, show_errors=True, **limits)
+            if path.is_fifo():
+                # Only the first frames were timed, so all are selected by their timestamps.
+                options = replace(options, fps=options.output_fps, min_fps=probe.fps)
+            with decode_video(path, options) as raw:
+                jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
+                yield enumerate(jpegs), options.output_fps or DEFAULT_FPS, frame_format
     except DecodingError as error:
         raise UserError(
             f"standard input: {error}. Use a container that can be read without seeking, for example: "

@@ -24,13 +24,21 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.data.loading.columns import Labels, Texts
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS
 from pipeline_lib.data.manifest.content import is_utf8, printable
-from pipeline_lib.data.manifest.probe import probe_file
-from pipeline_lib.data.manifest.probe_pool import guarded_probe
-from pipeline_lib.data.video.decode import DecodingError, expand_range, scale_options, yuv_planes
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.probe_pool import probe_safely
+from pipeline_lib.data.video.decode import (
+    NEAREST,
+    DecodingError,
+    DecodingOptions,
+    expand_range,
+    picture_filters,
+    yuv_planes,
+)
 from pipeline_lib.data.video.extract_frames import extract_video
-from pipeline_lib.motion.base import MotionMethod, create_method
-from pipeline_lib.motion.extract import decode_frame, motion_images
+from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method
+from pipeline_lib.motion.extract import decode_frame, motion_images, thumbnail
 from pipeline_lib.motion.quantize import encode_image
 from pipeline_lib.motion.visualize import compute
 from pipeline_lib.utils.device import choose_device
@@ -41,22 +49,32 @@ logger = logging.getLogger(__name__)
 Frames: TypeAlias = np.ndarray | torch.Tensor
 Video: TypeAlias = str | os.PathLike[str] | Frames
 
+# By default `read_video` stops at 1 GiB of float32 flow.
+_MAX_PIXELS = 1 << 27
+
 
 @dataclass(frozen=True)
 class JpegVideo:
-    """JPEG frames of ``height`` × ``width`` pixels, which ``ClipReader`` reads like a shard."""
+    """JPEG frames of ``height`` × ``width`` pixels, which ``ClipReader`` reads like a shard.
+
+    ``fps`` is their rate, and ``format_fps`` that of their frame format. ``source`` describes the file they are from.
+    """
 
     jpeg: Callable[[int], bytes]
     num_frames: int
     height: int
     width: int
     fps: float
+    format_fps: float | None = None
+    source: Probe | None = None
 
     @classmethod
-    def from_jpegs(cls, jpegs: Sequence[bytes], fps: float) -> "JpegVideo":
+    def from_jpegs(
+        cls, jpegs: Sequence[bytes], fps: float, format_fps: float | None = None, source: Probe | None = None
+    ) -> "JpegVideo":
         """Wrap frames that are already encoded."""
         height, width, _, _ = simplejpeg.decode_jpeg_header(jpegs[0])
-        return cls(jpegs.__getitem__, len(jpegs), height, width, fps)
+        return cls(jpegs.__getitem__, len(jpegs), height, width, fps, format_fps, source)
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
         """Return the JPEGs at the given frame indices."""
@@ -89,8 +107,7 @@ class FrameEncoder:
         graph.threads = 1
         graph.link_nodes(
             graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1)),  # type: ignore[arg-type]
-            graph.add("scale", **scale_options(frame_format.short_side, frame_format.square)),
-            graph.add("format", "yuv420p"),
+            *(graph.add(name, **options) for name, options in picture_filters(DecodingOptions.of({}, frame_format))),
             graph.add("buffersink"),
         ).configure()
 
@@ -105,40 +122,82 @@ class FrameEncoder:
         return jpeg
 
 
-def num_repeats(position: int, fps: float, frame_format: FrameFormat) -> int:
-    """Return how often ffmpeg's ``fps`` filter emits the frame at ``position``; 0 if it drops the frame."""
-    ratio = (frame_format.fps or fps) / fps
-    return math.floor((position + 1) * ratio + 0.5) - math.floor(position * ratio + 0.5)
+def stored_fps(fps: float, frame_format: FrameFormat) -> float:
+    """Return the rate of evenly spaced frames after resampling, which never adds frames."""
+    return min(fps, frame_format.fps or fps)
+
+
+def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
+    """Return whether resampling keeps the frame at ``position``, as ``decoding_command`` decides it."""
+    ratio = stored_fps(fps, frame_format) / fps
+    return math.ceil((position + 1 - NEAREST) * ratio) > math.ceil((position - NEAREST) * ratio)
 
 
 def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> JpegVideo:
     """Resample an array of frames to the frame format. Each frame is encoded when it is first read."""
     array = to_uint8(frames)
     encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
-    encode = cache(lambda source: encoder(array[source]))
-    sources = [source for source in range(len(array)) for _ in range(num_repeats(source, fps, frame_format))] or [0]
-    height, width, _, _ = simplejpeg.decode_jpeg_header(encode(sources[0]))
-    return JpegVideo(lambda position: encode(sources[position]), len(sources), height, width, frame_format.fps or fps)
+    sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
+    encode = cache(lambda position: encoder(array[sources[position]]))
+    # The contrast of a frame depends on the frames before it.
+    jpegs = [encode(position) for position in range(len(sources) if frame_format.normalize_contrast else 1)]
+    height, width, _, _ = simplejpeg.decode_jpeg_header(jpegs[0])
+    return JpegVideo(encode, len(sources), height, width, stored_fps(fps, frame_format), frame_format.fps)
 
 
-def decode_file(path: Path, frame_format: FrameFormat, num_threads: int) -> JpegVideo:
-    """Decode a video file with ffmpeg. For a corrupt file, log a warning and keep the frames that decode."""
+def probe_video(path: Path) -> Probe:
+    """Check a video file as the manifest does. For a corrupt file of which some frames decode, log a warning."""
     if not path.exists() or path.is_dir():
         raise UserError(f"{path}: there is no such file.")
     if not is_utf8(str(path)):
         raise UserError(f"{printable(str(path))}: the file name is not valid UTF-8; rename it.")
-    resolved = str(path.resolve())
-    probe = guarded_probe(probe_file, resolved, decode=True)
-    if not probe.usable:
+    probe = probe_safely(str(path.resolve()))
+    if not probe.usable or probe.problem.startswith("clock gap"):
         raise UserError(f"{path}: {probe.problem}.")
     if probe.problem:
         logger.warning("%s: %s. Using the frames that decode.", path, probe.problem)
+    return probe
+
+
+def decode_file(
+    path: Path, frame_format: FrameFormat, num_threads: int, probe: Probe | None = None, max_frames: int | None = None
+) -> JpegVideo:
+    """Decode a video file as the frames stage does. ``probe`` is the result of :func:`probe_video`, if it is known."""
+    probe = probe or probe_video(path)
+    if probe.is_flat and not frame_format.normalize_contrast:
+        logger.warning(
+            f"{path}: the frames are nearly flat ({probe.contrast:.0f} of 255 gray levels), so results are unreliable. "
+            "Train with `normalize_contrast: true` in the frame format, or visualize with --normalize-contrast."
+        )
     spec = FramesSpec(dataset="", frame_format="", frames=frame_format, on_decode_error="keep")
+    entry = probe.to_json() | {"path": str(path.resolve()), "sampled_digest": "", "max_frames": max_frames}
     try:
-        video = extract_video(probe.to_json() | {"path": resolved, "sampled_digest": ""}, spec, num_threads)
+        video = extract_video(entry, spec, num_threads)
     except DecodingError as error:
         raise UserError(f"{path}: {error}.") from None
-    return JpegVideo.from_jpegs(video.frames, video.fps)
+    return JpegVideo.from_jpegs(video.frames, video.fps, frame_format.fps, probe)
+
+
+def read_video(
+    path: Path, short_side: int, max_frames: int | None = None, normalize_contrast: bool = False
+) -> tuple[np.ndarray, float]:
+    """Read a video's frames at its own rate. Log a warning if it has more than ``max_frames``.
+
+    Returns:
+        uint8 (T, H, W, 3) RGB frames and the fps.
+
+    Raises:
+        UserError: If the file is missing or is not a video.
+    """
+    probe = probe_video(path)
+    assert probe.height and probe.width and probe.num_frames
+    scale = min(1.0, short_side / min(probe.height, probe.width))
+    max_frames = max_frames or max(2, int(_MAX_PIXELS / (probe.height * probe.width * scale**2)))
+    if probe.num_frames > max_frames:
+        logger.warning(f"{path}: reading only {max_frames} of {probe.num_frames} frames; --max-frames sets the limit.")
+    frame_format = FrameFormat(short_side=short_side, jpeg_quality=100, normalize_contrast=normalize_contrast)
+    video = decode_file(path, frame_format, 1, probe, max_frames)
+    return np.stack([video.rgb(position) for position in range(video.num_frames)]), video.fps or DEFAULT_FPS
 
 
 class JpegFlow:
@@ -150,15 +209,14 @@ class JpegFlow:
                 f"flow needs at least {abs(motion.frame_offset) + 1} frames, but the video has {video.num_frames}."
             )
         self.video, self.motion, self.method = video, motion, method
+        thumbnails = (thumbnail(video.jpeg(position)) for position in range(video.num_frames))
+        speed = video.fps / video.format_fps if video.format_fps else 1.0
+        self._pairs = FramePairs.of(thumbnails, motion.frame_offset, speed)
         self._jpegs: dict[int, bytes] = {}
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
         """Return the flow JPEGs at the given frame indices. A frame without a partner repeats its nearest neighbor."""
-        video, frame_offset = self.video, self.motion.frame_offset
-        # Pair i consists of the frames i and i + abs(frame_offset).
-        pairs = np.clip(
-            np.array(positions) + min(frame_offset, 0), 0, video.num_frames - abs(frame_offset) - 1
-        ).tolist()
+        video, pairs = self.video, self._pairs.rows[list(positions)].tolist()
         missing = np.array(sorted(set(pairs) - self._jpegs.keys()), dtype=np.int64)
         batch_size = self.method.pairs_per_call(video.height, video.width)
         for run in np.split(missing, np.flatnonzero(np.diff(missing) > 1) + 1):
@@ -167,10 +225,10 @@ class JpegFlow:
         return [memoryview(self._jpegs[pair]) for pair in pairs]
 
     def _compute(self, pairs: list[int]) -> None:
-        positions = range(pairs[0], pairs[-1] + abs(self.motion.frame_offset) + 1)
+        positions = self._pairs.frames[pairs[0] : pairs[-1] + abs(self.motion.frame_offset) + 1].tolist()
         frames = np.stack([decode_frame(self.video.jpeg(position), self.method.color) for position in positions])
         try:
-            (images,) = motion_images([self.method], frames, self.motion.frame_offset)
+            (images,) = motion_images([self.method], frames, self.motion.frame_offset, self._pairs.scales[pairs])
         except ValueError as error:
             raise UserError(f"cannot compute flow: {error}.") from error
         for pair, image in zip(pairs, images, strict=True):
@@ -193,6 +251,7 @@ def memory_index(video: JpegVideo, flow: JpegFlow | None = None) -> ClipIndex:
         widths=np.array([video.width]),
         fps=np.array([video.fps]),
         frames_paths=(rgb_key,),
+        frame_format={"fps": video.format_fps},
         motion_paths=(flow_key,) if flow else (),
         motion_bound=stored.bound if stored else 0.0,
         motion_stored=(len(stored.channels), stored.zero, stored.scale) if stored else FLOW_STORED,

@@ -6,14 +6,17 @@ imported and included in the code fingerprint (``flow.code``), so editing RAFT d
 
 import copy
 import importlib
-from collections.abc import Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Protocol, Self, runtime_checkable
 
 import numpy as np
 import torch
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
+from pipeline_lib.data.video.timing import new_pictures, picture_change
 from pipeline_lib.motion.quantize import Quantization
 
 
@@ -91,10 +94,50 @@ def with_flow_of(method: MotionMethod, kind: Motion) -> MotionMethod:
     return clone
 
 
-def all_motion(methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int) -> list[torch.Tensor]:
-    """Run several methods that use the same flow, computing it only once. See ``MotionMethod.motion``."""
+def all_motion(
+    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
+) -> list[torch.Tensor]:
+    """Run several methods that use the same flow, computing it only once. See ``MotionMethod.motion``.
+
+    The flow of each pair is multiplied by its entry of ``scales`` (see :class:`FramePairs`).
+    """
     flow = _source(methods[0]).motion(frames, frame_offset)
+    if scales is not None and (scales != 1).any():
+        flow = flow * torch.from_numpy(scales).to(flow)[:, None, None, None]
     return [method.from_flow(flow) if isinstance(method, DerivedMethod) else flow for method in methods]
+
+
+@dataclass(frozen=True)
+class FramePairs:
+    """The frames between which a video's motion is computed.
+
+    Repeated frames are skipped, and the motion is spread evenly over the time that a picture stays. So it is always the
+    displacement in ``frame_offset`` frames of the frame format, however slow the camera was.
+
+    Attributes:
+        frames: int (N,) indices of the frames. Pair i consists of ``frames[i]`` and ``frames[i + abs(frame_offset)]``.
+        scales: (N − abs(frame_offset),) factor for the motion of each pair.
+        rows: int (T,), the pair for each frame of the video. A frame without a partner takes its nearest neighbor's.
+    """
+
+    frames: np.ndarray
+    scales: np.ndarray
+    rows: np.ndarray
+
+    @classmethod
+    def of(cls, thumbnails: Iterable[np.ndarray], frame_offset: int, speed: float = 1.0) -> Self:
+        """Plan a video that has more than ``abs(frame_offset)`` frames.
+
+        Args:
+            thumbnails: Its frames as small uint8 (H, W) images.
+            frame_offset: Motion is computed from frame t to t + frame_offset.
+            speed: Its frame rate divided by that of the frame format.
+        """
+        changes, reach = [picture_change(*pair) for pair in pairwise(thumbnails)], abs(frame_offset)
+        frames, every_frame = new_pictures(changes), np.arange(len(changes) + 1)
+        frames = frames if len(frames) > reach else every_frame
+        rows = np.searchsorted(frames, every_frame, "right") - 1 + min(frame_offset, 0)
+        return cls(frames, speed * reach / (frames[reach:] - frames[:-reach]), rows.clip(0, len(frames) - reach - 1))
 
 
 def pair_indices(num_frames: int, frame_offset: int) -> list[tuple[int, int]]:

@@ -4,13 +4,14 @@ Motions that share a flow, such as flow and its edges, can be computed in one pa
 complete journals for the others, whose jobs then only write the final file.
 
 Threads decode frames and encode JPEGs while the device computes. A row whose second frame is outside the video repeats
-the nearest valid row. The provenance parameter ``boundary`` says which rows do.
+the nearest valid row. The provenance parameter ``boundary`` says which rows do. Repeated frames share a row too
+(``FramePairs``).
 """
 
 import logging
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence, Set
+from collections.abc import Iterable, Iterator, Sequence, Set
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -34,7 +35,8 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.stage_modules import motion_modules
 from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
-from pipeline_lib.motion.base import MotionMethod, all_motion, create_method, with_flow_of
+from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
+from pipeline_lib.motion.base import FramePairs, MotionMethod, all_motion, create_method, with_flow_of
 from pipeline_lib.motion.quantize import encode_image, stack_channels
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
@@ -56,6 +58,8 @@ class _Chunk:
     frames: np.ndarray
     last: bool
     error: str | None = None
+    scales: np.ndarray | None = None
+    pair_of_frame: Iterable[int] = ()
 
 
 @dataclass
@@ -75,6 +79,7 @@ class _Pending:
 
     video: ShardVideo
     rows: list[list[Future[bytes]]]
+    pair_of_frame: Iterable[int]
     error: str | None = None
 
 
@@ -112,29 +117,38 @@ def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
     return gray
 
 
+def thumbnail(jpeg: bytes | memoryview) -> np.ndarray:
+    """Decode a stored frame to a small uint8 (H, W) image, for ``FramePairs``."""
+    gray: np.ndarray = simplejpeg.decode_jpeg(jpeg, "GRAY", min_height=THUMBNAIL_SIDE, min_width=THUMBNAIL_SIDE)
+    return gray[..., 0]
+
+
 def _chunks(
     shard: Shard, positions: list[int], method: MotionMethod, frame_offset: int, pool: ThreadPoolExecutor
 ) -> Iterator[_Chunk]:
     """Decode the videos at ``positions`` of a shard, in chunks that overlap by the frame offset."""
     reach = abs(frame_offset)
+    format_fps = shard.record.get("parameters", {}).get("frames", {}).get("fps")
     for position in positions:
         video = shard.videos[position]
         empty = np.empty((0, video.height, video.width), np.uint8)
-        num_pairs = video.num_frames - reach
-        if num_pairs < 1:
+        if video.num_frames <= reach:
             reason = f"{video.num_frames} frames; a frame offset of {frame_offset} needs {reach + 1}"
             yield _Chunk(video, empty, last=True, error=reason)
             continue
         size = method.pairs_per_call(video.height, video.width)
-        for start in range(0, num_pairs, size):
-            stop = min(start + size, num_pairs)
-            jpegs = shard.read(position, start, stop + reach)
-            try:
-                frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.color), jpegs)))
-            except ValueError as error:
-                # Damage of the shard says nothing about the video, so the video is not rejected.
-                raise CorruptFileError(shard.path, f"video {video.id}: a frame cannot be decoded ({error})") from error
-            yield _Chunk(video, frames, last=stop == num_pairs)
+        jpegs = shard.read(position, 0, video.num_frames)
+        speed = video.fps / format_fps if format_fps else 1.0
+        try:
+            pairs = FramePairs.of(pool.map(thumbnail, jpegs), frame_offset, speed)
+            for start in range(0, len(pairs.scales), size):
+                stop = min(start + size, len(pairs.scales))
+                chosen = [jpegs[frame] for frame in pairs.frames[start : stop + reach]]
+                frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.color), chosen)))
+                yield _Chunk(video, frames, stop == len(pairs.scales), None, pairs.scales[start:stop], pairs.rows)
+        except ValueError as error:
+            # Damage of the shard says nothing about the video, so the video is not rejected.
+            raise CorruptFileError(shard.path, f"video {video.id}: a frame cannot be decoded ({error})") from error
 
 
 def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
@@ -158,13 +172,16 @@ def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
         yield item
 
 
-def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int) -> list[np.ndarray]:
+def motion_images(
+    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
+) -> list[np.ndarray]:
     """Compute quantized motion as grayscale images, halving the batch if the device runs out of memory.
 
     Args:
         methods: Motion methods that share one flow.
         frames: uint8 (N, H, W) or (N, H, W, 3).
         frame_offset: Motion is computed from frame t to t + frame_offset.
+        scales: (N − abs(frame_offset),) factor for the motion of each pair.
 
     Returns:
         One uint8 array (N − abs(frame_offset), C · padded(H), W) per method.
@@ -174,7 +191,7 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
         RuntimeError: If the device fails or cannot fit a single pair (``gpu_is_full``).
     """
     try:
-        motion = all_motion(methods, frames, frame_offset)
+        motion = all_motion(methods, frames, frame_offset, scales)
         return [
             stack_channels(method.quantization.quantize(values)).cpu().numpy()
             for method, values in zip(methods, motion, strict=True)
@@ -187,15 +204,16 @@ def motion_images(methods: Sequence[MotionMethod], frames: np.ndarray, frame_off
     torch.cuda.empty_cache()
     half = num_pairs // 2
     logger.info(f"out of device memory with {num_pairs} pairs: retrying with {half}")
+    scales = np.ones(num_pairs) if scales is None else scales
     halves = (
-        motion_images(methods, frames[: half + abs(frame_offset)], frame_offset),
-        motion_images(methods, frames[half:], frame_offset),
+        motion_images(methods, frames[: half + abs(frame_offset)], frame_offset, scales[:half]),
+        motion_images(methods, frames[half:], frame_offset, scales[half:]),
     )
     return [np.concatenate(pair) for pair in zip(*halves, strict=True)]
 
 
 def _when_there_is_room(
-    methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int
+    methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
 ) -> list[np.ndarray]:
     """Call ``motion_images``, waiting for GPU memory that another process may be holding.
 
@@ -204,7 +222,7 @@ def _when_there_is_room(
     """
     for seconds in (*_WAITS, None):
         try:
-            return motion_images(methods, frames, frame_offset)
+            return motion_images(methods, frames, frame_offset, scales)
         except RuntimeError as error:
             if not gpu_is_full(error):
                 raise
@@ -221,17 +239,16 @@ def _when_there_is_room(
 
 
 def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) -> None:
-    """Store a video, with its boundary rows repeated, or reject it."""
+    """Store a video, with one row per frame, or reject it."""
     video = pending.video
     for target, futures in zip(made, pending.rows, strict=True):
-        rows, frame_offset = [row.result() for row in futures], target.kind.frame_offset
+        jpegs = [row.result() for row in futures]
         if video.id in target.done:
             continue
         if pending.error is not None:
             target.part.reject(video.id, pending.error)
         else:
-            repeated = [rows[-1] if frame_offset > 0 else rows[0]] * abs(frame_offset)
-            rows = rows + repeated if frame_offset > 0 else repeated + rows
+            rows = [jpegs[pair] for pair in pending.pair_of_frame]
             target.part.append(video.id, rows, video.height, video.width, video.fps)
     progress.advance()
 
@@ -384,11 +401,11 @@ def _run(
                 now = time.perf_counter()
                 figures.waiting_for_frames += now - clock
                 if current is None:
-                    current = _Pending(chunk.video, [[] for _ in made])
+                    current = _Pending(chunk.video, [[] for _ in made], chunk.pair_of_frame)
                 current.error = current.error or chunk.error
                 if current.error is None:
                     try:
-                        images = _when_there_is_room(methods, kind.method, chunk.frames, frame_offset)
+                        images = _when_there_is_room(methods, kind.method, chunk.frames, frame_offset, chunk.scales)
                     except ValueError as error:
                         current.error = str(error)
                     else:

@@ -12,8 +12,8 @@ import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.hdf5 import new_hdf5
-from pipeline_lib.data.video.formats import READING
-from pipeline_lib.motion.base import MotionMethod, pair_indices
+from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
+from pipeline_lib.motion.base import FramePairs, MotionMethod, pair_indices
 from pipeline_lib.motion.color_wheel import flow_to_rgb
 from pipeline_lib.utils.errors import UserError
 
@@ -48,40 +48,6 @@ def summarize(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
     }
 
 
-def read_video(path: Path, short_side: int, max_frames: int) -> tuple[np.ndarray, float]:
-    """Read up to ``max_frames`` frames, downscaled to ``short_side`` and resized to match the first frame.
-
-    Returns:
-        uint8 (T, H, W, 3) RGB frames and the fps.
-
-    Raises:
-        UserError: If the file is missing, is not a video or has fewer than two frames.
-    """
-    frames: list[np.ndarray] = []
-    size: tuple[int, int] | None = None
-    try:
-        with av.open(f"file:{path}", options=READING) as container:
-            stream = container.streams.video[0]
-            fps = float(stream.average_rate or 25)
-            for frame in container.decode(stream):
-                rgb = frame.to_ndarray(format="rgb24")
-                turns = (round(getattr(frame, "rotation", 0) / 90)) % 4
-                rgb = np.rot90(rgb, turns) if turns else rgb
-                if size is None:
-                    height, width = rgb.shape[:2]
-                    scale = min(1.0, short_side / min(height, width))
-                    size = (round(width * scale), round(height * scale))
-                frames.append(cv2.resize(np.ascontiguousarray(rgb), size, interpolation=cv2.INTER_AREA))
-                if len(frames) == max_frames:
-                    break
-    except (OSError, IndexError, av.FFmpegError) as error:
-        if len(frames) < 2:
-            raise UserError(f"{path} cannot be read as a video: {error}") from error
-    if len(frames) < 2:
-        raise UserError(f"{path} has {len(frames)} frame(s); flow needs two")
-    return np.stack(frames), fps
-
-
 def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.ndarray:
     """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory.
 
@@ -108,6 +74,18 @@ def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.n
             "nvidia-smi); or use --device cpu, or a smaller --short-side."
         ) from error
     return np.concatenate(chunks)
+
+
+def video_motion(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.ndarray:
+    """Call :func:`compute`, but spread the motion over repeated frames as the motion stage does."""
+    if len(frames) <= abs(frame_offset):
+        return compute(method, frames, frame_offset)
+    size = (THUMBNAIL_SIDE, THUMBNAIL_SIDE)
+    grays = (cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in frames)
+    pairs = FramePairs.of((cv2.resize(gray, size, interpolation=cv2.INTER_AREA) for gray in grays), frame_offset)
+    fields = compute(method, frames[pairs.frames], frame_offset)
+    fields *= pairs.scales[:, None, None, None]
+    return fields[[pairs.rows[first] for first, _ in pair_indices(len(frames), frame_offset)]]
 
 
 def field_to_rgb(field: np.ndarray, maximum: float, signed: bool) -> np.ndarray:

@@ -398,7 +398,7 @@ def write_artifacts(
     """
     write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
     write_bytes(output / TRAINING_LOG, log)
-    config = InferenceConfig.from_training(specification, index.classes, index.frame_format)
+    config = InferenceConfig.from_training(specification, index.classes, index.frame_format, index.fps)
     save_weights(
         stage.output,
         network.state_dict(),

@@ -18,6 +18,7 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import (
     ClipRequest,
     StoredVideo,
+    pair_offset,
     segment_frames,
     stored_stride,
     uniform_starts,
@@ -92,13 +93,13 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
         frames=frames,
     )
     clips = [replace(request, start=start) for start in starts]
-    if sampling.frame_offset is not None:
+    if frame_offset := pair_offset(sampling, video):
         if protocol.num_clips == "all_frames":
             raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
-        num_starts = max(1, video.num_frames - sampling.frame_offset)
+        num_starts = max(1, video.num_frames - frame_offset)
         shifts = (np.full(num_frames, (clip + 0.5) / len(starts)) for clip in range(len(starts)))
         clips = [
-            replace(request, start=frames[0], frames=frames, frame_offset=sampling.frame_offset)
+            replace(request, start=frames[0], frames=frames, frame_offset=frame_offset)
             for frames in (segment_frames(num_frames, num_starts, shift) for shift in shifts)
         ]
     positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))

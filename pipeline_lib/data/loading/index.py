@@ -140,6 +140,7 @@ class ClipIndex:
             width=int(self.widths[row]),
             fps=float(self.fps[row]),
             id=self.ids[row],
+            format_fps=(self.frame_format or {}).get("fps"),
         )
 
     def with_whole_frames(self) -> "ClipIndex":

@@ -32,6 +32,7 @@ class StoredVideo(NamedTuple):
     """Metadata of a video as stored in its shard.
 
     ``row`` is its row in the index, ``height`` and ``width`` are in pixels, and ``fps`` is 0 if unknown.
+    ``format_fps`` is the rate of its frame format, which a slower video does not reach, or None for the native rate.
     """
 
     row: int
@@ -40,6 +41,7 @@ class StoredVideo(NamedTuple):
     width: int
     fps: float = 0.0
     id: str = ""
+    format_fps: float | None = None
 
 
 def generator(seed: int, purpose: int, first: int, second: int = 0) -> np.random.Generator:
@@ -66,19 +68,24 @@ def epoch_order(seed: int, epoch: int, num_videos: int) -> np.ndarray:
 def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
     """Convert a stride at ``fps`` to a possibly fractional stride in stored frames.
 
-    If ``fps`` is None, the stride is already in stored frames.
+    If ``fps`` is None, the stride counts frames of the frame format.
 
     Raises:
         UserError: If ``fps`` is set and the video's frame rate is unknown.
     """
     if fps is None:
-        return float(stride)
+        return stride * (video.fps / video.format_fps) if video.format_fps else float(stride)
     if not video.fps > 0:
         raise UserError(
             f"video {video.id or video.row}: its frame rate is unknown, but the recipe's `sampling.fps: {fps:g}` "
             "needs it. Set that to null or, for a dataset of images, set the dataset's `fps`."
         )
     return stride * video.fps / fps
+
+
+def pair_offset(sampling: SamplingConfig, video: StoredVideo) -> int | None:
+    """Return ``sampling.frame_offset`` in stored frames, of which a video slower than its frame format has fewer."""
+    return sampling.frame_offset and max(1, round(stored_stride(sampling.frame_offset, None, video)))
 
 
 def frame_offsets(num_frames: int, stride: float) -> np.ndarray:
@@ -334,7 +341,7 @@ def random_request(
     """
     no_augment = sampling.augmentation == "none"
     if sampling.spacing == "segments":
-        num_starts = max(1, video.num_frames - (sampling.frame_offset or 0))
+        num_starts = max(1, video.num_frames - (pair_offset(sampling, video) or 0))
         frames = segment_frames(sampling.num_frames, num_starts, uniform[NUM_UNIFORM:])
         start, stride = frames[0], 1.0
     else:
@@ -363,5 +370,5 @@ def random_request(
         sample=sample,
         pad_mode=sampling.pad_mode,
         frames=frames,
-        frame_offset=sampling.frame_offset,
+        frame_offset=pair_offset(sampling, video),
     )

@@ -28,7 +28,7 @@ from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.datasets.annotation_files import composed, read_listing
 from pipeline_lib.data.manifest.cache import ProbeCache
-from pipeline_lib.data.manifest.checks import manifest_findings
+from pipeline_lib.data.manifest.checks import footage_findings, manifest_findings
 from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
 from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
@@ -50,6 +50,7 @@ from pipeline_lib.data.manifest.schema import (
 )
 from pipeline_lib.data.manifest.shard_lists import write_shard_list
 from pipeline_lib.data.manifest.split import cross_validation_splits
+from pipeline_lib.data.video.formats import SOURCE_KEYS
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -301,10 +302,8 @@ def _shard_video(
     if images_per_second:
         video["images_per_second"] = images_per_second
     probe = probes.get(video["path"])
-    if probe is not None and probe.stream:
-        video["stream"] = probe.stream
-    if probe is not None and probe.late and not listed.trim:
-        video["late"] = probe.late
+    if probe is not None:
+        video |= {key: getattr(probe, key) for key in SOURCE_KEYS if getattr(probe, key)}
     if "train" not in listed.subsets:
         video["eval_only"] = True
     if listed.trim and listed.start is not None and listed.end is not None:
@@ -417,6 +416,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
         findings = manifest_findings(columns, dataset.num_splits, "The split is as listed.", listing.skipped)
+        findings += footage_findings(columns, probes)
         logger.info(findings_text(findings, f"Data checks of {name}"))
         summary = {
             "dataset": name,

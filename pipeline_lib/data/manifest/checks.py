@@ -2,12 +2,14 @@
 
 import difflib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from statistics import median_low
+from typing import Any, Literal
 
 from pipeline_lib.data.datasets.annotation_files import composed
 from pipeline_lib.data.manifest.counts import counted_reasons
 from pipeline_lib.data.manifest.findings import SPLIT, Finding, first_few
+from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ACCEPTED, subset_columns
 
 Columns = Mapping[str, Sequence[Any]]
@@ -101,6 +103,91 @@ def _split_finding(columns: Columns, num_splits: int, origin: str) -> Finding:
         "Move each group to one side.",
         first_few(sorted(groups), 10),
     )
+
+
+def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Finding]:
+    """Describe what is unusual in the timing and the pictures of the accepted videos. ``probes`` is by path."""
+    videos = {id: probes[path] for id, path in _accepted(columns, "id", "path") if path in probes}
+    findings = []
+
+    def add(check: str, level: Literal["info", "warning"], detail: Callable[[Probe], Any], *texts: str) -> None:
+        if examples := [f"{id} ({text})" for id, probe in videos.items() if (text := detail(probe))]:
+            found, done, advice = (*texts, "")[:3]
+            findings.append(Finding(check, level, found, len(examples), done, advice, first_few(examples, 3)))
+
+    rates = sorted(probe.fps for probe in videos.values() if probe.fps) or [0.0]
+    median = median_low(rates)
+    add(
+        "frame_rates",
+        "warning" if rates[-1] > 4 * rates[0] else "info",
+        lambda probe: probe.fps and not 0.9 < probe.fps / median < 1.1 and f"{probe.fps:.4g} fps",
+        f"The frame rates differ: {rates[0]:.4g} to {rates[-1]:.4g} fps, with a median of {median:.4g}.",
+        "A frame format with `fps` puts all on one time scale, and adds no frames to slower videos.",
+        "Use such a frame format, and check that no time-lapse or slow-motion video is included by mistake.",
+    )
+    add(
+        "wrong_frame_rate",
+        "info",
+        lambda probe: probe.stated_fps and f"{probe.stated_fps:.4g} instead of {probe.fps:.4g} fps",
+        "Some headers state another frame rate than the timestamps show.",
+        "The timestamps are used.",
+    )
+    add(
+        "variable_frame_rate",
+        "info",
+        lambda probe: probe.min_fps and f"sustains {probe.min_fps:.4g} fps",
+        "Some videos pause, or change their frame rate or size.",
+        "A frame format with `fps` samples them by time, at no more than the rate they sustain. A pause holds its "
+        "frame, as in a player.",
+    )
+    repeats, total = (
+        sum(getattr(probe, key) or 0 for probe in videos.values()) for key in ("num_repeats", "num_frames")
+    )
+    add(
+        "duplicate_frames",
+        "info",
+        lambda probe: probe.num_repeats and f"{probe.num_repeats} of {probe.num_frames}",
+        f"{repeats} frames ({repeats / max(total, 1):.1%}) are duplicates of the frame before.",
+        "Optical flow skips them, and spreads the motion over their time.",
+        "If you have the original recordings, use those instead of exports at a higher frame rate.",
+    )
+    add(
+        "flat_frames",
+        "warning",
+        lambda probe: probe.is_flat and f"{probe.contrast:.0f} of 255 gray levels",
+        "Some videos are nearly flat, as thermal or very dark footage is, so their motion is hard to see.",
+        "They stay flat unless the frame format normalizes the contrast.",
+        "Set `normalize_contrast: true` in the frame format.",
+    )
+    add(
+        "unused_bits",
+        "info",
+        lambda probe: probe.unused_bits and f"{16 - probe.unused_bits} bits",
+        "Some videos use only the low bits of 16-bit samples.",
+        "Each is scaled up from the smallest of 8, 10, 12 or 14 bits that holds its brightest pixel.",
+    )
+    add(
+        "hdr",
+        "info",
+        lambda probe: {16: "PQ", 18: "HLG"}.get(probe.hdr_transfer),
+        "Some videos are HDR.",
+        "They are tone-mapped to SDR.",
+    )
+    add(
+        "pixel_aspect",
+        "info",
+        lambda probe: probe.pixel_aspect != 1 and f"{probe.pixel_aspect:.3g}:1",
+        "Some videos have non-square pixels.",
+        "They are stretched as in a player.",
+    )
+    add(
+        "interlaced",
+        "info",
+        lambda probe: probe.interlaced and f"{probe.width}×{probe.height}",
+        "Some videos are interlaced.",
+        "They are deinterlaced.",
+    )
+    return findings
 
 
 def manifest_findings(

@@ -5,9 +5,6 @@ import struct
 from collections.abc import Callable
 from pathlib import Path
 
-CLOCK_GAP_SECONDS = 600.0
-"""Videos with a longer gap between timestamps are rejected, since resampling would fill it with one frame."""
-
 
 def is_mp4(head: bytes) -> bool:
     """Return whether the leading bytes are those of an MP4 or QuickTime file."""
@@ -127,10 +124,3 @@ def ends_early(path: Path, size: int, container: str, last_frame_end: int) -> bo
         # Read enough to include the start of the largest possible packet (65,541 bytes).
         file.seek(max(size - (1 << 17), 0))
         return not _ENDS[container](file.read())
-
-
-def clock_gap(seconds: float, num_frames: int) -> str:
-    """Return the rejection reason for a timestamp gap after ``num_frames`` frames, or "" if the gap is tolerable."""
-    if seconds <= CLOCK_GAP_SECONDS:
-        return ""
-    return f"clock gap: frame {num_frames} comes {seconds:.0f} s after the one before"

@@ -79,7 +79,7 @@ def write_keyframes(
         source = sources[one.id]
         if listing.counts_frames:
             return one.time / source.fps if source.fps else None
-        return one.time - (late.get(one.id, 0.0) if source.start is None else source.start)
+        return one.time - max(late.get(one.id, 0.0), source.start or 0.0)
 
     accepted = [keyframe for keyframe in all_keyframes(listing) if keyframe.id in sources]
     keyframes = [keyframe for keyframe in accepted if is_there(keyframe)]

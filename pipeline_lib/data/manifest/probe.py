@@ -8,14 +8,15 @@ import errno
 import io
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
-from fractions import Fraction
 from pathlib import Path
 from typing import Any, cast
 
 import av
 import av.logging
+import numpy as np
 import simplejpeg
 from av.stream import Disposition
+from av.video.reformatter import VideoReformatter
 
 from pipeline_lib.data.manifest.content import (
     HEAD_BYTES,
@@ -28,14 +29,14 @@ from pipeline_lib.data.manifest.content import (
 from pipeline_lib.data.manifest.corruption import (
     asf_size,
     avi_repeats,
-    clock_gap,
     ends_early,
     is_avi,
     is_mp4,
     mp4_boxes,
 )
 from pipeline_lib.data.manifest.frame_folders import read_frame_folder
-from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS
+from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
+from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, measure_timing, new_pictures, picture_change
 from pipeline_lib.utils.errors import NO_ANSWER
 
 # Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
@@ -62,6 +63,15 @@ MIN_START_OFFSET = 0.5
 """Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
 next keyframe."""
 
+# ITU-T H.273 codes: the transfer functions PQ and HLG, and the primaries BT.709, BT.2020 and Display P3.
+_HDR_TRANSFERS, _HDR_PRIMARIES, _BT2020 = (16, 18), (1, 9, 12), 9
+# Without decoding, the frame rate comes from this many packets.
+_TIMED_PACKETS = 128
+# ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
+_JUMP_SECONDS = 10.0
+# With fewer of the 255 levels, JPEG compression leaves too little texture for optical flow.
+_FLAT_LEVELS = 32
+
 
 @dataclass(frozen=True)
 class Probe:
@@ -69,7 +79,7 @@ class Probe:
 
     Attributes:
         num_frames: Number of decodable frames, or None if the video was not fully decoded.
-        fps: Frame rate.
+        fps: Frame rate according to the timestamps, not counting pauses.
         height: Display height in pixels.
         width: Display width in pixels.
         content_digest: Digest of the content.
@@ -81,6 +91,15 @@ class Probe:
         seconds: Duration of the decoded frames, or the duration in the header.
         sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
         late: Offset in seconds of the first frame from the start of the file; 0 if below ``MIN_START_OFFSET``.
+        min_fps: The lowest sustained rate if the frame rate or size is variable, else None.
+        stated_fps: The rate in the header if it is more than 5% off, else None.
+        pixel_aspect: Width of a pixel divided by its height.
+        interlaced: Whether the first frame is flagged as interlaced.
+        hdr_transfer: ITU-T H.273 code of the transfer function of an HDR video, else 0.
+        hdr_primaries: ITU-T H.273 code of its color primaries, else 0.
+        unused_bits: High bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
+        contrast: Range of the gray levels over all frames, out of 255. None if the video was not fully decoded.
+        num_repeats: Number of frames that repeat the picture before them.
     """
 
     num_frames: int | None = None
@@ -96,10 +115,68 @@ class Probe:
     seconds: float | None = None
     sampled_digest: str = ""
     late: float = 0.0
+    min_fps: float | None = None
+    stated_fps: float | None = None
+    pixel_aspect: float = 1.0
+    interlaced: bool = False
+    hdr_transfer: int = 0
+    hdr_primaries: int = 0
+    unused_bits: int = 0
+    contrast: float | None = None
+    num_repeats: int = 0
+
+    @property
+    def is_flat(self) -> bool:
+        """Whether the frames use very few gray levels, as those of a thermal camera do."""
+        return self.contrast is not None and self.contrast < _FLAT_LEVELS
 
     def to_json(self) -> dict[str, Any]:
         """Convert to a JSON-serializable dict."""
         return asdict(self)
+
+
+class _Pictures:
+    """Statistics of a video's decoded frames."""
+
+    def __init__(self) -> None:
+        self._reformatter = VideoReformatter()
+        self._previous: np.ndarray | None = None
+        self._changes: list[float] = []
+        self._darkest, self._brightest, self._largest_sample = 255.0, 0.0, 0
+        self.has_16_bits = False
+
+    def add(self, frame: av.VideoFrame) -> None:
+        """Add the next frame."""
+        components = frame.format.components
+        if components and components[0].bits == 16:
+            self.has_16_bits = True
+            dtype = ">u2" if frame.format.is_big_endian else "<u2"
+            for plane in frame.planes:
+                samples = np.frombuffer(plane, dtype).reshape(plane.height, -1)  # type: ignore[call-overload]
+                width = plane.width * len(components) // len(frame.planes)
+                self._largest_sample = max(self._largest_sample, int(samples[:, :width].max()))
+        side = THUMBNAIL_SIDE
+        try:
+            small = self._reformatter.reformat(frame, side, side, "gray16le", interpolation="AREA", threads=1)
+        except (av.FFmpegError, ValueError):
+            # An exotic color space is no reason to reject the video.
+            return
+        gray = small.to_ndarray().astype(np.float32) / 257
+        self._darkest, self._brightest = min(self._darkest, gray.min()), max(self._brightest, gray.max())
+        if self._previous is not None:
+            self._changes.append(picture_change(gray, self._previous))
+        self._previous = gray
+
+    def summary(self) -> dict[str, Any]:
+        """Return the fields of ``Probe`` that need all frames."""
+        # Cameras have 8, 10, 12 or 14 bits.
+        unused = min(8, (16 - self._largest_sample.bit_length()) // 2 * 2) if self.has_16_bits else 0
+        changes = [change * 2**unused for change in self._changes]
+        return {
+            "unused_bits": unused,
+            "contrast": round(float(self._brightest - self._darkest) * 2**unused, 1) if changes else None,
+            "num_repeats": len(changes) + 1 - len(new_pictures(changes)),
+        }
 
 
 def _why_unopened(path: Path, size: int, head: bytes, error: Exception) -> str:
@@ -149,16 +226,14 @@ def _first_line(error: Exception) -> str:
     return (text.splitlines() or [type(error).__name__])[0]
 
 
-def _image_size(image: Path) -> tuple[int, int]:
-    """Decode an image and return (height, width). JPEGs use simplejpeg, as libavcodec ignores truncation."""
+def _read_image(image: Path) -> av.VideoFrame:
+    """Decode an image. JPEGs use simplejpeg, as libavcodec ignores truncation."""
     data = image.read_bytes()
     if data.startswith(JPEG_START):
-        height, width = simplejpeg.decode_jpeg(data, colorspace="GRAY").shape[:2]
-        return height, width
+        return av.VideoFrame.from_ndarray(simplejpeg.decode_jpeg(data, colorspace="GRAY")[..., 0], format="gray")
     # Open from memory, because libavformat treats % in an image path as a pattern.
     with av.open(io.BytesIO(data), "r", options=_READING) as container:
-        frame = next(container.decode(video=0))
-        return frame.height, frame.width
+        return next(container.decode(video=0))
 
 
 def probe_frames(path: Path, decode: bool) -> Probe:
@@ -173,22 +248,26 @@ def probe_frames(path: Path, decode: bool) -> Probe:
     empty = [image.name for image in folder.images if image.stat().st_size == 0]
     if empty:
         return Probe(content_digest=digest, problem=f"damaged packet: {empty[0]} is empty")
-    streams = (folder.frames, folder.flow_x, folder.flow_y)
     size: tuple[int, int] | None = None
-    for image in (image for images in streams for image in (images if decode else images[:1])):
-        try:
-            height, width = _image_size(image)
-        except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
-            problem = f"undecodable: {image.name}: {_first_line(error)}"
-            return Probe(content_digest=digest, problem=problem, passing=is_transient(error, image))
-        size = size or (height, width)
-        if (height, width) != size:
-            first = folder.frames[0].name
-            problem = f"unequal sizes: {image.name} is {width}×{height}, {first} is {size[1]}×{size[0]}"
-            return Probe(content_digest=digest, problem=problem)
+    pictures = _Pictures()
+    for images in (folder.frames, folder.flow_x, folder.flow_y):
+        for image in images:
+            try:
+                frame = _read_image(image)
+            except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
+                problem = f"undecodable: {image.name}: {_first_line(error)}"
+                return Probe(content_digest=digest, problem=problem, passing=is_transient(error, image))
+            size = size or (frame.height, frame.width)
+            if (frame.height, frame.width) != size:
+                sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
+                return Probe(content_digest=digest, problem=f"unequal sizes: {sizes}")
+            if images is folder.frames:
+                pictures.add(frame)
+            if not decode and not pictures.has_16_bits:
+                break
     assert size is not None
-    num_flows = len(folder.flow_x) or None
-    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=num_flows)
+    summary = pictures.summary() if decode or pictures.has_16_bits else {}
+    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=len(folder.flow_x) or None, **summary)
 
 
 def probe_file(path: Path, decode: bool) -> Probe:
@@ -196,7 +275,7 @@ def probe_file(path: Path, decode: bool) -> Probe:
 
     Args:
         path: File or directory.
-        decode: Decode all frames instead of only the first.
+        decode: Decode all frames instead of only the first. 16-bit video always is, to find the bits that it uses.
 
     Returns:
         The probe. A bad file does not raise but sets ``problem`` (``empty``, ``not a video``, ``no video stream``,
@@ -273,13 +352,16 @@ def _decode(
         # An edit list may drop frames on purpose, in which case the duration implies fewer frames.
         declared = min(declared, int(stream.duration * stream.time_base * fps + 0.5))
     num_frames = num_packets = frame_end = 0
-    height = width = None
-    problem = gap = ""
-    last_end = 0.0
-    first_time = time = None
+    problem = ""
+    last_end, last_dts = 0.0, None
     transient = False
-    # ffmpeg removes timestamp discontinuities in these formats (MPEG-TS) instead of filling them with frames.
-    continuous_clock = not container.format.flags & cast("int", av.format.Flags.ts_discont.value)
+    first: av.VideoFrame | None = None
+    pictures, sizes = _Pictures(), set()
+    frame_ticks: list[int | None] = []
+    packet_ticks: list[int | None] = []
+    has_jumps = bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
+    # AVI stores no presentation times, and MPEG only some.
+    clock = "dts" if is_avi(head) or has_jumps else "pts"
     try:
         for packet in container.demux():
             if packet.pts is not None and packet.time_base:
@@ -287,6 +369,13 @@ def _decode(
             if packet.stream.index != stream.index:
                 continue
             num_packets += packet.size > 0
+            if packet.size and not decode:
+                packet_ticks.append(getattr(packet, clock))
+                last_dts = packet.dts
+                if num_frames and num_packets >= _TIMED_PACKETS:
+                    break
+            if num_frames and not decode:
+                continue
             if packet.size and packet.pos is not None:
                 frame_end = packet.pos + packet.size
             if packet.is_corrupt and not problem:
@@ -300,23 +389,29 @@ def _decode(
             for frame in frames:
                 if frame.is_corrupt and not problem:
                     problem = f"damaged packet: frame {num_frames} is damaged"
-                if height is None:
-                    height, width = frame.height, frame.width
-                    if round(frame.rotation) % 180:
-                        height, width = width, height
-                if frame.time is not None and continuous_clock:
-                    gap = gap or clock_gap(frame.time - (frame.time if time is None else time), num_frames)
-                    time = frame.time
-                    first_time = time if first_time is None else first_time
+                first = first or frame
+                sizes.add((frame.height, frame.width))
+                frame_ticks.append(getattr(frame, clock))
+                pictures.add(frame)
+                decode |= pictures.has_16_bits
                 num_frames += 1
-            if num_frames and not decode:
-                break
     except av.FFmpegError as error:
         transient |= is_transient(error, path)
-        problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
-    if not num_frames:
+        if decode or not num_frames:
+            problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
+    if first is None:
         detail = problem.partition(": ")[2] or "no frame could be decoded"
         return Probe(content_digest=digest, problem=f"undecodable: {detail}", passing=transient)
+    tick = float(stream.time_base or 0)
+    intervals = tick * (_frame_intervals(frame_ticks) if decode else _packet_intervals(packet_ticks, last_dts))
+    if has_jumps:
+        intervals = intervals[np.abs(intervals) <= _JUMP_SECONDS]
+    stated = float(fps) if fps else None
+    timing = measure_timing(intervals, tick, (stated, float(stream.guessed_rate or 0)))
+    rate = timing.fps or stated
+    if not decode and first.interlaced_frame and stated and round((rate or 0) / stated, 1) == 2:
+        # Each field is a packet.
+        rate = stated
     if decode:
         # An AVI header counts chunks, including the empty ones for repeated frames.
         stored = num_packets + avi_repeats(path, stream.index) if is_avi(head) else num_frames
@@ -324,21 +419,20 @@ def _decode(
         # Truncation also corrupts the last packet, so report it first as the root cause.
         if not truncation and ends_early(path, size, container.format.name, frame_end):
             truncation = f"truncated: the file's end is missing, after {num_frames} frames"
-        problem = truncation or problem or gap
+        problem = truncation or problem or timing.problem
     seconds = container.duration / av.time_base if container.duration else None
-    span = 0.0 if first_time is None or time is None else time - first_time
-    if decode and fps and not stream.average_rate and num_frames > 1 and (span or seconds):
-        # Browser-recorded WebM has no frame rate, so libavformat guesses the clock frequency (1,000 Hz).
-        measured_fps = (num_frames - 1) / span if span else num_frames / (seconds or 1)
-        fps = fps if fps < 2 * measured_fps else Fraction(measured_fps).limit_denominator(1000)
-    if decode and fps:
-        seconds = num_frames / float(fps)
-        if span > 0:
-            # For variable frame rates, Matroska and FLV declare the maximum, which underestimates the duration.
-            seconds = round(span + 1 / float(fps), 2)
+    if decode and rate:
+        seconds = round(float(intervals.sum()) + (num_frames - len(intervals)) / rate, 6)
+    aspect = float(stream.sample_aspect_ratio or 1)
+    aspect = 1.0 if abs(aspect - 1) < SQUARE_TOLERANCE else aspect
+    size_shown = (round(first.height / min(aspect, 1)), round(first.width * max(aspect, 1)))
+    height, width = size_shown[::-1] if round(first.rotation) % 180 else size_shown
+    context = stream.codec_context
+    is_hdr = context.color_trc in _HDR_TRANSFERS
+    start = None if is_avi(head) else first.time
     return Probe(
         num_frames=num_frames if decode else None,
-        fps=float(fps) if fps else None,
+        fps=rate,
         height=height,
         width=width,
         content_digest=digest,
@@ -348,8 +442,30 @@ def _decode(
         passing=transient,
         seconds=seconds,
         sampled_digest=content_digest(path, size, whole=False) if decode else "",
-        late=0.0 if first_time is None else _late(first_time - (container.start_time or 0) / av.time_base),
+        late=0.0 if start is None else _late(start - (container.start_time or 0) / av.time_base),
+        # ffmpeg counts frames anew after a change of size, so only the timestamps can select them.
+        min_fps=(timing.min_fps or (rate if len(sizes) > 1 else None)) if decode else None,
+        stated_fps=stated if stated and rate and not timing.min_fps and abs(stated / rate - 1) > 0.05 else None,
+        pixel_aspect=aspect,
+        interlaced=bool(first.interlaced_frame),
+        hdr_transfer=int(context.color_trc) * is_hdr,
+        hdr_primaries=int(context.color_primaries if context.color_primaries in _HDR_PRIMARIES else _BT2020) * is_hdr,
+        **(pictures.summary() if decode else {}),
     )
+
+
+def _frame_intervals(ticks: Sequence[int | None]) -> np.ndarray:
+    """Return the differences of consecutive frames' timestamps, where both have one."""
+    intervals = np.diff(np.array(ticks, float))
+    return intervals[~np.isnan(intervals)]
+
+
+def _packet_intervals(ticks: Sequence[int | None], last_dts: int | None) -> np.ndarray:
+    """Return the differences of the first packets' timestamps. After ``last_dts``, B-frames may still be missing."""
+    if None in ticks or last_dts is None:
+        return np.zeros(0)
+    times = np.sort(np.array(ticks, float))
+    return np.diff(times[times <= last_dts])
 
 
 def _late(seconds: float) -> float:

@@ -14,6 +14,7 @@ from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
+from typing import Any
 
 from pipeline_lib.data.manifest.content import read_through
 from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
@@ -39,12 +40,17 @@ class _Worker:
     """A probing process. Not thread-safe."""
 
     def __init__(
-        self, decode: bool, seconds: float, probe: ProbeFunction, longest: float = _MAX_TIMEOUT_SECONDS
+        self,
+        decode: bool,
+        seconds: float,
+        probe: ProbeFunction,
+        longest: float = _MAX_TIMEOUT_SECONDS,
+        context: Any = _CONTEXT,
     ) -> None:
         self.decode, self.seconds, self.probe, self.longest = decode, seconds, probe, longest
-        self.pipe, other_end = _CONTEXT.Pipe()
+        self.pipe, other_end = context.Pipe()
         arguments = (other_end, decode, seconds, probe)
-        self.process = _CONTEXT.Process(target=_answer_requests, args=arguments, daemon=True)
+        self.process = context.Process(target=_answer_requests, args=arguments, daemon=True)
         with _LOCK, closing(other_end):
             self.process.start()
 
@@ -132,6 +138,21 @@ def probe_each(
                 worker.stop()
 
 
+def probe_safely(path: str, decode: bool = True) -> Probe:
+    """Probe one file in a child process, so that a crash of the decoder does not end the caller.
+
+    The child is a plain fork, because the fork server would import the caller's main module again.
+    """
+    if multiprocessing.current_process().daemon:
+        # A DataLoader or Pool worker may not have children.
+        return guarded_probe(probe_file, path, decode)
+    worker = _Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, context=multiprocessing.get_context("fork"))
+    try:
+        return worker.ask(path)[0]
+    finally:
+        worker.stop()
+
+
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
     """Run a Python script in a fresh interpreter with a timeout of ``seconds``.
 
@@ -179,7 +200,8 @@ def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
 
 def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:
     """Run the worker loop: receive paths and send probes until the pipe closes."""
-    limit_resources()
+    # A fork inherits its parent's address space, which is huge with CUDA.
+    limit_resources(_MEMORY_BYTES + int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize())
     # The alarm kills this worker if a decoder hangs after the parent has died.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     while True:

@@ -11,6 +11,7 @@ from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.sealing import CHECKSUM, read_sealed_json, sealed
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.data.video.formats import SOURCE_KEYS
 
 
 def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
@@ -22,8 +23,7 @@ def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
     return digest(
         [
             [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
-            + ([video["stream"]] if "stream" in video else [])
-            + [{name: video[name]} for name in ("fps", "images_per_second", "late") if name in video]
+            + [{name: video[name]} for name in ("fps", "images_per_second", *SOURCE_KEYS) if name in video]
             for video in videos
         ]
     )

@@ -1,27 +1,34 @@
 """Decode videos to raw frames through an ffmpeg subprocess."""
 
 import fcntl
+import logging
 import os
 import resource
 import select
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from itertools import pairwise
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any, Self, TypeAlias
 
 import cv2
 import ffmpeg
 import numpy as np
 
-from pipeline_lib.data.manifest.corruption import clock_gap, is_mp4
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.manifest.frame_folders import read_frame_folder
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS
+from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS, SOURCE_KEYS, SQUARE_TOLERANCE
+from pipeline_lib.data.video.timing import measure_timing
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
+
+Filter: TypeAlias = tuple[str, dict[str, str]]
+"""The name and options of an ffmpeg filter."""
 
 # Larger than the default 64 KiB, so the pipe buffers several frames and the decoder and encoder rarely block.
 _PIPE_BYTES = 1 << 20
@@ -42,10 +49,14 @@ _SMALL_SIDE = 64
 # frames.
 _MEMORY_BYTES = 6 << 30
 _MEMORY_BYTES_PER_THREAD = 1 << 29
-# In MP4 and Matroska, ffmpeg seeks to the preceding keyframe. In other containers it may skip to the next one, so we
-# seek earlier by more than a typical GOP (at most 250 frames in x264).
-_MATROSKA = b"\x1aE\xdf\xa3"
-_LEAD_SECONDS = 12.0
+# Timestamps and annotations are often rounded to milliseconds.
+_ROUNDING_SECONDS = 0.0011
+NEAREST = 0.49
+"""Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
+# HDR reference white in cd/m² (ITU-R BT.2408), and relative to it a typical peak and where highlights begin.
+_WHITE_NITS, _PEAK, _KNEE = 203, 1000 / 203, 0.8
+# Frames over which `normalize_contrast` averages the range, so that the brightness does not flicker.
+_CONTRAST_FRAMES = 50
 
 
 class DecodingError(Exception):
@@ -65,17 +76,19 @@ class DecodingOptions:
 
     Attributes:
         short_side: Larger videos are downscaled to this short side, in pixels.
-        fps: Output frame rate. None keeps every frame.
+        fps: Highest output frame rate. None keeps every frame.
         keep_corrupt: Whether to ignore errors and keep the frames that decode.
         start: Start of the segment to decode, in seconds.
         end: End of the segment to decode, in seconds.
         num_threads: Number of decoder threads.
         stall_seconds: Timeout per frame.
         total_seconds: Timeout for the whole video.
-        stream: Index of the video stream, not counting cover art.
-        images_per_second: Frame rate of an image folder, or None if unknown.
-        late: Start offset of the first frame in seconds, used when decoding the whole file.
+        max_frames: Stop after this many frames.
         square: Resize to exactly ``short_side`` × ``short_side`` instead.
+        normalize_contrast: Whether to stretch the levels to the full range.
+        show_errors: Whether ffmpeg prints its errors to standard error.
+        source_fps: Frame rate of the video or image folder, or None if unknown.
+        stream, late, min_fps, interlaced, hdr_transfer, hdr_primaries, unused_bits: As in ``Probe``.
     """
 
     short_side: int
@@ -86,31 +99,39 @@ class DecodingOptions:
     num_threads: int = 1
     stall_seconds: float = 120.0
     total_seconds: float = 3600.0
-    stream: int = 0
-    images_per_second: float | None = None
-    late: float = 0.0
+    max_frames: int | None = None
     square: bool = False
+    normalize_contrast: bool = False
+    show_errors: bool = False
+    source_fps: float | None = None
+    stream: int = 0
+    late: float = 0.0
+    min_fps: float | None = None
+    interlaced: bool = False
+    hdr_transfer: int = 0
+    hdr_primaries: int = 0
+    unused_bits: int = 0
+
+    @classmethod
+    def of(cls, video: Mapping[str, Any], frame_format: FrameFormat, **options: Any) -> Self:
+        """Create the options for a shard list entry, or for a probe as a dict."""
+        options |= {key: video[key] for key in (*SOURCE_KEYS, "start", "end", "max_frames") if key in video}
+        options |= frame_format.model_dump(exclude={"jpeg_quality"})
+        return cls(source_fps=video.get("images_per_second") or video.get("fps"), **options)
+
+    @property
+    def output_fps(self) -> float | None:
+        """The rate of the decoded frames, if it is known. It never exceeds the source's, so no frame is duplicated."""
+        if self.fps is None:
+            return self.source_fps
+        return min(self.fps, self.min_fps or self.source_fps or self.fps)
 
 
-def _seek(path: Path, options: DecodingOptions) -> float:
-    """Return a seek position, in seconds, from which ffmpeg will not miss the segment's first frame."""
-    start = options.start or 0.0
-    if not start or path.is_dir():
-        return start
-    with open(path, "rb") as file:
-        head = file.read(12)
-    return start if is_mp4(head) or head.startswith(_MATROSKA) else max(0.0, start - _LEAD_SECONDS)
-
-
-def _input(path: Path, options: DecodingOptions, seek: float) -> "ffmpeg.nodes.FilterableStream":
-    arguments: dict[str, object] = {"threads": options.num_threads, "protocol_whitelist": PROTOCOLS}
-    if seek:
-        arguments["ss"] = f"{seek:.3f}"
-    if options.end is not None:
-        arguments["t"] = f"{options.end - seek:.3f}"
+def _input(path: Path, options: DecodingOptions, **arguments: object) -> "ffmpeg.nodes.FilterableStream":
+    arguments |= {"threads": options.num_threads, "protocol_whitelist": PROTOCOLS}
     # The file: prefix stops names like "-x.mp4" or "a:b.mp4" from being parsed as options or protocols.
     if not path.is_dir():
-        return ffmpeg.input(f"file:{path}", format_whitelist=FORMATS, **arguments)
+        return ffmpeg.input(f"file:{path}", format_whitelist=FORMATS, **arguments)[f"V:{options.stream}"]
     frames = read_frame_folder(path).frames
     first = frames[0]
     digits = first.stem[len(first.stem.rstrip("0123456789")) :]
@@ -121,19 +142,100 @@ def _input(path: Path, options: DecodingOptions, seek: float) -> "ffmpeg.nodes.F
             raise DecodingError(f"unequal names: {image.name} is named otherwise than {first.name}")
     folder = str(path).replace("%", "%%")
     pattern = f"file:{folder}/{prefix}%0{len(digits)}d{first.suffix}"
-    fps = options.images_per_second or _IMAGES_PER_SECOND
+    fps = options.source_fps or _IMAGES_PER_SECOND
     arguments |= {"format": "image2", "format_whitelist": "image2", "framerate": f"{fps:g}"}
-    return ffmpeg.input(pattern, start_number=int(digits), **arguments)
+    # Image viewers ignore the pixel aspect ratio.
+    return ffmpeg.input(pattern, start_number=int(digits), **arguments).filter("setsar", 1)
 
 
-def scale_options(side: int, square: bool) -> dict[str, str]:
-    """Return the options of ffmpeg's ``scale`` filter that shrink a frame to a short side of ``side`` pixels."""
-    return {
-        "w": str(side) if square else f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),round(iw*{side}/ih),{side}),iw)",
-        "h": str(side) if square else f"if(gt(min(iw,ih),{side}),if(gt(iw,ih),{side},round(ih*{side}/iw)),ih)",
-        "flags": "bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int",
-        "out_color_matrix": "bt601",
-    }
+def picture_filters(options: DecodingOptions) -> list[Filter]:
+    """Return the filters that make a frame look as a player shows it, at most ``short_side`` high or wide."""
+    side = options.short_side
+    # Non-square pixels are stretched, never squeezed. The probe computes the same size.
+    aspect = f"if(lt(abs(sar-1),{SQUARE_TOLERANCE}),1,sar)"
+    width, height = f"(iw*max({aspect},1))", f"(ih/min({aspect},1))"
+    short = f"max(min({width},{height}),{side})"
+    size = {"w": f"round({width}*{side}/{short})", "h": f"round({height}*{side}/{short})"}
+    if options.square:
+        size = {"w": str(side), "h": str(side)}
+    flags = {"flags": "bicubic" if side >= _SMALL_SIDE else "bicubic+accurate_rnd+full_chroma_int"}
+    filters: list[Filter] = []
+    if options.unused_bits:
+        filters.append(("lut", {f"c{plane}": f"val*{2**options.unused_bits}" for plane in range(3)}))
+    if options.hdr_transfer or options.normalize_contrast:
+        # Shrink first, because these filters are slow, but keep all bits for them.
+        filters += [("scale", size | flags), ("format", {"pix_fmts": "gbrp16le"})]
+        size = {}
+    if options.hdr_transfer:
+        source = {"tin": str(options.hdr_transfer), "pin": str(options.hdr_primaries), "npl": str(_WHITE_NITS)}
+        filters += [
+            ("zscale", source | {"t": "linear", "p": "bt709", "agamma": "0"}),
+            ("format", {"pix_fmts": "gbrpf32le"}),
+            ("tonemap", {"tonemap": "mobius", "param": str(_KNEE), "peak": str(_PEAK), "desat": "0"}),
+            ("zscale", {"t": "bt709"}),
+            ("format", {"pix_fmts": "gbrp16le"}),
+        ]
+    if options.normalize_contrast:
+        filters.append(("normalize", {"independence": "0", "smoothing": str(_CONTRAST_FRAMES)}))
+    return [*filters, ("scale", size | flags | {"out_color_matrix": "bt601"}), ("format", {"pix_fmts": "yuv420p"})]
+
+
+def _timestamps(stream: "ffmpeg.nodes.FilterableStream", options: DecodingOptions, **output: object) -> np.ndarray:
+    """Return the timestamps, in seconds, of what ffmpeg would output."""
+    listing = ffmpeg.output(stream, "pipe:1", format="framecrc", **output).global_args("-nostdin", "-v", "quiet")
+    command = listing.compile(cmd=ffmpeg_executable())
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+    _limit_memory(process, options.num_threads)
+    try:
+        text = process.communicate(timeout=options.total_seconds)[0].decode("ascii", "replace")
+    except subprocess.TimeoutExpired:
+        raise DecodingError(f"decoding timed out: not read within {options.total_seconds:g} s") from None
+    finally:
+        process.kill()
+        process.wait()
+    time_base = 0.0
+    times = []
+    for line in text.splitlines():
+        # The header has "#tb 0: 1/12800", and each packet is "0, dts, pts, duration, size, checksum".
+        if line.startswith("#tb"):
+            numerator, denominator = line.rpartition(" ")[2].split("/")
+            time_base = int(numerator) / int(denominator)
+        elif line.startswith("0,"):
+            # With B-frames, AVI and MPEG have no PTS for reference frames, so fall back to the DTS.
+            times += [time for time in map(int, line.split(",")[1:3]) if time != _NO_TIME][-1:]
+    return np.array(times) * time_base
+
+
+def _first_time(path: Path, options: DecodingOptions, **arguments: object) -> float | None:
+    """Return the time of the first frame that ffmpeg decodes with these input options, if there is one."""
+    stream = _input(path, options, **arguments).filter("settb", "AVTB")
+    times = _timestamps(stream, options, vframes=1, fps_mode="passthrough", enc_time_base="1/1000000")
+    return float(times[0]) if len(times) else None
+
+
+def _segment(path: Path, options: DecodingOptions) -> "ffmpeg.nodes.FilterableStream":
+    """Select the frames from ``start`` to ``end``, with time 0 at ``start``.
+
+    Neither ``-ss`` nor ``-t`` is exact: they round to the container's clock, and may seek past the frame.
+    """
+    assert options.end is not None
+    # Audio often starts a few frames before the video. That must not shift the annotations.
+    origin = (_first_time(path, options) or 0.0) - options.late
+    margin = min(_ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
+    start, end = (origin + seconds - margin for seconds in (options.start or 0.0, options.end))
+    lead = 0.0
+    while lead < (options.start or 0.0):
+        seek = {"ss": f"{start - lead:.6f}", "noaccurate_seek": None, "copyts": None, "start_at_zero": None}
+        keyframe = _first_time(path, options, skip_frame="nokey", **seek)
+        if keyframe is not None and keyframe <= start + 2 * margin:
+            break
+        lead = 4 * lead or 3.0
+    else:
+        seek = {}
+    stream = _input(path, options, **seek).filter("settb", "AVTB")
+    return stream.filter("trim", start=f"{start:.6f}", end=f"{end:.6f}").filter(
+        "setpts", f"PTS-({max(start, origin + options.late):.6f})/TB"
+    )
 
 
 def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
@@ -143,31 +245,36 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     ffmpeg's default. The output is YUV 4:2:0 with BT.601 coefficients, as in JPEG (ITU-T T.871), in the source's color
     range. :class:`RawFrames` expands limited range 5× faster than ffmpeg does.
 
-    At the native fps, every frame is output exactly once regardless of timestamps. At a fixed fps, the ``fps`` filter
-    selects frames and ``cfr`` maintains the rate across resolution changes, which reinitialize the filter graph.
+    At the native fps, every frame is output exactly once regardless of timestamps. At a fixed fps, evenly spaced frames
+    are selected by their number, so that jitter duplicates none, and others by their timestamps.
     """
-    seek = _seek(path, options)
-    stream = _input(path, options, seek)[f"V:{options.stream}"]
-    if options.end is not None:
-        # -t on the input is inexact, because it counts from the first frame after -ss.
-        first, last = (options.start or 0.0) - seek, options.end - seek
-        stream = stream.filter("trim", start=f"{first:.3f}", end=f"{last:.3f}").filter("setpts", f"PTS-{first:.3f}/TB")
-    if options.fps is not None:
-        if options.late and options.end is None:
-            # Otherwise ffmpeg fills the start offset with duplicates of the first frame.
-            stream = stream.filter("setpts", f"PTS-{options.late:.3f}/TB")
-        stream = stream.filter("fps", fps=f"{options.fps:g}")
-    stream = stream.filter("scale", **scale_options(options.short_side, options.square)).filter("format", "yuv420p")
-    timing = {"fps_mode": "passthrough"}
-    if options.fps is not None:
-        timing = {"fps_mode": "cfr", "r": f"{options.fps:g}"}
+    stream = _input(path, options) if options.end is None else _segment(path, options)
+    if options.interlaced:
+        stream = stream.filter("yadif", deint="interlaced")
+    timing: dict[str, object] = {"fps_mode": "passthrough"}
+    fps, source_fps = options.output_fps, options.source_fps
+    if options.fps is not None and (options.min_fps or not source_fps):
+        shift = NEAREST / source_fps if source_fps else _ROUNDING_SECONDS
+        if options.end is None and not path.is_fifo():
+            shift += _first_time(path, options) or 0.0
+        stream = stream.filter("settb", "AVTB").filter("setpts", f"PTS-({shift:.6f})/TB")
+        stream = stream.filter("fps", fps=f"{fps:.9g}", round="up")
+        # A change of resolution restarts the filters, which may then skip or repeat a timestamp.
+        timing = {"fps_mode": "cfr", "r": f"{fps:.9g}"}
+    elif fps and source_fps and fps < source_fps:
+        ratio = fps / source_fps
+        stream = stream.filter("select", f"gt(ceil((n+1-{NEAREST})*{ratio!r}),ceil((n-{NEAREST})*{ratio!r}))")
+    for name, arguments in picture_filters(options):
+        stream = stream.filter(name, **arguments)
+    if options.max_frames is not None:
+        timing["vframes"] = options.max_frames
     # The pipe carries no timestamps, so use frame numbers to avoid duplicate timestamps, which ffmpeg treats as errors.
     timing["bsf:v"] = "setts=ts=N"
     output = ffmpeg.output(stream, "pipe:1", format="yuv4mpegpipe", strict="-1", **timing)
-    arguments = ["-nostdin", "-hide_banner", "-v", "error", "-filter_complex_threads", "1"]
+    flags = ["-nostdin", "-hide_banner", "-v", "error", "-filter_complex_threads", "1"]
     if not options.keep_corrupt:
-        arguments.append("-xerror")
-    command: list[str] = output.global_args(*arguments).compile(cmd=ffmpeg_executable())
+        flags.append("-xerror")
+    command: list[str] = output.global_args(*flags).compile(cmd=ffmpeg_executable())
     return command
 
 
@@ -271,41 +378,21 @@ def _read_header(descriptor: int, clock: _Clock) -> dict[str, str]:
     return {name: value for name, _, value in words[1:]}
 
 
-def check_timestamps(path: Path, options: DecodingOptions) -> None:
-    """Check the packet timestamps for large gaps, without decoding.
-
-    At a fixed fps, ffmpeg fills an hours-long gap with duplicate frames, sometimes holding them all in memory.
+def with_packet_timing(path: Path, options: DecodingOptions) -> DecodingOptions:
+    """Complete the options of a video that no probe has decoded, from the timestamps of its packets.
 
     Raises:
-        DecodingError: If a gap exceeds ``CLOCK_GAP_SECONDS`` or reading times out.
+        DecodingError: If the timestamps have a gap that resampling would fill with one frame, or reading times out.
     """
-    stream = _input(path, options, _seek(path, options))[f"V:{options.stream}"]
-    listing = ffmpeg.output(stream, "pipe:1", format="framecrc", codec="copy").global_args("-copyinkf", "-v", "quiet")
-    command = listing.global_args("-nostdin").compile(cmd=ffmpeg_executable())
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    _limit_memory(process, options.num_threads)
-    try:
-        text = process.communicate(timeout=options.total_seconds)[0].decode("ascii", "replace")
-    except subprocess.TimeoutExpired:
-        raise DecodingError(f"decoding timed out: not read within {options.total_seconds:g} s") from None
-    finally:
-        process.kill()
-        process.wait()
-    time_base = 0.0
-    times = []
-    for line in text.splitlines():
-        # The header has "#tb 0: 1/12800", and each packet is "0, dts, pts, duration, size, checksum".
-        if line.startswith("#tb"):
-            numerator, denominator = line.rpartition(" ")[2].split("/")
-            time_base = int(numerator) / int(denominator)
-        elif line.startswith("0,"):
-            # With B-frames, AVI and MPEG have no PTS for reference frames, so fall back to the DTS.
-            valid_times = [time for time in map(int, line.split(",")[1:3]) if time != _NO_TIME]
-            times += valid_times[-1:]
-    times.sort()
-    for frame_index, (current, following) in enumerate(pairwise(times), 1):
-        if gap := clock_gap((following - current) * time_base, frame_index):
-            raise DecodingError(gap)
+    start = options.start or 0.0
+    segment = {} if options.end is None else {"ss": f"{start:.6f}", "t": f"{options.end - start:.6f}"}
+    times = _timestamps(_input(path, options, **segment), options, codec="copy", copyinkf=None)
+    timing = measure_timing(np.diff(np.sort(times)), _ROUNDING_SECONDS, (options.source_fps, options.fps))
+    if timing.problem:
+        raise DecodingError(timing.problem)
+    # A packet is not always a frame, so frames are selected by number only if the probe found the same rate.
+    min_fps = timing.min_fps or (None if timing.fps == options.source_fps else timing.fps)
+    return replace(options, source_fps=options.source_fps or timing.fps, min_fps=min_fps)
 
 
 @contextmanager
@@ -318,9 +405,8 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
         UserError: If ffmpeg was killed, which does not mean the video is bad.
     """
     command = decoding_command(path, options)
-    process = subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0
-    )
+    stderr = None if options.show_errors else subprocess.DEVNULL
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, bufsize=0)
     assert process.stdout is not None
     _limit_memory(process, options.num_threads)
     descriptor = process.stdout.fileno()
@@ -346,6 +432,8 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
         if status != 0 and not options.keep_corrupt:
             # ffmpeg's messages contain addresses and vary in order, so storing them would break reproducibility.
             raise FFmpegFailedError("damaged packet: ffmpeg reports an error while decoding")
+        if status != 0:
+            logger.warning(f"{path}: ffmpeg ended with status {status}, so frames may be missing")
     finally:
         process.kill()
         process.wait()

@@ -23,8 +23,8 @@ from pipeline_lib.data.video.decode import (
     DecodingOptions,
     FFmpegFailedError,
     RawFrames,
-    check_timestamps,
     decode_video,
+    with_packet_timing,
 )
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.data.video.shards import ShardPart
@@ -58,9 +58,9 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
     """Decode one video and encode its frames.
 
     Args:
-        video: A shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``stream``
-            and ``fps``. Frame folders have ``images_per_second``. Segments of a file have ``sampled_digest``, which is
-            checked instead of ``digest``. ``late`` is the video stream's start offset.
+        video: A shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
+            and the ``SOURCE_KEYS`` of its probe. Frame folders have ``images_per_second``. Segments of a file have
+            ``sampled_digest``, which is checked instead of ``digest``.
         specification: Frame size, fps and JPEG quality.
         num_threads: ffmpeg decoder threads. They do not affect the frames.
 
@@ -69,18 +69,8 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         UserError: On an I/O error, which is not the video's fault.
         FileNotFoundError: If something other than the video is missing.
     """
-    options = DecodingOptions(
-        specification.frames.short_side,
-        specification.frames.fps,
-        specification.on_decode_error == "keep",
-        video.get("start"),
-        video.get("end"),
-        num_threads,
-        stream=video.get("stream", 0),
-        images_per_second=video.get("images_per_second"),
-        late=video.get("late", 0.0),
-        square=specification.frames.square,
-    )
+    keep_corrupt = specification.on_decode_error == "keep"
+    options = DecodingOptions.of(video, specification.frames, keep_corrupt=keep_corrupt, num_threads=num_threads)
     path = Path(video["path"])
     try:
         identity = _identity(path)
@@ -92,7 +82,7 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
             raise DecodingError("changed: its bytes are not those that the manifest found; build the manifest again")
         if options.fps is not None and video.get("num_frames") is None and not path.is_dir():
             # The manifest has counted no frames, so it has not seen the video's clock.
-            check_timestamps(path, options)
+            options = with_packet_timing(path, options)
         encoded = _kept_images(read_frame_folder(path), options) if path.is_dir() else None
         if encoded is None:
             try:
@@ -131,7 +121,9 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
 def _decoded(video: Mapping[str, Any], options: DecodingOptions, specification: FramesSpec) -> EncodedVideo:
     with decode_video(Path(video["path"]), options) as raw:
         frames = _encode(raw, specification)
-    return EncodedVideo(frames, raw.height, raw.width, _rate(raw, video, options))
+    # ffmpeg makes up a rate for images.
+    fps = options.output_fps or (0.0 if Path(video["path"]).is_dir() else raw.fps)
+    return EncodedVideo(frames, raw.height, raw.width, fps)
 
 
 def _is_away(folder: Path) -> bool:
@@ -143,16 +135,6 @@ def _is_away(folder: Path) -> bool:
         return True
 
 
-def _rate(raw: RawFrames, video: Mapping[str, Any], options: DecodingOptions) -> float:
-    """Return a decoded video's fps, or 0 if it is unknown."""
-    if Path(video["path"]).is_dir() and options.fps is None:
-        return options.images_per_second or 0.0
-    known = float(video.get("fps") or 0.0)
-    # At the native rate the manifest's: it places annotations that count frames by it, and it has measured the rate of
-    # videos that name none, of which ffmpeg gives the ticks of their clock.
-    return known if known and options.fps is None else raw.fps or known
-
-
 def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
     """Return a folder's JPEGs without re-encoding if their size and fps already fit, else None.
 
@@ -161,9 +143,9 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
     """
     if folder.problem:
         raise DecodingError(folder.problem)
-    if options.fps is not None and options.images_per_second is None:
+    if options.fps is not None and options.source_fps is None:
         raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
-    if options.fps not in (None, options.images_per_second):
+    if options.output_fps != options.source_fps or options.normalize_contrast:
         return None
     if len(folder.frames) > _MAX_FRAMES:
         raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
@@ -191,7 +173,7 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
             raise DecodingError(f"unequal sizes: {image.name} is {width}×{height}, the first is {first[1]}×{first[0]}")
         frames.append(data)
     assert first is not None
-    return EncodedVideo(frames, *first, options.images_per_second or 0.0)
+    return EncodedVideo(frames, *first, options.source_fps or 0.0)
 
 
 def _identity(path: Path) -> tuple[int, int, int]:
@@ -259,12 +241,12 @@ def _results(
 def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | None) -> str:
     """Describe a mismatch between a video's frame count and its listed ``seconds``; return "" if none.
 
-    AVA's movies have 27,030 frames at 30 fps. With fewer, the keyframes would be misplaced: the movie was converted at
-    another frame rate or is truncated. ``fps`` is the frame format's, or None for the file's own.
+    AVA's movies have 27,030 frames at 30 fps. With fewer, the keyframes would be misplaced: the movie is
+    truncated. ``fps`` is the frame format's, or None for the file's own.
     """
     if fps is None or "seconds" not in video:
         return ""
-    expected = round(video["seconds"] * fps)
+    expected = round(video["seconds"] * encoded.fps)
     return "" if abs(len(encoded.frames) - expected) <= 1 else f"{len(encoded.frames)} frames, {expected} are expected"
 
 

@@ -32,8 +32,10 @@ _SOUND = (
 )
 FORMATS = ",".join((*_VIDEO, *_SOUND))
 """Names of libavformat's demuxers that may open a file, with commas between; others are an error of opening."""
-READING = {"protocol_whitelist": PROTOCOLS, "format_whitelist": FORMATS}
-"""Options of ``av.open`` and, with a dash in front, of ffmpeg's input."""
+SQUARE_TOLERANCE = 0.01
+"""Pixels whose aspect ratio is this close to 1 count as square. Scaling to an even size leaves such ratios."""
+SOURCE_KEYS = ("stream", "late", "min_fps", "interlaced", "hdr_transfer", "hdr_primaries", "unused_bits")
+"""What the decoder needs to know from a probe. Shard lists hold those that are not zero."""
 
 
 def reading_arguments(formats: str = FORMATS) -> list[str]:

@@ -20,7 +20,6 @@ from pipeline_lib.data.datasets.annotation_files import number, sniff_rows
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, frame_of
 from pipeline_lib.data.manifest.matching import split_suffix
-from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.evaluation.trained import TrainedNetwork
 from pipeline_lib.inference.predictor import Predictor, top_classes
 from pipeline_lib.inference.video import JpegVideo
@@ -201,15 +200,15 @@ def detect_actions(
         raise UserError(f"{trained.name} is not an action detector (docs/detection.md). Remove --boxes.")
     if head.proposes_boxes and boxes != PERSONS:
         raise UserError(f"{trained.name} proposes its own boxes. Pass --boxes without {boxes}.")
-    video, probe = predictor.read(path), probe_file(path, decode=False)
+    video = predictor.read(path)
+    probe = video.source
+    assert probe is not None
     step = max(1, round(every * video.fps))
     keyframes = range(step // 2, video.num_frames, step)
     if head.proposes_boxes:
         proposals = [Detections(frame, np.array([[0.0, 0.0, 1.0, 1.0]]), np.ones(1)) for frame in keyframes]
     elif Path(boxes).suffix == ".csv":
-        # Without resampling, frame indices carry over even if the frame rate is variable.
-        source_fps = (predictor.frame_format.fps and probe.fps) or video.fps
-        proposals = read_boxes(Path(boxes), path, video.fps, source_fps, probe.late)
+        proposals = read_boxes(Path(boxes), path, video.fps, probe.fps or video.fps, probe.late)
         proposals = [proposal for proposal in proposals if 0 <= proposal.frame < video.num_frames]
     else:
         detector = load_detector(_person_detector(boxes), trained.device.type)

@@ -167,7 +167,7 @@ def test_ava_boxes_keyframes_and_the_annotated_minutes(tmp_path: Path) -> None:
     assert {v["seconds"] for v in videos} == {901.0}
     movie = EncodedVideo([b""] * 27030, 1, 1, 30.0)
     assert odd_length(videos[0], movie, 30.0) == "" and odd_length(videos[0], movie, None) == ""
-    assert odd_length(videos[0], movie, 25.0) == "27030 frames, 22525 are expected"
+    assert odd_length(videos[0], EncodedVideo(movie.frames, 1, 1, 25.0), 25.0) == "27030 frames, 22525 are expected"
     assert [(v["path"], v["start"], v["end"]) for v in videos] == [
         ("-clip000001.mp4", 900.0, 1801.0),
         ("-clip000002.mp4", 900.0, 1801.0),

@@ -127,7 +127,7 @@ def test_a_size_that_changes_on_the_way_gives_the_count_of_the_fixed_rate(tmp_pa
     assert num_frames > 60 and _num_frames(path) == num_frames
     for rate in (12.0, 24.0, 25.0, 60.0):
         video = extract_video({"id": "v", "path": str(path)}, _specification(fps=rate))
-        assert abs(len(video.frames) - num_frames / 30 * rate) <= 1, rate
+        assert abs(len(video.frames) - num_frames / 30 * min(rate, 30)) <= 1, rate
         shapes = {simplejpeg.decode_jpeg_header(frame)[:2] for frame in video.frames}
         assert shapes == {(video.height, video.width)} == {(64, 96)}
 
@@ -414,22 +414,22 @@ def test_colors_do_not_depend_on_which_image_is_the_movie(tmp_path: Path) -> Non
 
 def _fault_of(video: Video, folder: Path) -> str:
     """What probe or frames say of a video of the corpus that is not right; empty if all is."""
-    path = video.make(folder)
+    path, size = video.make(folder), video.shown or video.size
     probe = probe_file(path, decode=True)
     row = {"id": "v", "path": str(path), "stream": probe.stream, "digest": probe.content_digest}
     if video.num_frames is None:
         right = bool(probe.problem) and probe.problem.startswith(video.reason)
         return "" if right else f"{probe.num_frames} frames, problem {probe.problem!r}, wanted {video.reason!r}"
-    if probe.problem or (probe.num_frames, probe.height, probe.width) != (video.num_frames, *video.size):
+    if probe.problem or (probe.num_frames, probe.height, probe.width) != (video.num_frames, *size):
         return f"probe: {probe}"
     if video.rate is not None and not math.isclose(probe.fps or 0, video.rate, rel_tol=0.01):
         return f"{probe.fps} frames a second, not {video.rate}"
     encoded = extract_video(row, _specification(short_side=4096, jpeg_quality=100))
-    if (len(encoded.frames), encoded.height, encoded.width) != (video.num_frames, *video.size):
+    if (len(encoded.frames), encoded.height, encoded.width) != (video.num_frames, *size):
         return f"frames: {len(encoded.frames)} of {encoded.height}×{encoded.width}"
-    if min(video.size) < 16:
+    if min(size) < 16:
         return ""
-    height, width = video.size
+    height, width = size
     for number, jpeg in enumerate(encoded.frames):
         image = simplejpeg.decode_jpeg(jpeg).astype(int)
         middle = image[height // 2 - 3 : height // 2 + 3, width // 2 - 3 : width // 2 + 3].mean()

@@ -51,6 +51,7 @@ class Video:
         output: ffmpeg's options of the output.
         num_frames: that decode; None if the manifest must reject the video.
         size: height and width as displayed, pixels.
+        shown: the same after stretching non-square pixels.
         turns: clockwise quarter turns that a viewer sees.
         rate: frames per second; None if the container states none or a nominal one.
         tolerance: levels by which a color may differ. None: the colors are not looked at.
@@ -67,6 +68,7 @@ class Video:
     output: Sequence[str] = ()
     num_frames: int | None = NUM_FRAMES
     size: tuple[int, int] = (HEIGHT, WIDTH)
+    shown: tuple[int, int] | None = None
     turns: int = 0
     rate: float | None = RATE
     tolerance: int | None = 10
@@ -188,7 +190,7 @@ def _codecs() -> Iterator[Video]:
     }
     for name, words in exact.items():
         yield Video(f"codec-{name}", words, tolerance=8, rate=RATE)
-    yield Video("codec-pal.dv", PAL, size=(576, 720), rate=25, tolerance=14)
+    yield Video("codec-pal.dv", PAL, size=(576, 720), shown=(576, 768), rate=25, tolerance=14)
     yield Video("codec-image.gif", ("-c:v", "gif"), tolerance=30, rate=None)
 
 
@@ -242,8 +244,8 @@ def _frame_layouts() -> Iterator[Video]:
         )
     for height, width in ((16, 16), (34, 46), (48, 66), (200, 16)):
         yield Video(f"size-{height}x{width}.mp4", (*H264, "-qp", "4"), size=(height, width), tolerance=None)
-    for shape in ("4/3", "8/9", "16/11"):
-        yield Video(f"aspect-{shape.replace('/', '-')}.mp4", ("-vf", f"setsar={shape}", *H264))
+    for shape, shown in {"4/3": (48, 85), "8/9": (54, 64), "16/11": (48, 93)}.items():
+        yield Video(f"aspect-{shape.replace('/', '-')}.mp4", ("-vf", f"setsar={shape}", *H264), shown=shown)
 
 
 def _clocks() -> Iterator[Video]:

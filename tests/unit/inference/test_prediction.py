@@ -323,7 +323,7 @@ def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, t
         (name, pytest.approx(share, abs=1e-6)) for name, share in expected
     ]
     refused = subprocess.run(command, input=b"no video", capture_output=True, check=False)
-    assert refused.returncode == 2 and b"error: standard input: undecodable" in refused.stderr
+    assert refused.returncode == 2 and b"error: standard input: not a video" in refused.stderr
 
 
 def test_words_that_do_not_fit_are_refused(videos: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -35,12 +35,12 @@ def test_config_keys_change_only_with_the_format_version() -> None:
     keys = [
         " ".join(sorted(section)) for section in (*sections, config_of(objective=JointDetection())["head"]["options"])
     ]
-    assert FORMAT_VERSION == 1
+    assert FORMAT_VERSION == 2
     assert keys == [
-        "classes frame_format has_classifier head modality model motion num_classes precision sampling task "
-        "two_dimensional",
-        "crop fps num_frames pad_mode resize short_side spacing stride",
-        "fps jpeg_quality short_side",
+        "classes fps fps_range frame_format has_classifier head modality model motion num_classes precision sampling "
+        "task two_dimensional",
+        "crop fps frame_offset num_frames pad_mode resize short_side spacing stride",
+        "fps jpeg_quality normalize_contrast short_side",
         "bound frame_offset jpeg_quality method parameters",
         "decoder decoder_width endpoint unit",
         "activation aligned anchor_sizes class_agnostic_boxes endpoint image_depth image_width pool_size temporal_pool",

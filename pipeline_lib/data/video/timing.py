@@ -1,0 +1,106 @@
+"""When a video's pictures change: its frame rate from the timestamps, and the frames that only repeat a picture."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+THUMBNAIL_SIDE = 64
+"""Approximate size, in pixels, of the images that :func:`picture_change` compares."""
+
+# Resampling fills a pause with one frame, so a video is rejected if a pause exceeds both limits.
+_GAP_SECONDS, _GAP_FRAMES = 600.0, 1000
+# An interval is a pause if it is this many times the upper quartile.
+_PAUSE = 4
+# A re-encoded repeat differs by coding noise: less than this fraction of the changes around it, which must be visible.
+_REPEAT_FRACTION, _VISIBLE_LEVELS = 0.25, 6.0
+# Frames dropped here and there give short runs of repeats. A camera with 1 fps, exported at 60, gives the longest.
+_SHORT_RUN, _LONG_RUN = 2, 60
+
+
+@dataclass(frozen=True)
+class Timing:
+    """What the timestamps say.
+
+    Attributes:
+        fps: Mean frame rate, not counting pauses. None without two distinct timestamps.
+        min_fps: The rate that a variable frame rate reaches 90% of the time. None if the frames are evenly spaced.
+        problem: The rejection reason for a gap in the timestamps, or empty.
+    """
+
+    fps: float | None = None
+    min_fps: float | None = None
+    problem: str = ""
+
+
+def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | None]) -> Timing:
+    """Measure the frame rate.
+
+    Args:
+        intervals: (N,) seconds between consecutive frames.
+        tick: Resolution of the timestamps, in seconds.
+        stated: Nominal rates. The first that agrees with the timestamps is used, since it has no rounding error.
+    """
+    if not (intervals > 0).any():
+        return Timing()
+    typical = np.quantile(intervals[intervals > 0], 0.75, method="lower")
+    # A step back is either half of a swap, which cancels, or the start of a joined recording.
+    running = np.sort(intervals[np.abs(intervals) <= _PAUSE * typical])
+    seconds = float(running.sum())
+    if seconds <= 0:
+        return Timing()
+    tolerance = max(min(1.01 * tick, seconds / 50), seconds / 500)
+    agreeing = (rate for rate in stated if rate and abs(len(running) / rate - seconds) <= tolerance)
+    fps = next(agreeing, float(f"{len(running) / seconds:.5g}"))
+    min_fps = None
+    if np.abs(np.cumsum(intervals[intervals >= -_PAUSE * typical] - seconds / len(running))).max() > max(
+        2.5 / fps, tick
+    ):
+        slow = running[np.argmax(np.cumsum(running) >= 0.9 * seconds)]
+        # Rounded timestamps alone make an interval up to a tick longer.
+        min_fps = fps if slow <= 1.02 / fps + min(tick, 0.001) else float(f"{1 / slow:.4g}")
+    longest = int(intervals.argmax())
+    if intervals[longest] > max(_GAP_SECONDS, _GAP_FRAMES * typical):
+        problem = f"clock gap: frame {longest + 1} comes {intervals[longest]:.0f} s after the one before"
+        return Timing(fps, min_fps, problem)
+    return Timing(fps, min_fps)
+
+
+def picture_change(first: np.ndarray, second: np.ndarray) -> float:
+    """Return the mean absolute difference of two (H, W) thumbnails in the 4 × 4 block where it is largest.
+
+    A mean over the whole image would miss a small subject.
+    """
+    rows, columns = first.shape[0] // 4, first.shape[1] // 4
+    difference = np.abs(first.astype(np.float32) - second)[: 4 * rows, : 4 * columns]
+    return float(difference.reshape(rows, 4, columns, 4).sum(axis=(1, 3)).max(initial=0)) / 16
+
+
+def new_pictures(changes: Sequence[float]) -> np.ndarray:
+    """Return the ascending indices of the frames that do not repeat their predecessor.
+
+    Repeats are a run of small changes between two large ones. A still scene is none, so a long run counts only if
+    the changes around it are single steps, not the end or start of a continuous motion.
+
+    Args:
+        changes: The :func:`picture_change` between consecutive frames, in 8-bit levels.
+    """
+    runs = []
+    # A run may reach either end of the video.
+    padded = [0.0, np.inf, *changes, np.inf, 0.0]
+    for before in range(1, len(changes) + 1):
+        noise = 0.0
+        for after in range(before + 2, min(before + 2 + _LONG_RUN, len(padded) - 1)):
+            noise = max(noise, padded[after - 1])
+            if noise >= _REPEAT_FRACTION * padded[before]:
+                break
+            step = min(padded[before], padded[after])
+            if max(_VISIBLE_LEVELS, noise / _REPEAT_FRACTION) < step < np.inf:
+                are_single = max(padded[before - 1], padded[after + 1]) < _REPEAT_FRACTION * step
+                if are_single or after - before - 1 <= _SHORT_RUN:
+                    runs.append(range(before, after - 1))
+                break
+    # At an end, one step alone is little evidence: the run must be no longer than one between two steps.
+    longest = max([_SHORT_RUN, *(len(run) for run in runs if run[0] > 1 and run[-1] < len(changes))])
+    repeats = [frame for run in runs if len(run) <= longest for frame in run]
+    return np.delete(np.arange(len(changes) + 1), repeats)
