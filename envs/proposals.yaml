@@ -56,6 +56,7 @@ dependencies:
   - regex==2026.12.10
   - rich==15.0.0
   - safetensors==0.8.0
+  - scipy==1.17.1
   - shellingham==1.5.4
   - simplejpeg==1.9.0
   - sympy==1.14.0

@@ -8,6 +8,7 @@ dependencies:
   - MarkupSafe==3.0.4
   - PyYAML==6.0.3
   - annotated-types==0.8.0
+  - av==18.1.0
   - cloudpickle==3.1.2
   - contourpy==1.3.3
   - cuda-bindings==13.5.0

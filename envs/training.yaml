@@ -8,10 +8,13 @@ dependencies:
   - Markdown==3.11.3
   - MarkupSafe==3.0.4
   - PyYAML==6.0.3
+  - Pygments==2.21.0
   - Werkzeug==3.1.9
   - absl-py==2.5.1
+  - annotated-doc==0.0.7
   - annotated-types==0.8.0
   - anyio==4.16.0
+  - av==18.1.0
   - click==8.5.1
   - cloudpickle==3.1.2
   - contourpy==1.3.3
@@ -19,9 +22,12 @@ dependencies:
   - cuda-pathfinder==1.9.0
   - cuda-toolkit==13.0.2
   - cycler==0.12.1
+  - ffmpeg-python==0.2.0
   - filelock==4.2.11
+  - flatbuffers==25.12.19
   - fonttools==4.68.0
   - fsspec==2026.9.0
+  - future==1.0.0
   - grpcio==1.85.1
   - h11==0.16.0
   - h5py==3.16.0
@@ -30,9 +36,14 @@ dependencies:
   - httpx2==2.18.1
   - huggingface_hub==2.8.0
   - idna==3.20
+  - imageio-ffmpeg==0.8.1
   - joblib==1.6.0
+  - kernels==0.19.3
   - kiwisolver==1.5.1
+  - markdown-it-py==4.4.0
   - matplotlib==3.11.2
+  - mdurl==0.1.2
+  - ml_dtypes==0.6.0
   - mpmath==1.3.0
   - narwhals==2.28.0
   - networkx==3.6.1
@@ -52,6 +63,10 @@ dependencies:
   - nvidia-nvjitlink==13.0.88
   - nvidia-nvshmem-cu13==3.4.5
   - nvidia-nvtx==13.0.85
+  - onnx-ir==1.1.0
+  - onnx==1.23.2
+  - onnxruntime==1.31.1
+  - onnxscript==0.7.2
   - opencv-contrib-python-headless==5.0.0.93
   - packaging==25.0
   - pandas==3.1.1
@@ -62,20 +77,28 @@ dependencies:
   - pydantic_core==2.50.4
   - pyparsing==3.3.3
   - python-dateutil==4.0.0
+  - regex==2026.12.10
+  - rich==15.0.0
   - safetensors==0.8.0
   - scikit-learn==1.9.1
   - scipy==1.17.1
+  - shellingham==1.5.4
   - simplejpeg==1.9.0
   - sympy==1.14.0
   - tabulate==0.10.0
   - tensorboard-data-server==0.7.2
   - tensorboard==2.21.0
   - threadpoolctl==3.8.0
+  - timm==1.0.31
+  - tokenizers==0.23.3
+  - tomlkit==0.15.3
   - torch==2.12.1
   - torchvision==0.27.1
   - tqdm==4.70.1
+  - transformers==5.27.1
   - triton==3.7.1
   - truststore==0.10.5
+  - typer==0.29.5
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0
   - tzdata==2026.6

@@ -2,11 +2,14 @@
 
 EVALUATION = ("{experiment}", "{split}", "{seed}", "{protocol}")
 EVALUATION_LOG = ("{experiment}", "{split}-{seed}", "{protocol}")
+EMBEDDING_SHARD = ("{dataset}", "{frame_format}", "{fusion}", "{shard}")
 
 SCORES = Artifact(LAYOUT.scores(*EVALUATION), "evaluate", *EVALUATION_LOG)
 RETRIEVAL = Artifact(LAYOUT.retrieval(*EVALUATION), "retrieve", *EVALUATION_LOG)
 FEATURES = Artifact(LAYOUT.features(*EVALUATION), "features", *EVALUATION_LOG)
 GRADCAM = Artifact(LAYOUT.gradcam(*EVALUATION), "explain", *EVALUATION_LOG)
+EMBEDDINGS = Artifact(LAYOUT.embeddings(*EMBEDDING_SHARD), "embed", *EMBEDDING_SHARD)
+FUSION = Artifact(LAYOUT.fusion("{fusion}"), "fuse", "{fusion}")
 REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
 
 
@@ -73,6 +76,31 @@ use rule evaluate_run as ensemble with:
     resources:
         launcher="python",
         gpu_permille=0,
+
+
+use rule evaluate_run as embed with:
+    input:
+        EMBEDDINGS.inputs,
+    output:
+        EMBEDDINGS.token,
+    log:
+        EMBEDDINGS.log,
+    # The longest jobs of a fusion go first.
+    priority: 11
+    threads: gpu_threads(1, CONFIG.hardware.num_threads * CORES_PER_THREAD)
+    params:
+        arguments=EMBEDDINGS.arguments,
+
+
+use rule evaluate_run as fuse with:
+    input:
+        FUSION.inputs,
+    output:
+        FUSION.token,
+    log:
+        FUSION.log,
+    params:
+        arguments=FUSION.arguments,
 
 
 rule write_report:

@@ -13,6 +13,7 @@ FEATURES, GRADCAM = "features.parquet", "gradcam.json"
 SUMMARY, MANIFEST, SHARD_LISTS = "summary.json", "manifest.parquet", "shards"
 KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
 SYNTHETIC = "synthetic.json"
+FUSION, FUSION_RESULTS, FUSION_REPORT = "model.safetensors", "results.json", "report.html"
 
 
 def shard_names(num_shards: int) -> list[str]:
@@ -29,6 +30,8 @@ _DEPTHS = {
     "frames": range(3, 4),
     "motion": range(4, 5),
     "proposals": range(4, 5),
+    "embeddings": range(4, 5),
+    "fusions": range(2, 3),
     "imported": range(1, 4),
     "experiments": range(3, 4),
     "trials": range(3, 4),
@@ -43,6 +46,7 @@ _CARRIERS = {
     "experiments": (3, WEIGHTS),
     "trials": (3, WEIGHTS),
     "evaluations": (4, SCORES),
+    "fusions": (2, FUSION),
 }
 
 # Files beside those, with a record of their own.
@@ -158,6 +162,14 @@ class Layout:
     def proposals(self, dataset: str, frame_format: str, proposals: str, shard: str) -> Path:
         """Return the path of the person proposals for a shard's keyframes."""
         return self.root / "proposals" / dataset / frame_format / proposals / f"{shard}.parquet"
+
+    def embeddings(self, dataset: str, frame_format: str, fusion: str, shard: str) -> Path:
+        """Return the path of a shard's frozen features from a fusion's backbone."""
+        return self.root / "embeddings" / dataset / frame_format / fusion / f"{shard}.parquet"
+
+    def fusion(self, name: str) -> Path:
+        """Return the path of a fusion's final model. Its results and its report lie next to it."""
+        return self.root / "fusions" / name / FUSION
 
     def strength(self, dataset: str, frame_format: str, motion: str, shard: str) -> Path:
         """Return the path of the per-frame motion strength table of a motion shard."""

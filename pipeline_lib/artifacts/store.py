@@ -21,7 +21,16 @@ from pathlib import Path
 from typing import IO
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import METRICS, SCORES, SPECIFICATION, TRAINING_LOG, WEIGHTS
+from pipeline_lib.artifacts.layout import (
+    FUSION,
+    FUSION_REPORT,
+    FUSION_RESULTS,
+    METRICS,
+    SCORES,
+    SPECIFICATION,
+    TRAINING_LOG,
+    WEIGHTS,
+)
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
@@ -138,7 +147,11 @@ UNVERSIONED = ("generate", "manifest", "report")
 FORCED = "forced"
 """Stands for the digest of a result while it is recomputed on purpose, so that its stage does not reuse it."""
 
-_COMPANIONS = {WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"), SCORES: (METRICS,)}
+_COMPANIONS = {
+    FUSION: (FUSION_RESULTS, FUSION_REPORT),
+    WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
+    SCORES: (METRICS,),
+}
 
 
 def sidecar_path(artifact: Path) -> Path:

@@ -83,10 +83,14 @@ def load_predictor(
 ) -> "Predictor":
     """Load a model for inference; see ``pipeline_lib.load_model``."""
     from pipeline_lib.inference.load import load_model
+    from pipeline_lib.inference.predictor import Predictor
 
-    return load_model(
+    predictor = load_model(
         name, root, split=split, seed=seed, device=device, num_threads=threads or cores(), plugins=plugins or ()
     )
+    if not isinstance(predictor, Predictor):
+        raise UserError(f"{name} is a fused model, which only `predict {name} VIDEO` and `export {name}` take.")
+    return predictor
 
 
 def read_plan(project: Path | None, configfiles: Sequence[Path] | None, settings: Sequence[str] | None) -> "Plan":

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 from typer import Argument, Option, Typer
 
 from pipeline_lib.artifacts import store
-from pipeline_lib.artifacts.layout import SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
+from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
@@ -21,8 +21,14 @@ if TYPE_CHECKING:
 data = Typer(name="data", help="Download a dataset, or check which of its videos are usable.")
 
 # Folders that belong to one job, and that job's artifact.
-_FOLDERS = {"media/*": SYNTHETIC, "manifests/*": SUMMARY, "experiments/*/*": WEIGHTS, "evaluations/*/*/*": SCORES}
-_SHARDS = ("frames/*/*", "motion/*/*/*", "proposals/*/*/*")
+_FOLDERS = {
+    "fusions/*": FUSION,
+    "media/*": SYNTHETIC,
+    "manifests/*": SUMMARY,
+    "experiments/*/*": WEIGHTS,
+    "evaluations/*/*/*": SCORES,
+}
+_SHARDS = ("frames/*/*", "motion/*/*/*", "proposals/*/*/*", "embeddings/*/*/*")
 
 
 @data.command()

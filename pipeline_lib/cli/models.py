@@ -61,8 +61,10 @@ def evaluate(
 
 
 def export(
-    experiment: Annotated[str, Argument(help="A trained experiment.")],
-    output: Annotated[Path | None, common.output_option("Folder to write, instead of one in ROOT/exports.")] = None,
+    experiment: Annotated[str, Argument(help="The output folder of `fit`, or a trained experiment.")],
+    output: Annotated[
+        Path | None, common.output_option("Folder to write, instead of RUN/export or ROOT/exports.")
+    ] = None,
     onnx: Annotated[bool, Option(help="Also write ONNX, verified with onnxruntime.")] = True,
     root: common.Root = common.DEFAULT_ROOT,
     split: common.Split = 1,
@@ -73,28 +75,54 @@ def export(
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.records import read_metadata
     from pipeline_lib.evaluation.trained import load_trained
+    from pipeline_lib.fit.config import find_model
     from pipeline_lib.inference.export import export_onnx, model_card
     from pipeline_lib.inference.load import find_weights
     from pipeline_lib.models.io import save_weights
     from pipeline_lib.plugins import load_plugins
 
     load_plugins(plugins or ())
+    if (fused := find_model(Path(experiment))) is not None:
+        unused = {"no_onnx": not onnx, "root": root != common.DEFAULT_ROOT, "split": split != 1, "seed": seed != 0}
+        common.reject_options(experiment, **unused)
+        return _export_fused(
+            fused, output or (Path(experiment) if Path(experiment).is_dir() else fused.parent) / "export"
+        )
     layout, run = Layout(root), (experiment, split, seed)
     path = find_weights(layout, *run)
     trained, metadata = load_trained(path, "cpu"), read_metadata(path)
     output = output or layout.export(*run)
-    if (output / "README.md").exists() and not (output / "model.safetensors").exists():
-        raise UserError(f"{output / 'README.md'} exists and is not from an export. Choose another --output.")
+    _check_folder(output)
     save_weights(output / "model.safetensors", trained.network.state_dict(), metadata)
     files, static_axes = "model.safetensors, README.md", None
     if onnx:
         sampling = trained.sampling
-        error, static_axes = export_onnx(trained.network, sampling.num_frames, sampling.crop, output / "model.onnx")
+        num_frames = sampling.num_frames * (1 + trained.network.input.takes_pairs)
+        error, static_axes = export_onnx(trained.network, num_frames, sampling.crop, output / "model.onnx")
         files += f", model.onnx (max relative error {error:.1e})"
     write_bytes(output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode())
     print(f"{output}: {files}")
     for axis, reason in (static_axes or {}).items():
         print(f"model.onnx has static {axis}: {reason}")
+    return None
+
+
+def _check_folder(output: Path) -> None:
+    if (output / "README.md").exists() and not any(output.glob("model.*")):
+        raise UserError(f"{output / 'README.md'} exists and is not from an export. Choose another --output.")
+
+
+def _export_fused(path: Path, output: Path) -> None:
+    from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.fit.model import FusedPredictor
+    from pipeline_lib.fit.report import read_results, render
+
+    _check_folder(output)
+    predictor = FusedPredictor(path, "cpu")
+    card = render("model_card.md.j2", *read_results(path), config=predictor.config)
+    error = predictor.export(output / "model.onnx")
+    write_bytes(output / "README.md", card.encode())
+    print(f"{output}: model.onnx (max error {error:.1e}), README.md")
 
 
 @weights.command("list")

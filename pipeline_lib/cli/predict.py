@@ -5,7 +5,7 @@ import glob
 import json
 import math
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,12 +15,13 @@ from typer import Argument, Option
 
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import cores
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Prediction, Predictor
 
 STDIN = "-"
-COLUMNS = ("video", "second", "rank", "class", "probability", "problem")
+COLUMNS = ("video", "rank", "label", "probability")
 
 
 @dataclass(frozen=True)
@@ -42,16 +43,16 @@ class Result:
         else:
             data["experiments"] = list(models)
             data["num_frames"], data["num_clips"] = self.prediction.num_frames, self.prediction.num_clips
-            data["classes"] = [{"class": name, "probability": round(p, 6)} for name, p in self.prediction.topk(k)]
+            data["classes"] = [{"label": name, "probability": round(p, 6)} for name, p in self.prediction.topk(k)]
         return json.dumps(data, ensure_ascii=False)
 
     def to_rows(self, k: int) -> list[tuple[object, ...]]:
-        """Format the result as CSV rows with ``COLUMNS``, one per class."""
-        second = "" if self.second is None else f"{self.second:.3f}"
+        """Format the result as CSV rows with ``COLUMNS``, one per class. A stream's rows also have the ``second``."""
+        second = () if self.second is None else (f"{self.second:.3f}",)
         if self.prediction is None:
-            return [(self.video, second, "", "", "", self.problem)]
+            return [(self.video, "", "", "")]
         ranked = enumerate(self.prediction.topk(k), 1)
-        return [(self.video, second, rank, name, f"{p:.6f}", "") for rank, (name, p) in ranked]
+        return [(self.video, rank, name, f"{p:.6f}", *second) for rank, (name, p) in ranked]
 
     def to_text(self, models: Sequence[str], k: int) -> str:
         """Format the prediction as a table for a video, or as one line for a stream window."""
@@ -63,13 +64,16 @@ class Result:
             return f"{self.second:8.2f} s  " + ", ".join(map(" ".join, rows))
         num_clips, num_frames = self.prediction.num_clips, self.prediction.num_frames
         return (
-            f"{text_table(['class', 'probability'], rows)}\n{' + '.join(models)}: "
+            f"{text_table(['label', 'probability'], rows)}\n{' + '.join(models)}: "
             f"{num_clips} clip{'s' * (num_clips > 1)} from {num_frames} frames of {self.video}\n"
         )
 
 
 def predict(
-    videos: Annotated[list[str], Argument(help="Files, folders, globs, or - for standard input.")],
+    videos: Annotated[
+        list[str],
+        Argument(help="The output folder of `fit`, if that is the model; then files, folders, globs, or - for stdin."),
+    ],
     experiment: Annotated[list[str] | None, Option(help="Trained experiment. Repeat it to ensemble.")] = None,
     weights: Annotated[
         list[str] | None, Option(help="Pretrained model (torchvision/r2plus1d_18) or .safetensors file. Repeatable.")
@@ -104,8 +108,24 @@ def predict(
 ) -> int:
     """Classify videos or detect actions with trained or pretrained models."""
     models = [*(experiment or ()), *(weights or ())]
+    if output is not None:
+        common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
+        common.reject_options("--output, whose suffix selects the format", json=as_json)
     if not models:
-        raise UserError("No model given. Pass --experiment NAME or --weights torchvision/r2plus1d_18.")
+        from pipeline_lib.fit.config import find_model
+
+        run, *videos = videos
+        if find_model(Path(run)) is None:
+            raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")
+        if not videos or STDIN in videos:
+            raise UserError(f"Give video files or folders after {run}. A fused model does not take a stream.")
+        unused = {"average": average != "scores", "root": root != common.DEFAULT_ROOT}
+        common.reject_options(run, clips=clips, crops=crops, every=every, window=window, boxes=boxes, **unused)
+        from pipeline_lib.inference.load import load_model
+
+        options = {"split": split, "seed": seed, "device": device, "num_threads": threads or cores()}
+        fused = load_model(run, plugins=plugins or (), **options)  # type: ignore[arg-type]
+        return _report(_predict_files(fused.predict, videos), [run], top or 5, output, as_json, is_stream=False)
     if every is not None and not every > 0:
         raise UserError(f"--every {every:g}: expected a positive number.")
     is_stream, is_single = STDIN in videos, len(videos) == len(models) == 1
@@ -123,9 +143,6 @@ def predict(
         common.reject_options("a stream", crops=crops)
     else:
         common.reject_options("video files", every=every, window=window)
-    if output is not None:
-        common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
-        common.reject_options("--output, whose suffix selects the format", json=as_json)
 
     predictors = [common.load_predictor(name, root, split, seed, device, threads, plugins) for name in models]
     for name, predictor in zip(models, predictors, strict=True):
@@ -136,7 +153,12 @@ def predict(
     if is_stream:
         results = _predict_stream(predictors[0], window, every or 1.0, int(num_clips))
     else:
-        results = _predict_files(predictors, videos, num_clips, crops or 1, average)
+        from pipeline_lib.inference.predictor import average_predictions
+
+        def ensemble(video: str) -> "Prediction":
+            return average_predictions([model.predict(video, num_clips, crops or 1) for model in predictors], average)
+
+        results = _predict_files(ensemble, videos)
     return _report(results, models, top or 5, output, as_json, is_stream)
 
 
@@ -171,16 +193,9 @@ def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None
     return 0
 
 
-def _predict_files(
-    predictors: Sequence["Predictor"],
-    videos: Sequence[str],
-    num_clips: int | Literal["all_frames"],
-    num_crops: Literal[1, 3],
-    average: Literal["scores", "logits"],
-) -> Iterator[Result]:
+def _predict_files(classify: Callable[[str], "Prediction"], videos: Sequence[str]) -> Iterator[Result]:
     """Yield one result per distinct video. An unreadable video does not stop the others."""
     from pipeline_lib.data.manifest.content import printable
-    from pipeline_lib.inference.predictor import average_predictions
 
     for video, problem in dict.fromkeys(expand_videos(videos)):
         name = printable(video)
@@ -188,8 +203,7 @@ def _predict_files(
             yield Result(name, problem=problem)
             continue
         try:
-            predictions = [predictor.predict(video, num_clips, num_crops) for predictor in predictors]
-            yield Result(name, average_predictions(predictions, average))
+            yield Result(name, classify(video))
         except (UserError, OSError) as error:
             yield Result(name, problem=printable(str(error)).removeprefix(f"{name}: ").rstrip("."))
 
@@ -222,7 +236,7 @@ def _report(
         if output:
             partial = stack.enter_context(atomic_path(output))
             file = stack.enter_context(open(partial, "w", encoding="utf-8", newline=""))
-            file.write(",".join(COLUMNS) + "\r\n" if suffix == ".csv" else "[")
+            file.write(",".join(COLUMNS) + ",second" * is_stream + "\r\n" if suffix == ".csv" else "[")
         try:
             for result in results:
                 if result.prediction is None:

@@ -18,6 +18,7 @@ from pydantic import Json, PositiveInt, validate_call
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config import job_specs as specs
+from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -229,6 +230,20 @@ def explain(
         print(f"{video.id}, {', '.join(video.labels)}: {prediction}")
 
 
+def embed(backbone: str, frames: Path, output: Path, device: str = "auto", threads: PositiveInt = 1) -> None:
+    """Compute a pretrained backbone's frozen features of one frames shard."""
+    from pipeline_lib.fit.embed import embed
+
+    embed(backbone, frames, output, device, threads)
+
+
+def fuse(specification: Json[FusionSpec], root: Path) -> None:
+    """Evaluate a fusion of appearance and motion, and write its final model and its report."""
+    from pipeline_lib.fit.fuse import fuse
+
+    fuse(specification, root)
+
+
 def report(specification: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:
     """Write a self-contained HTML report."""
     from pipeline_lib.report.build import write_report
@@ -240,7 +255,7 @@ def report(specification: Json[specs.ReportSpec], root: Path, output: Path | Non
 
 _FUNCTIONS: tuple[Callable[..., int | None], ...] = (
     *(download, generate, manifest, extract_frames, extract_motion, motion_strength, propose),
-    *(import_weights, train, evaluate, ensemble, retrieve, features, explain, report),
+    *(import_weights, train, evaluate, ensemble, retrieve, features, explain, embed, fuse, report),
 )
 STAGES = {function.__name__.replace("_", "-"): function for function in _FUNCTIONS}
 

@@ -4,16 +4,17 @@ import argparse
 import json
 import logging
 import os
-import re
 import shlex
+from contextlib import chdir
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated
 
 from typer import Argument, Context, Option
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.cli import common
+from pipeline_lib.models.options import DEFAULT_BACKBONE
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -21,90 +22,64 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-Teacher = Literal["flow", "tvl1", "farneback", "raft"]
 
-
-def init(
-    folder: Annotated[Path, Argument(help="Videos in a folder per class, or with a CSV (path, label, group).")],
-    output: Annotated[Path, common.output_option("Config file to write, such as my.yaml.")],
-    csv: Annotated[Path | None, Option("--list", help="CSV of the videos.", show_default="searched for")] = None,
-    name: Annotated[str | None, Option(help="Dataset and target name.", show_default="the folder's")] = None,
-    teacher: Annotated[Teacher, Option(help="Input of the teacher; `flow` is TV-L1.")] = "flow",
-    init_from: Annotated[
-        str, Option(help="Initial weights of the student: random, imagenet, or pretrained ones (torchvision/s3d).")
-    ] = "random",
-    force: Annotated[bool, Option("--force", help="Overwrite an existing file.")] = False,
-    project: common.Project = None,
-) -> None:
-    """Write a config for a folder of your own videos."""
+def fit(
+    videos: Annotated[
+        Path, Argument(help="A folder with a subfolder per class, or a CSV (path, label, group, subset).")
+    ],
+    output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
+    backbone: Annotated[
+        str, Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32")
+    ] = DEFAULT_BACKBONE,
+    folds: Annotated[
+        int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
+    ] = None,
+    crop_to_motion: Annotated[bool, Option("--crop-to-motion", help="For a fixed camera and a small subject.")] = False,
+    large: Annotated[bool, Option("--large", help="Use the large motion network at 112 px; for a GPU.")] = False,
+    force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
+    dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
+    cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
+) -> int:
+    """Train and evaluate a classifier on your own videos. The same command resumes."""
     from pipeline_lib.artifacts.atomic import write_bytes
+    from pipeline_lib.artifacts.layout import FUSION_REPORT
     from pipeline_lib.config.load import find_project
-    from pipeline_lib.config.root import SELECTED
-    from pipeline_lib.config.validate import RULES
-    from pipeline_lib.orchestration.autoconfig.render import is_text, name_for, names_of, overlay_text
-    from pipeline_lib.orchestration.autoconfig.scan import look, measure, motion_quantile
-    from pipeline_lib.orchestration.autoconfig.suggest import Machine, networks_for, propose
-    from pipeline_lib.orchestration.estimate import Speeds, workload
+    from pipeline_lib.data.manifest.findings import findings_text, read_findings
+    from pipeline_lib.fit.config import HEADER, NAME
+    from pipeline_lib.fit.report import read_results, results_text
     from pipeline_lib.orchestration.plan import load_plan
+    from pipeline_lib.orchestration.terminal import run_workflow
 
-    if output.is_dir() or (output.exists() and not force):
-        raise UserError(f"--output {output} exists. Choose another file, or overwrite a file with --force.")
-    machine = Machine.here()
-    networks_for(init_from, machine)  # Fail before the slow measurement.
-    config = load_plan(project).configuration
-    sections = ("datasets", "frame_formats", "motions", "recipes", "experiments", "targets", "tables")
-    taken = {SELECTED, *RULES, *(key for section in sections for key in getattr(config, section))}
-    name = name or name_for(folder, taken)
-    if not re.fullmatch(r"\w+", name, re.ASCII):
-        raise UserError(f"--name {name}: use only letters, digits and underscores.")
-    if not is_text(name):
-        raise UserError(f"--name {name}: YAML would read this as a number or a date. Begin with a letter.")
-    if clashes := sorted(taken & set(names_of(name))):
-        raise UserError(f"--name {name}: the configuration has {clashes[0]} already. Choose another name.")
+    project, config = find_project().absolute(), output.absolute() / "config.yaml"
+    options = [os.path.normpath(videos.absolute()), "--backbone", backbone, *["--folds", str(folds)] * bool(folds)]
+    options += ["--crop-to-motion"] * crop_to_motion + ["--large"] * large
+    header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
+    previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
+    if output.is_file() or not previous.startswith(HEADER):
+        raise UserError(f"--output {output} is not a folder that `fit` made. Choose another one.")
+    if previous != header and not force:
+        raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
+    if force or not config.is_file():
+        from pipeline_lib.fit.setup import config_text
 
-    scan = look(folder, csv)
-    logger.info(f"Measuring a sample of {len(scan.videos)} videos. This takes about a minute.")
-    stats, samples = measure(scan, machine.num_cores)
-    suggestion = propose(
-        scan,
-        stats,
-        lambda side, fps: motion_quantile(samples, side, fps, machine.num_cores),
-        teacher,
-        init_from,
-        machine,
-    )
-    text = overlay_text(name, scan, stats, suggestion, machine, output, project or find_project())
-    previous = output.read_bytes() if output.exists() else None
-    write_bytes(output, text.encode())
-    try:
-        plan = load_plan(project, [output])
-        plan.datasets_behind(name)
-    except UserError:
-        # It conflicts with the project's config. Do not leave an invalid file behind.
-        output.unlink() if previous is None else write_bytes(output, previous)
-        raise
-
-    grouping = scan.grouping or ("split as given" if scan.is_presplit else "none")
-    print(
-        f"{len(scan.videos)} videos of {len(scan.classes)} classes: {scan.count('train')} training, "
-        f"{scan.count('validation')} validation; grouping: {grouping}"
-    )
-    if scan.dataset.annotations:
-        print(f"annotations: {', '.join(map(str, scan.dataset.annotations.values()))}")
-    if scan.skipped:
-        print(f"skipped: {', '.join(f'{count} × {reason}' for reason, count in scan.skipped.items())}")
-    print(
-        f"short side {suggestion.short_side} px, {suggestion.num_frames} frames per clip, {suggestion.steps} steps, "
-        f"batch size {suggestion.batch}, {suggestion.num_shards} shard(s); {machine}"
-    )
-    if not machine.has_gpu:
-        stages = [stage for stage in workload(plan, name, Speeds()) if stage.stage == "training"]
-        hours = sum(stage.cpu_hours or 0.0 for stage in stages) / machine.num_cores
-        print("training takes about " + (f"{max(1, round(60 * hours))} min" if hours < 2 else f"{hours:.1f} hours"))
-    print(f"\nWrote {output}, with the reason for each value. Next{f', in {project}' if project else ''}:\n")
-    print(f"  flowdistill run report --configfile {shlex.quote(str(output))}")
-    print(f"  flowdistill predict VIDEO --experiment d3d_{name} --root {plan.layout.root}")
-    print(f"\nThe report will be {plan.layout.report(name)}.")
+        text = config_text(videos, None if backbone == "none" else backbone, folds, crop_to_motion, large)
+        write_bytes(config, f"{header}\n{text}".encode())
+        logger.info(f"Wrote {output / config.name}")
+    with chdir(output):
+        plan = load_plan(project, [config])
+        if NAME not in plan.configuration.fusions:
+            raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
+        dataset, model = plan.runs(plan.configuration.fusions[NAME].student)[0].dataset, plan.layout.fusion(NAME)
+        arguments = ["--configfile", str(config), *["--cores", str(cores)] * bool(cores)]
+        if status := run_workflow(project, [str(plan.layout.summary(dataset))], arguments):
+            return status
+        print(findings_text(read_findings(plan.layout.manifest_folder(dataset))), end="\n\n", flush=True)
+        if dry_run or (status := run_workflow(project, ["fit"], arguments)):
+            return status
+        print(f"\n{results_text(*read_results(model))}")
+    print(f"\nReport: {output / model.with_name(FUSION_REPORT)}")
+    print(f"Next:   flowdistill predict {shlex.quote(str(output))} VIDEO...")
+    return 0
 
 
 def run(

@@ -221,6 +221,9 @@ class FrameFormat(Section):
     jpeg_quality: int = Field(default=75, ge=1, le=100)
     normalize_contrast: bool = False
     """Stretch the levels that a video uses to the full range, for thermal, infrared or very dark footage."""
+    motion_crop: float | None = Field(default=None, ge=0.1, le=1)
+    """For a fixed camera: crop each video to a square around where it moves, whose side is this fraction of the short
+    side. Null keeps the whole frame."""
 
 
 def _not_zero(frame_offset: int) -> int:

@@ -24,6 +24,7 @@ from pipeline_lib.config.experiments import (
 )
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.download.config import Download
+from pipeline_lib.fit.config import Fusion
 from pipeline_lib.report.paper_tables.config import PaperTable
 from pipeline_lib.tasks.detection.proposals_config import Proposals
 
@@ -96,6 +97,8 @@ class Config(Section):
     protocols: dict[Name, EvalConfig]
     recipes: dict[Name, Recipe] = {}
     experiments: dict[Name, AnyExperiment] = {}
+    fusions: dict[Name, Fusion] = {}
+    """Combinations of a pretrained backbone and a distilled student, as ``flowdistill fit`` makes them."""
     targets: dict[Name, Target] = {}
     """Named sets of experiments. ``evaluate`` and ``report`` cover those in ``select``."""
     tables: dict[Name, PaperTable] = {}

@@ -81,7 +81,7 @@ RULES = frozenset(
         *("extract_motion_later", "extract_motion_on_cpu", "features", "fetch_videos", "finetune", "generate_videos"),
         *("import_weights", "manifest", "motion_strength", "pretrain", "propose", "propose_without_detector", "report"),
         *("retrieve", "train_baseline", "train_teacher", "write_report"),
-        *("all", "file", "misspelled_target", "restore", "update_file"),
+        *("all", "file", "misspelled_target", "restore", "update_file", "embed", "fuse", "fit"),
     )
 )
 """Names of the built-in Snakemake rules."""
@@ -183,6 +183,8 @@ def _problems(configuration: Config) -> Iterator[Problem]:
             yield ("motions", name, "parameters", *key), text
     for name in sorted({RANDOM, IMAGENET} & set(configuration.experiments)):
         yield ("experiments", name), "this name is reserved for `init_from`. Choose another one."
+    for name, fusion in configuration.fusions.items():
+        yield from ((("fusions", name, key), text) for key, text in fusion.problems(configuration))
     for section in ("targets", "tables"):
         for name in sorted(RULES & set(getattr(configuration, section))):
             yield (section, name), "a rule of the workflow has this name. Choose another one."

@@ -8,6 +8,8 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.evaluation.trained import load_trained
+from pipeline_lib.fit.config import find_model
+from pipeline_lib.fit.model import FusedPredictor
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.pretrained.download import fetched, unfetchable
@@ -29,12 +31,12 @@ def load_model(
     device: str = "auto",
     num_threads: int = 1,
     plugins: Iterable[str | Path] = (),
-) -> Predictor:
+) -> Predictor | FusedPredictor:
     """Load a trained or pretrained model for inference.
 
     Args:
-        name: The name of a trained experiment, the path of a ``.safetensors`` file, or a pretrained source such as
-            ``torchvision/r2plus1d_18``, which is downloaded on first use.
+        name: The output folder of ``flowdistill fit``, the name of a trained experiment, the path of a ``.safetensors``
+            file, or a pretrained source such as ``torchvision/r2plus1d_18``, which is downloaded on first use.
         root: The output root that holds experiments and downloads.
         split: The dataset split of the experiment's run.
         seed: The seed of the experiment's run.
@@ -56,8 +58,11 @@ def load_model(
     load_plugins(plugins)
     layout, path = Layout(Path(root)), Path(name)
     is_file, is_pretrained = path.suffix == ".safetensors", str(name).startswith((*PUBLISHERS, IMPORTED))
-    if (is_file or is_pretrained) and (split, seed) != (1, 0):
+    fused = find_model(path)
+    if (is_file or is_pretrained or fused) and (split, seed) != (1, 0):
         raise UserError(f"split and seed select a run of an experiment; they do not apply to {name}.")
+    if fused is not None:
+        return FusedPredictor(fused, device, num_threads)
     if is_file:
         if not path.is_file():
             raise UserError(f"{path} is missing.")

@@ -27,6 +27,7 @@ from pipeline_lib.inference.video import (
     JpegFlow,
     JpegVideo,
     Video,
+    check_fps,
     decode_file,
     encode_frames,
     memory_index,
@@ -285,6 +286,8 @@ class Predictor:
         num_clips: int,
     ) -> Iterator[Prediction]:
         """Classify the ``sliding_windows`` of frames that are already in the model's frame format."""
+        if frame_format.motion_crop:
+            raise UserError(f"{self.trained.name} crops whole videos to their motion, so it cannot take a stream.")
         protocol = _protocol(num_clips)
         return (
             replace(self._classify(JpegVideo.from_jpegs(jpegs, fps, frame_format.fps), protocol), last_frame=last_frame)
@@ -307,8 +310,7 @@ class Predictor:
         if not isinstance(video, str | os.PathLike):
             fps = self._array_fps(fps)
             return encode_frames(video, fps, self._frame_format(fps, "the array"))
-        if fps is not None:
-            raise UserError(f"fps applies only to arrays and tensors; {video} has its own frame rate.")
+        check_fps(video, fps)
         probe = probe_video(Path(video))
         return decode_file(Path(video), self._frame_format(probe.fps, str(video)), self.num_threads, probe)
 
@@ -337,8 +339,7 @@ class Predictor:
         return create_method(motion, self.trained.device if motion.uses_gpu else torch.device("cpu"), self.num_threads)
 
     def _array_fps(self, fps: float | None) -> float:
-        if fps is not None and not 0 < fps < np.inf:
-            raise UserError(f"fps must be positive, got {fps}.")
+        check_fps(None, fps)
         return fps or self.frame_format.fps or self.config.fps or self.trained.sampling.fps or DEFAULT_FPS
 
     def _run(self, video: JpegVideo, protocol: EvalConfig, forward: Forward) -> torch.Tensor:

@@ -37,6 +37,7 @@ from pipeline_lib.data.video.decode import (
     yuv_planes,
 )
 from pipeline_lib.data.video.extract_frames import extract_video
+from pipeline_lib.data.video.motion_crop import crop_to_motion
 from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method
 from pipeline_lib.motion.extract import decode_frame, motion_images, thumbnail
 from pipeline_lib.motion.quantize import encode_image
@@ -133,12 +134,23 @@ def is_kept(position: int, fps: float, frame_format: FrameFormat) -> bool:
     return math.ceil((position + 1 - NEAREST) * ratio) > math.ceil((position - NEAREST) * ratio)
 
 
+def check_fps(video: object, fps: float | None) -> None:
+    """Raise ``UserError`` unless ``fps`` is None, or is a valid frame rate of something other than a file."""
+    if fps is not None and isinstance(video, str | os.PathLike):
+        raise UserError(f"fps applies only to arrays and tensors; {video} has its own frame rate.")
+    if fps is not None and not 0 < fps < np.inf:
+        raise UserError(f"fps must be positive, got {fps}.")
+
+
 def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> JpegVideo:
     """Resample an array of frames to the frame format. Each frame is encoded when it is first read."""
     array = to_uint8(frames)
     encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
     sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
     encode = cache(lambda position: encoder(array[sources[position]]))
+    if frame_format.motion_crop:
+        crops = crop_to_motion([*map(encode, range(len(sources)))], frame_format.motion_crop, frame_format.jpeg_quality)
+        return JpegVideo.from_jpegs(crops, stored_fps(fps, frame_format), frame_format.fps)
     # The contrast of a frame depends on the frames before it.
     jpegs = [encode(position) for position in range(len(sources) if frame_format.normalize_contrast else 1)]
     height, width, _, _ = simplejpeg.decode_jpeg_header(jpegs[0])

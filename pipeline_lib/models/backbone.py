@@ -32,14 +32,20 @@ class Preprocessing(NamedTuple):
 
 def preprocessing(folder: Path) -> Preprocessing:
     """Read a model's input size and normalization off its own processor, since each family configures them its way."""
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
     images = np.stack([np.full((64, 64, 3), value, np.uint8) for value in (0, 255)])
     processor: Any
-    if (folder / "video_preprocessor_config.json").is_file():
-        processor = transformers.AutoVideoProcessor.from_pretrained(folder, trust_remote_code=False)
-        pixels = processor([images], do_sample_frames=False, return_tensors="pt")["pixel_values_videos"]
-    else:
-        processor = transformers.AutoImageProcessor.from_pretrained(folder, trust_remote_code=False)
-        pixels = processor(list(images), return_tensors="pt")["pixel_values"]
+    try:
+        if (folder / "video_preprocessor_config.json").is_file():
+            processor = transformers.AutoVideoProcessor.from_pretrained(folder, trust_remote_code=False)
+            pixels = processor([images], do_sample_frames=False, return_tensors="pt")["pixel_values_videos"]
+        else:
+            processor = transformers.AutoImageProcessor.from_pretrained(folder, trust_remote_code=False)
+            pixels = processor(list(images), return_tensors="pt")["pixel_values"]
+    except (OSError, ValueError, KeyError) as error:
+        reason = str(error).partition("\n")[0][:200]
+        raise UserError(f"{folder} has no usable image or video processor. Is it a vision model? {reason}") from error
     black, white = pixels.reshape(2, 3, -1).float().mean(dim=2)
     return Preprocessing(pixels.shape[-1], black, white)
 
@@ -65,15 +71,14 @@ class Backbone(nn.Module):
     def __init__(self, name: str) -> None:
         super().__init__()
         folder, device = fetch(name), torch.get_default_device()
-        transformers.logging.set_verbosity_error()
-        transformers.logging.disable_progress_bar()
+        with torch.device("cpu"):
+            side, black, white = preprocessing(folder)
         try:
             # Weights cannot be loaded on the meta device, where shapes are inferred.
             with torch.device("cpu"):
                 model, loaded = transformers.AutoModel.from_pretrained(
                     folder, use_safetensors=True, trust_remote_code=False, output_loading_info=True, dtype=torch.float32
                 )
-                side, black, white = preprocessing(folder)
         except (OSError, ValueError, KeyError, RuntimeError) as error:
             reason = str(error).partition("\n")[0][:300]
             raise UserError(f"{name} is not a timm or transformers vision model with safetensors: {reason}") from error

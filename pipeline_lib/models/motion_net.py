@@ -45,7 +45,9 @@ class PairStem(nn.Module):
         """Map (B, 3, 2T, H, W) to (B, 3 · width, T, H / 4, W / 4)."""
         first, second = clip_BCTHW[:, :, 0::2], clip_BCTHW[:, :, 1::2]
         x = self.encoder(torch.cat([first + second, 8 * (second - first)], dim=1))
-        features: Tensor = self.decoder(self.local(x) + self.context(x.mean(dim=(3, 4), keepdim=True)))
+        # Averaged with the channels last, so that the gradient has the memory format of the others.
+        context = self.context(x.movedim(1, -1).mean(dim=(2, 3), keepdim=True).movedim(-1, 1))
+        features: Tensor = self.decoder(self.local(x) + context)
         return features
 
 

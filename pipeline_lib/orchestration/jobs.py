@@ -17,6 +17,9 @@ from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.config.plugin_registry import PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
+from pipeline_lib.fit.config import FusionSpec
+from pipeline_lib.models.pretrained.hub import local_files
+from pipeline_lib.models.registry import resolve
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import Run
 from pipeline_lib.tasks.detection.proposals_config import BoxFile, TorchvisionDetector
@@ -71,7 +74,7 @@ class Jobs:
         """
         job, words = self._build(name)
         modules = list(job.modules)
-        if name.startswith(("experiments/", "evaluations/", "report/")):
+        if name.startswith(("experiments/", "evaluations/", "report/", "fusions/")):
             # Their specs also name models and objectives that they do not run, such as the teacher's objective.
             modules += [plugin.module for kind in PLUGINS if kind != "dataset" for plugin in PLUGINS[kind].values()]
         return replace(job, plugins=plugin_sources(*modules)), words
@@ -82,15 +85,18 @@ class Jobs:
                 return self._generate(name, dataset)
             case ["manifests", dataset, _]:
                 return self._manifest(name, dataset)
-            case [("frames" | "motion" | "proposals") as folder, dataset, frame_format, *variant, file]:
+            case [("frames" | "motion" | "proposals" | "embeddings") as folder, dataset, frame_format, *variant, file]:
                 shard = file.partition(".")[0]
                 _require(dataset, self.config.datasets)
                 _require(frame_format, self.config.frame_formats)
                 _require(shard, shard_names(self.config.datasets[dataset].shards))
                 if folder == "frames":
                     return self._frames(name, dataset, frame_format, shard)
-                build = self._motion if folder == "motion" else self._proposals
+                build = {"motion": self._motion, "proposals": self._proposals, "embeddings": self._embed}[folder]
                 return build(name, dataset, frame_format, "/".join(variant), shard)
+            case ["fusions", fusion, _]:
+                _require(fusion, self.config.fusions)
+                return self._fuse(name, fusion)
             case ["experiments", experiment, run, _]:
                 return self._train(name, self._run(experiment, run))
             case ["evaluations", experiment, run, protocol, file] if file in _EVALUATIONS:
@@ -182,12 +188,52 @@ class Jobs:
         spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
+    def _embed(self, name: str, dataset: str, frame_format: str, fusion: str, shard: str) -> Planned:
+        _require(fusion, [key for key, entry in self.config.fusions.items() if entry.backbone is not None])
+        backbone, hardware = str(self.config.fusions[fusion].backbone), self.config.hardware
+        frames = self.layout.frames(dataset, frame_format, shard)
+        files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
+        job = Job(name, "embed", ("pipeline_lib.fit.embed",), {"backbone": backbone}, (*self._inputs([frames]),), files)
+        options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
+        return job, _command("embed", None, backbone=backbone, **options, threads=hardware.num_threads)
+
+    def _fuse(self, name: str, fusion_name: str) -> Planned:
+        fusion, hardware = self.config.fusions[fusion_name], self.config.hardware
+        runs = {role: self.plan.runs(experiment) for role, experiment in fusion.members.items()}
+        dataset = self.config.datasets[runs["student"][0].dataset]
+        spec = FusionSpec(
+            name=fusion_name,
+            fusion=fusion,
+            dataset=runs["student"][0].dataset,
+            num_shards=dataset.shards,
+            num_folds=dataset.cross_validation,
+            runs={role: (first.seed, first.trained.splits) for role, (first, *_) in runs.items()},
+            frames={
+                role: (first.trained.frame_format, first.motion if first.trained.modality != "rgb" else None)
+                for role, (first, *_) in runs.items()
+            },
+            device=hardware.device,
+            num_threads=hardware.num_threads,
+        )
+        inputs = self._listed(spec.dataset) + self._shards(runs["student"][0], spec.embedding_shards(self.layout))
+        modules = {"pipeline_lib.fit.fuse"}
+        for experiment, members in zip(fusion.members.values(), runs.values(), strict=True):
+            self.plan.datasets_behind(experiment)
+            inputs += self._shards(members[0], members[0].evaluation_shards) + self._inputs(
+                run.weights for run in members
+            )
+            modules.add(resolve(members[0].model.name)[0])
+        job = Job(name, "fuse", tuple(sorted(modules)), spec.identity, tuple(dict.fromkeys(inputs)))
+        return job, _command("fuse", spec, root=self.layout.root)
+
     def _train(self, name: str, run: Run) -> Planned:
         spec = run.training
         inputs = self._shards(run, run.training_shards) + self._inputs(source.weights for source in run.sources)
         for subset in dict.fromkeys([*spec.subsets, *["validation"] * bool(spec.recipe.val_every)]):
             inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
         files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
+        if spec.model.name == "hub":
+            files |= {f"backbone/{path.name}": str(path) for path in local_files(spec.model.options["backbone"])}
         job = Job(name, "train", tuple(stage_modules.training_modules(spec)), spec.identity, tuple(inputs), files)
         runtime = {
             "activation_checkpointing": spec.hardware.activation_checkpointing,

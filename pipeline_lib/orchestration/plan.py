@@ -392,6 +392,12 @@ class Plan:
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
 
+    def fusions(self) -> list[Path]:
+        """List the final models of all fusions. Raise ``UserError`` if none is configured."""
+        if not self.configuration.fusions:
+            raise UserError("The target fit needs `fusions` in the configuration, which `flowdistill fit` writes.")
+        return [self.layout.fusion(name) for name in self.configuration.fusions]
+
     def results(self, name: str) -> list[Path]:
         """List a target's metrics files for every run and protocol, including retrieval if configured."""
         runs = self.runs(*self.experiments_of(name))

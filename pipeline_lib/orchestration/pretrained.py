@@ -16,6 +16,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.models import Start, incompatibilities, inflation_incompatibilities
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.tasks import streams
+from pipeline_lib.models.options import PretrainedOptions
 from pipeline_lib.models.pretrained.download import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES, Source
 from pipeline_lib.models.registry import NETWORKS
@@ -148,6 +149,12 @@ def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
         match artifact.split("/"):
             case ["motion", _, _, name, _] if named := config.motions[name].parsed_parameters.named_weights:
                 keys.setdefault(named, f"motions.{name}")
+            case ["embeddings", _, _, name, _]:
+                keys.setdefault((str(config.fusions[name].backbone),), f"fusions.{name}.backbone")
+            case ["experiments", name, *_] if isinstance(entry := config.experiments[name], Experiment):
+                if entry.model.name == "hub":
+                    backbone = PretrainedOptions(**entry.model.options).backbone
+                    keys.setdefault((backbone,), f"experiments.{name}.model.options.backbone")
             case ["proposals", _, _, name, _]:
                 detector = config.proposals[name]
                 if isinstance(detector, HubDetector):

@@ -228,7 +228,7 @@ class Reruns:
         lines: dict[str, None] = {}
         for name in reversed(self.closure(self.requested)):
             if reason := self.decide(name).reason:
-                is_shard = name.startswith(("frames/", "motion/", "proposals/"))
+                is_shard = name.startswith(("frames/", "motion/", "proposals/", "embeddings/"))
                 lines[f"  {name.rpartition('/')[0] if is_shard else name}: {reason}"] = None
         new = [line for line in lines if line not in self._explained]
         self._explained.update(new)

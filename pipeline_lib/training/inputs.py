@@ -110,7 +110,9 @@ def training_clips(
     ``ClipReader``, but is forced on with RandAugment, which needs pixels.
     """
     sampling, seed = specification.recipe.sampling, specification.seed
-    reader = ClipReader(index, objective.modalities, decodes or sampling.rand_augment is not None)
+    reader = ClipReader(
+        index, objective.modalities, decodes or sampling.color_mixing or sampling.rand_augment is not None
+    )
     flip_mode = specification.horizontal_flip
     if objective.views is not None:
         # Without labels we cannot tell which clips are safe to flip, so flip only if all are.

@@ -36,6 +36,8 @@ set-threads:
   retrieve: 8
   features: 8
   explain: 8
+  embed: 8
+  fuse: 8
   train_teacher: 64                           # the cores of a node, which decode for all its GPUs
   train_baseline: 64
   distill: 64
@@ -54,6 +56,8 @@ set-resources:
   evaluate_run: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   retrieve: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
+  embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   explain: {runtime: 60, mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.

@@ -35,6 +35,8 @@ set-threads:
   retrieve: 4
   features: 4
   explain: 4
+  embed: 4
+  fuse: 4
   train_teacher: 8                            # they decode for the GPU
   train_baseline: 8
   distill: 8
@@ -52,6 +54,8 @@ set-resources:
   evaluate_run: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   retrieve: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
+  fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   explain: {runtime: 30, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.

@@ -18,6 +18,7 @@ import torchvision
 import typer
 from loopback_server import Resource, loopback_server
 from safetensors.torch import save_file
+from tiny_backbones import tiny_backbone
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.cli.app import app
@@ -117,7 +118,10 @@ CASES = {
     ),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
-    "init": Case("{media} --list {media}/train.csv --name mine -o mine.yaml", SYNTHETIC, "mine.yaml"),
+    "job embed": Case("--backbone {backbone} --frames {frames_shard} --output embed.parquet", FRAMES, "embed.parquet"),
+    # A fusion needs a dozen trainings; tests/integration/test_fit.py runs it.
+    "job fuse": Case("--help", prints="--specification"),
+    "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
     "estimate": Case(f"rgb {CONFIG}", prints="train"),
     "results": Case(f"rgb {CONFIG}", EVALUATED, prints="rgb"),
@@ -190,6 +194,7 @@ class Project:
         }
         self.values = {name: spec.model_dump_json() for name, spec in specs.items()} | {
             "download": json.dumps({"name": "smoke", "download": download}),
+            "backbone": tiny_backbone("vit", folder / "vit"),
             "media": layout.media_folder("synthetic"),
             "media_boxes": layout.media_folder("synthetic_boxes"),
             "video": layout.media_folder("synthetic") / video_path("train", 0),

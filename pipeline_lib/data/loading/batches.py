@@ -6,7 +6,7 @@ import torch
 
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.loading.augmentations import Mixture, erase, mix
-from pipeline_lib.data.loading.color_jitter import augment_colors, mix_colors
+from pipeline_lib.data.loading.color_jitter import augment_colors
 from pipeline_lib.data.loading.gpu_decoding import decoded
 
 CHANNELS = {"rgb": 3, "flow": 2}
@@ -92,8 +92,6 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         if colors is not None:
             inputs["rgb"] = augment_colors(inputs["rgb"], batch["colors"])
         clip = normalize_rgb(inputs["rgb"])
-        if "color_matrix" in inputs:
-            clip = mix_colors(clip, inputs.pop("color_matrix"))
         inputs["rgb"] = flip_clips(clip, flip) if any_flip else clip
     if "flow" in inputs:
         assert scale is not None

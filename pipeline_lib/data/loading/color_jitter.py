@@ -6,6 +6,7 @@ distillation for self-supervised video representation learning"). The paper omit
 [0.1, 2].
 """
 
+import cv2
 import numpy as np
 import torch
 
@@ -23,17 +24,11 @@ def sample_colors(random: np.random.Generator, settings: Colors) -> list[float]:
     return [*(float(factor) for factor in factors), float(uniform[4] < settings.grayscale_prob), float(sigma)]
 
 
-def sample_color_matrix(random: np.random.Generator) -> np.ndarray:
-    """Sample an affine color transform (3, 4) for RGB in [-1, 1]: mixing, inversion, contrast and brightness."""
-    contrast = random.choice([-1, 1]) * np.exp(random.uniform(-0.5, 0.5))
-    return np.column_stack([contrast * random.dirichlet([0.5] * 3, 3), random.normal(0.0, 0.15, 3)])
-
-
-def mix_colors(clips: torch.Tensor, matrices: torch.Tensor) -> torch.Tensor:
-    """Apply one ``sample_color_matrix`` to each of the channels-last float clips (B, 3, T, H, W)."""
-    pixels = clips.movedim(1, -1)
-    mixed = torch.baddbmm(matrices[:, None, :, 3], pixels.flatten(1, 3), matrices[:, :, :3].mT)
-    return mixed.view(pixels.shape).movedim(-1, 1)
+def mix_colors(clip: np.ndarray, random: np.random.Generator) -> np.ndarray:
+    """Apply one random affine map to the colors of a uint8 clip (T, H, W, 3): mix, invert, scale and shift them."""
+    matrix = random.choice([-1, 1]) * np.exp(random.uniform(-0.5, 0.5)) * random.dirichlet([0.5] * 3, 3)
+    offsets = 127.5 * (1 - matrix.sum(axis=1) + random.normal(0.0, 0.15, 3))
+    return cv2.transform(clip.reshape(-1, *clip.shape[2:]), np.column_stack([matrix, offsets])).reshape(clip.shape)
 
 
 def augment_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:

@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
 from pipeline_lib.data.loading.class_names import as_words
-from pipeline_lib.data.loading.color_jitter import sample_color_matrix, sample_colors
+from pipeline_lib.data.loading.color_jitter import mix_colors, sample_colors
 from pipeline_lib.data.loading.columns import shared_folder
 from pipeline_lib.data.loading.decoding import Encoded, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.gpu_decoding import EncodedClips
@@ -252,7 +252,6 @@ class TrainingClips(Dataset[Batch]):
             The output of ``ClipReader.read``, plus these entries if the augmentation is enabled:
 
             - ``colors``: (B, 5) parameters from ``sample_colors``.
-            - ``color_matrix``: (B, 3, 4) from ``sample_color_matrix``.
             - ``erased``: int64 (B, 4) as (top, left, height, width).
             - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
                 micro-batches are appended after the B clips.
@@ -277,9 +276,9 @@ class TrainingClips(Dataset[Batch]):
                 sample_colors(generator(self.seed, COLORS, sample), sampling.color_jitter) for sample in to_read
             ]
             batch["colors"] = torch.tensor(color_params, dtype=torch.float32)
-        if sampling.color_mixing and "rgb" in self.reader.modalities:
-            matrices = [sample_color_matrix(generator(self.seed, COLOR_MIXING, sample)) for sample in to_read]
-            batch["color_matrix"] = torch.tensor(np.stack(matrices), dtype=torch.float32)
+        if sampling.color_mixing and "rgb" in batch:
+            for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
+                clip[:] = mix_colors(clip, generator(self.seed, COLOR_MIXING, sample))
         if sampling.random_erasing is not None:
             rectangles = [
                 sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read

@@ -5,7 +5,7 @@ import logging
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from pipeline_lib.data.video.decode import (
     with_packet_timing,
 )
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
+from pipeline_lib.data.video.motion_crop import crop_to_motion
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.utils.errors import UserError
 
@@ -115,6 +116,10 @@ def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threa
         # A manifest that was made without decoding does not know where the file ends.
         part = f"{video['start']:g} to {video['end']:g} s"
         raise DecodingError(f"too short: no frame of the file lies in the part from {part}")
+    if fraction := specification.frames.motion_crop:
+        side = round(fraction * min(encoded.height, encoded.width))
+        frames = crop_to_motion(encoded.frames, fraction, specification.frames.jpeg_quality)
+        return replace(encoded, frames=frames, height=side, width=side)
     return encoded
 
 

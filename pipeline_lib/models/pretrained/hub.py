@@ -33,6 +33,11 @@ def cached(model: str) -> Path | None:
     return Path(str(files[1])).parent if all(isinstance(file, str) for file in files) else None
 
 
+def local_files(model: str) -> list[Path]:
+    """List the files of a model that is given as a folder; none for a name on the Hub."""
+    return sorted(path for path in Path(model).expanduser().glob("*") if path.suffix in (".json", ".safetensors"))
+
+
 def fetch(model: str) -> Path:
     """Return the folder of ``model`` (``OWNER/NAME[@REVISION]`` or a local folder), downloading it if necessary.
 

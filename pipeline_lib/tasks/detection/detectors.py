@@ -79,13 +79,9 @@ class HubModel:
     def __init__(self, settings: HubDetector, device: str) -> None:
         self.settings, self.device = settings, choose_device(device)
         folder = hub.fetch(settings.model)
-        try:
-            # Lazy import: transformers is optional and slow to load.
-            import transformers
-        except ImportError as error:
-            raise UserError(
-                "proposals: detectors of Hugging Face's hub need: pip install -c constraints.txt -e '.[hub]'"
-            ) from error
+        # Imported here, because it is slow to load.
+        import transformers
+
         # Silence harmless warnings about unused weights.
         transformers.logging.set_verbosity_error()
         transformers.logging.disable_progress_bar()

@@ -46,7 +46,7 @@ COMMON = ("artifacts", "config")
 # Optional: only on machines that have them.
 OPTIONAL = {"triton"}
 # What a library needs for its part that is used: pandas for parquet, torch.utils.tensorboard, transformers for DETR.
-BEHIND = {"training": {"pyarrow", "tensorboard"}, "report": {"pyarrow"}, "proposals": {"pyarrow", "timm"}}
+BEHIND = {"training": {"pyarrow", "tensorboard", "timm"}, "report": {"pyarrow"}, "proposals": {"pyarrow", "timm"}}
 PROPOSALS = (TorchvisionDetector(source="torchvision"), HubDetector(source="hub", model="facebook/detr-resnet-50"))
 
 
@@ -59,6 +59,8 @@ def _training() -> list[str]:
         *ensemble_modules("classification"),
         *features_modules("s3dg_slim", "classification"),
         *gradcam_modules("s3dg_slim", "classification"),
+        "pipeline_lib.fit.embed",
+        "pipeline_lib.fit.fuse",
         INCEPTION,
         RESNET,
         SLOW,
@@ -173,7 +175,7 @@ def test_the_package_requires_what_it_imports() -> None:
     extras = project["optional-dependencies"]
     required = {
         canonicalize_name(Requirement(text).name)
-        for text in (*project["dependencies"], *extras["download"], *extras["export"], *extras["hub"])
+        for text in (*project["dependencies"], *extras["download"], *extras["export"])
     }
     # Parts of Jinja and pydantic, which require them in the versions that they go with.
     parts = {"markupsafe", "pydantic-core"}

@@ -154,14 +154,14 @@ def test_the_command_prints_a_table_or_json(clip: Path, tmp_path: Path, capsys: 
     arguments += ["--clips", "2", "--threads", "1", "--device", "cpu"]
     assert main([*arguments, "--json"]) == 0
     record = json.loads(capsys.readouterr().out)
-    assert [entry["class"] for entry in record["classes"]] != []
-    assert {entry["class"] for entry in record["classes"]} <= set(CLASSES)
+    assert [entry["label"] for entry in record["classes"]] != []
+    assert {entry["label"] for entry in record["classes"]} <= set(CLASSES)
     assert sum(entry["probability"] for entry in record["classes"]) == pytest.approx(1, abs=1e-5)
     shares = [entry["probability"] for entry in record["classes"]]
     assert shares == sorted(shares, reverse=True)
     assert main(arguments) == 0
     shown = capsys.readouterr().out
-    assert record["classes"][0]["class"] in shown.splitlines()[2]
+    assert record["classes"][0]["label"] in shown.splitlines()[2]
 
 
 @pytest.mark.slow
@@ -259,18 +259,17 @@ def test_one_bad_file_of_a_folder_ends_no_other(
     names = [str(videos / name) for name in ("a.mkv", "bad.mp4", "more/b.mkv")]
     assert [line["video"] for line in lines] == [names[0], names[0], names[1], names[2], names[2]]
     assert [line["rank"] for line in lines] == ["1", "2", "", "1", "2"]
-    assert lines[2]["problem"].startswith("not a video: ") and not lines[2]["class"]
-    assert not any(line["problem"] for line in lines if line["rank"])
+    assert list(lines[0]) == ["video", "rank", "label", "probability"] and not lines[2]["label"]
     alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
     name, share = alone.predict(names[0]).topk(1)[0]
-    assert (lines[0]["class"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
+    assert (lines[0]["label"], float(lines[0]["probability"])) == (name, pytest.approx(share, abs=1e-6))
     as_json = tmp_path / "predictions.json"
     # A file behind two words is evaluated once.
     words = [f"{videos}/*.mkv", str(videos / "more"), f"{videos}/*.avi", names[0]]
     assert main(["predict", *words, *common(layout.root), "--output", str(as_json)]) == 1
     found = json.loads(as_json.read_text())
     assert [entry["video"] for entry in found] == [names[0], names[2], words[2]]
-    assert found[0]["classes"][0] == {"class": name, "probability": pytest.approx(share, abs=1e-6)}
+    assert found[0]["classes"][0] == {"label": name, "probability": pytest.approx(share, abs=1e-6)}
     assert found[2]["problem"] == "no file matches this pattern"
 
 
@@ -319,7 +318,7 @@ def test_what_comes_through_a_pipe_is_evaluated_window_by_window(videos: Path, t
     write_video(frames_of(5, 20, HEIGHT, WIDTH)[:8], 25.0, tmp_path / "first.mkv")
     alone = Predictor(load_trained(layout.weights("baseline", "1", "0")))
     expected = alone.predict(tmp_path / "first.mkv", num_clips=1).topk(3)
-    assert [(one["class"], one["probability"]) for one in found[0]["classes"]] == [
+    assert [(one["label"], one["probability"]) for one in found[0]["classes"]] == [
         (name, pytest.approx(share, abs=1e-6)) for name, share in expected
     ]
     refused = subprocess.run(command, input=b"no video", capture_output=True, check=False)

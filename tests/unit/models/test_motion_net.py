@@ -9,7 +9,7 @@ from pipeline_lib import compute_flow, create_model
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.color_jitter import mix_colors, sample_color_matrix
+from pipeline_lib.data.loading.color_jitter import mix_colors
 from pipeline_lib.data.loading.eval_clips import video_requests
 from pipeline_lib.data.loading.sampling import StoredVideo, num_uniform, random_request
 from pipeline_lib.motion.quantize import Quantization
@@ -44,10 +44,14 @@ def test_rgb_pairs_are_the_frames_of_the_flow(length: int) -> None:
 
 
 def test_color_mixing_is_one_affine_map_per_clip() -> None:
-    rng, clips = np.random.default_rng(0), torch.rand(2, 4, 5, 6, 3).movedim(-1, 1)
-    matrices = torch.tensor(np.stack([sample_color_matrix(rng) for _ in clips])).float()
-    expected = torch.einsum("bij,bjthw->bithw", matrices[..., :3], clips) + matrices[..., 3, None, None, None]
-    torch.testing.assert_close(mix_colors(clips, matrices), expected)
+    clip = np.random.default_rng(0).integers(100, 156, (4, 5, 6, 3), dtype=np.uint8)
+    pixels, contrasts = np.column_stack([clip.reshape(-1, 3), np.ones(120)]), []
+    for seed in range(20):
+        mixed = mix_colors(clip, np.random.default_rng(seed)).reshape(-1, 3)
+        matrix = np.linalg.lstsq(pixels, mixed)[0]
+        np.testing.assert_allclose(pixels @ matrix, mixed, atol=0.7)
+        contrasts.append(matrix[:3].sum(axis=0).mean())
+    assert min(contrasts) < 0 < max(contrasts) and np.abs(np.log(np.abs(contrasts))).max() < 0.52
 
 
 @pytest.mark.parametrize(

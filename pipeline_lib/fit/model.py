@@ -1,0 +1,179 @@
+"""The fused model: its preprocessing, its weights file, prediction and ONNX export."""
+
+import json
+import os
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.config.base import Section
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.inference import InferenceConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.batches import normalize_rgb
+from pipeline_lib.data.loading.dataset import Batch, ClipReader
+from pipeline_lib.data.loading.eval_clips import video_requests
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.inference.predictor import Prediction
+from pipeline_lib.inference.video import (
+    JpegVideo,
+    Video,
+    check_fps,
+    decode_file,
+    encode_frames,
+    memory_index,
+    probe_video,
+)
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.training.build_model import build_network, load_state, place
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+
+
+class Branch(Section):
+    """How the input of one branch is prepared."""
+
+    frame_format: FrameFormat
+    sampling: SamplingConfig
+    num_clips: int = 1
+
+
+class FusedConfig(Section):
+    """The architecture and preprocessing of a fused model. A branch with weight 0 is absent from ``inputs``."""
+
+    classes: tuple[str, ...]
+    inputs: dict[str, Branch]
+    """``appearance``, ``motion`` or both."""
+    backbone: str | None = None
+    student: InferenceConfig | None = None
+
+
+def whole_frames(num_frames: int, side: int) -> SamplingConfig:
+    """Return the sampling of a frozen backbone: evenly spaced frames, resized to a square without cropping."""
+    return SamplingConfig(num_frames=num_frames, spacing="segments", crop=side, resize=(side, side), short_side=None)
+
+
+def read_clips(reader: ClipReader, row: int, sampling: SamplingConfig, num_clips: int = 1) -> Batch:
+    """Read the evaluation clips of one video."""
+    return reader.read(video_requests(EvalConfig(num_clips=num_clips), sampling, reader.index.video(row)))
+
+
+def rgb_clips(video: JpegVideo, sampling: SamplingConfig, num_clips: int = 1) -> Tensor:
+    """Return the evaluation clips of a video in memory, as uint8 (num_clips, T, H, W, 3)."""
+    return read_clips(ClipReader(memory_index(video), ["rgb"]), 0, sampling, num_clips)["rgb"]
+
+
+class FusedModel(nn.Module):
+    """Maps one video's uint8 clips (num_clips, T, H, W, 3), one tensor per branch, to probabilities (num_classes,).
+
+    The backbone's weights come from the Hub. ``tensors`` holds the rest: ``classifier``, which includes the appearance
+    weight, and ``student`` with its ``motion_weight``.
+    """
+
+    def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor], path: Path) -> None:
+        super().__init__()
+        self.names = tuple(config.inputs)
+        if config.student is not None:
+            self.student = build_network(config.student.model, len(config.classes), "rgb")
+            self.motion_weight = nn.Parameter(torch.ones(()))
+        if config.backbone is not None:
+            self.classifier = nn.Linear(tensors["classifier.weight"].shape[1], len(config.classes))
+        load_state(self, tensors, path)
+        if config.backbone is not None:
+            # transformers takes seconds to import.
+            from pipeline_lib.models.backbone import Backbone
+
+            self.backbone = Backbone(config.backbone)
+        self.eval().requires_grad_(False)
+
+    def forward(self, *clips: Tensor) -> Tensor:
+        """Classify a video, given the clips of each branch in the order of ``names``."""
+        logits = [
+            self.classifier(self.backbone(normalize_rgb(clip)))
+            if name == "appearance"
+            else self.motion_weight * self.student(normalize_rgb(clip))
+            for name, clip in zip(self.names, clips, strict=True)
+        ]
+        return torch.stack([branch.mean(dim=0) for branch in logits]).sum(dim=0).softmax(dim=0)
+
+
+class FusedPredictor:
+    """The model that ``flowdistill fit`` made, with its preprocessing. Create one with ``load_model(RUN)``.
+
+    Attributes:
+        model: The frozen ``FusedModel``.
+        config: Its branches and their preprocessing.
+        classes: Class names in the order of the probabilities.
+    """
+
+    def __init__(self, path: Path, device: str = "auto", num_threads: int = 1) -> None:
+        tensors, metadata = load_weights(path)
+        self.config = parsed(FusedConfig, metadata["config"], f"{path}: config")
+        self.classes, self.device, self.num_threads = self.config.classes, choose_device(device), num_threads
+        self.model = place(FusedModel(self.config, tensors, path), self.device)
+
+    def inputs(self, video: Video, fps: float | None = None) -> dict[str, np.ndarray]:
+        """Preprocess a video for ``model`` or its ONNX export: uint8 (num_clips, T, H, W, 3) by branch."""
+        return self._read(video, fps)[0]
+
+    def _read(self, video: Video, fps: float | None) -> tuple[dict[str, np.ndarray], int]:
+        """Return the inputs, and the number of frames after resampling."""
+        check_fps(video, fps)
+        probe, inputs = probe_video(Path(video)) if isinstance(video, str | os.PathLike) else None, {}
+        for name, branch in self.config.inputs.items():
+            frame_format = branch.frame_format
+            if name == "motion" and self.config.student is not None:
+                frame_format = self.config.student.frame_format_for(probe.fps if probe else fps)
+            if isinstance(video, str | os.PathLike):
+                frames = decode_file(Path(video), frame_format, self.num_threads, probe)
+            else:
+                frames = encode_frames(video, fps or frame_format.fps or DEFAULT_FPS, frame_format)
+            inputs[name] = rgb_clips(frames, branch.sampling, branch.num_clips).numpy()
+        return inputs, frames.num_frames
+
+    def predict(self, video: Video, fps: float | None = None) -> Prediction:
+        """Classify a video file, or a uint8 RGB array or tensor of shape (T, H, W, 3) with the frame rate ``fps``.
+
+        Raises:
+            UserError: If the video is unreadable.
+        """
+        inputs, num_frames = self._read(video, fps)
+        clips = [torch.from_numpy(clip).to(self.device) for clip in inputs.values()]
+        with torch.inference_mode():
+            probabilities = self.model(*clips).double().cpu().numpy()
+        return Prediction(self.classes, probabilities, sum(map(len, clips)), num_frames)
+
+    def export(self, path: Path) -> float:
+        """Write the whole model as one ONNX file, and return onnxruntime's largest error in a probability.
+
+        Raises:
+            UserError: If the ``export`` extra is not installed, or the export does not match torch.
+        """
+        try:
+            import onnxruntime
+            import onnxscript  # noqa: F401
+        except ImportError as missing:
+            raise UserError(f"{missing}. Run `pip install 'flowdistill[export]'`.") from missing
+        # Moving noise, because constant clips would hide a wrong motion branch.
+        inputs = self.inputs(np.random.default_rng(0).integers(0, 256, (32, 96, 96, 3), dtype=np.uint8))
+        clips = tuple(map(torch.from_numpy, inputs.values()))
+        names: dict[str, Any] = {"input_names": list(inputs), "output_names": ["probabilities"]}
+        with atomic_path(path) as temporary, warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            program = torch.onnx.export(self.model, clips, **names, verbose=False)
+            assert program is not None
+            program.model.metadata_props["classes"] = json.dumps(self.classes, ensure_ascii=False)
+            program.save(temporary, external_data=False)
+            session = onnxruntime.InferenceSession(str(temporary), providers=["CPUExecutionProvider"])
+            error = float(np.abs(session.run(None, inputs)[0] - self.model(*clips).numpy()).max())
+            if not error < 1e-3:
+                raise UserError(f"Cannot write {path}: onnxruntime's probabilities differ by {error:.1e}.")
+        return error

@@ -1,0 +1,86 @@
+"""Pretrained backbones, against transformers' and timm's own preprocessing and forward passes."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from tiny_backbones import FAMILIES, SIDE, tiny_backbone
+
+from pipeline_lib import create_model
+from pipeline_lib.data.loading.batches import normalize_rgb
+from pipeline_lib.models.options import DEFAULT_BACKBONE
+from pipeline_lib.models.pretrained.hub import fetch
+from pipeline_lib.utils.errors import UserError
+
+pytestmark = pytest.mark.slow
+
+
+def embed(name: str, frames: np.ndarray) -> torch.Tensor:
+    from pipeline_lib.models.backbone import Backbone
+
+    with torch.no_grad():
+        return Backbone(name).eval()(normalize_rgb(torch.from_numpy(frames)[None]))[0]
+
+
+def noise(num_frames: int, side: int) -> np.ndarray:
+    return np.random.default_rng(0).integers(0, 256, (num_frames, side, side, 3), dtype=np.uint8)
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_each_family_gets_its_own_preprocessing_and_can_be_trained(family: str, tmp_path: Path) -> None:
+    import transformers
+
+    name, frames = tiny_backbone(family, tmp_path), noise(4, SIDE)
+    model = create_model("hub", num_classes=3, backbone=name)
+    seen: list[torch.Tensor] = []
+    model.stages["features"][0].model.register_forward_pre_hook(
+        lambda _, args, kwargs: seen.append([*args, *kwargs.values()][0]), with_kwargs=True
+    )
+    logits = model(normalize_rgb(torch.from_numpy(np.stack([frames, frames[::-1]]))))
+    auto = transformers.AutoVideoProcessor if family == "vjepa2" else transformers.AutoImageProcessor
+    processed = auto.from_pretrained(name)(list(frames), do_resize=False, return_tensors="pt")
+    expected = next(iter(processed.values())).reshape(4, 3, SIDE, SIDE)
+    torch.testing.assert_close(seen[0].reshape(2, 4, 3, SIDE, SIDE)[0], expected, atol=1e-4, rtol=0)
+    logits.square().sum().backward()
+    assert logits.shape == (2, 3)
+    assert [name for name, weight in model.named_parameters() if weight.requires_grad and weight.grad is None] == []
+    with torch.device("meta"):
+        assert create_model("hub", backbone=name).endpoint_shapes()["features"][1:] == (1, 1, 1)
+
+
+def test_timm_features_are_the_mean_over_frames() -> None:
+    import timm
+
+    model, frames = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=0).eval(), noise(2, 224)
+    mean, std = (torch.tensor(model.pretrained_cfg[key]).view(3, 1, 1) for key in ("mean", "std"))
+    expected = model((torch.from_numpy(frames).permute(0, 3, 1, 2) / 255 - mean) / std).mean(dim=0)
+    torch.testing.assert_close(embed("timm/resnet18.a1_in1k", frames), expected, atol=1e-3, rtol=1e-3)
+
+
+def test_xclip_gives_the_video_features_of_its_authors() -> None:
+    from transformers import AutoImageProcessor, XCLIPModel
+
+    folder, frames = fetch(DEFAULT_BACKBONE), noise(8, 224)
+    pixels = AutoImageProcessor.from_pretrained(folder)(list(frames), return_tensors="pt")["pixel_values"]
+    with torch.no_grad():
+        expected = XCLIPModel.from_pretrained(folder).eval().get_video_features(pixels).pooler_output[0]
+    torch.testing.assert_close(embed(DEFAULT_BACKBONE, frames)[-len(expected) :], expected, atol=1e-2, rtol=1e-3)
+
+
+def test_dinov2_gives_the_class_token_and_the_mean_token() -> None:
+    assert embed("facebook/dinov2-small", noise(1, 224)).shape == (2 * 384,)
+
+
+def test_pickled_or_incomplete_weights_are_refused(tmp_path: Path) -> None:
+    from safetensors.torch import load_file, save_file
+
+    name, path = tiny_backbone("vit", tmp_path), tmp_path / "model.safetensors"
+    tensors = {key: tensor.clone() for key, tensor in load_file(path).items()}
+    save_file({key: tensor for key, tensor in tensors.items() if "cls_token" not in key}, path)
+    with pytest.raises(UserError, match="cls_token"):
+        embed(name, noise(1, SIDE))
+    path.unlink()
+    torch.save(tensors, tmp_path / "pytorch_model.bin")
+    with pytest.raises(UserError, match="safetensors"):
+        embed(name, noise(1, SIDE))

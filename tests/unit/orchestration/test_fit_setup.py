@@ -1,0 +1,131 @@
+"""What `flowdistill fit` finds in a folder or CSV, and the config that it writes."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import simplejpeg
+
+from pipeline_lib.__main__ import main
+from pipeline_lib.data.video.motion_crop import crop_to_motion
+from pipeline_lib.fit.scan import look, measure
+from pipeline_lib.fit.setup import config_text, has_small_subject
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.utils.errors import UserError
+
+
+def tree(folder: Path, *names: str) -> Path:
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text("no video")
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+FOUR = ("walk/1.mp4", "walk/2.mp4", "run/3.mp4", "run/4.mp4")
+
+
+@pytest.mark.parametrize(
+    ("names", "options", "expected"),
+    [
+        ((), (), "no video"),
+        (("one.mp4", "two.mp4"), (), "no class folders"),
+        (FOUR[:2], (), "one class (walk)"),
+        (FOUR, (), "3 folds"),
+        pytest.param(FOUR, ("--folds", "2"), "4 × not a video", marks=pytest.mark.slow),
+    ],
+)
+def test_unusable_videos_give_an_error_and_no_config(
+    names: tuple[str, ...], options: tuple[str, ...], expected: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["fit", str(tree(tmp_path / "own", *names)), "-o", str(tmp_path / "run"), *options]) == 2
+    assert expected in capsys.readouterr().err
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_foreign_config_is_never_overwritten(tmp_path: Path) -> None:
+    (tmp_path / "config.yaml").write_text("output: mine\n")
+    assert main(["fit", str(tree(tmp_path / "own", *FOUR)), "-o", str(tmp_path), "--force"]) == 2
+    assert (tmp_path / "config.yaml").read_text() == "output: mine\n"
+
+
+def test_a_csv_finds_its_videos_anywhere_and_needs_one_label_each(tmp_path: Path) -> None:
+    videos, table = tree(tmp_path / "videos", *FOUR), tree(tmp_path / "lists") / "labels.csv"
+    table.write_text(f"path,label\n../videos/{FOUR[0]},walk\n{videos / FOUR[2]},run\n")
+    assert look(table).dataset.videos == [str(table.parent), str(videos)]
+    table.write_text(f"path,label\n../videos/{FOUR[0]},walk|run\n")
+    with pytest.raises(UserError, match="several labels"):
+        look(table)
+    table.write_text("path,label\none.mp4,geh\u00fcbt\n", encoding="cp1252")
+    with pytest.raises(UserError, match="UTF-8"):
+        look(table)
+
+
+def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -> None:
+    """The folders are people here."""
+    names = [f"{person}/{number}.mp4" for person in ("anna", "ben") for number in range(4)]
+    folder = tree(tmp_path / "own", *names)
+    table = folder / "labels.csv"
+    rows = "".join(f"{name},{'run' if name < 'b' else 'walk'}\n" for name in names)
+    for text in (f"Path,Label\n{rows}", f"path,label\n{rows}".replace("/", "\\")):
+        table.write_text(text)
+        assert look(folder).classes == ["run", "walk"]
+    for text, told in (
+        (f"path,label\n{rows}".replace("run", "run, fast"), "more cells than columns"),
+        (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that are not in"),
+    ):
+        table.write_text(text)
+        with pytest.raises(UserError, match=told):
+            look(folder)
+    # A table of something else is none of the videos' business.
+    table.write_text("filepath,labels\nanna,30\n")
+    assert look(folder).classes == ["anna", "ben"]
+
+
+def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
+    names = [f"{label}/{number}.mp4" for label in ("left", "right") for number in range(4)]
+    folder = tree(tmp_path / "gestures", *names)
+    rows = "".join(f"{number}.mp4,{'calm' if number % 2 else 'fight'}\n" for number in range(4))
+    (tmp_path / "fights.csv").write_text(f"path,label\n{rows}")
+    assert look(folder).classes == ["left", "right"]
+    # Its own one may say more than the folders do.
+    own = "".join(f"{name};{name.partition('/')[0]};{name[-5]}\n" for name in names)
+    (tmp_path / "gestures.csv").write_text(f"path;label;group\n{own}")
+    assert look(folder).dataset.annotations == {"train": str(tmp_path / "gestures.csv")}
+    (tmp_path / "link").symlink_to(tmp_path)
+    absolute = "".join(f"{tmp_path}/link/gestures/{name},{name.partition('/')[0]}\n" for name in names)
+    (tmp_path / "gestures.csv").write_text(f"path,label\n{absolute}")
+    assert len(look(tmp_path / "link" / "gestures").videos) == 8
+
+
+@pytest.mark.slow
+@pytest.mark.media
+@pytest.mark.parametrize("large", [False, True])
+def test_the_config_is_valid_and_the_baseline_gets_equal_steps(
+    large: bool, media: Path, repository: Path, tmp_path: Path
+) -> None:
+    (tmp_path / "config.yaml").write_text(config_text(media / "egogestar" / "videos", None, None, large, large))
+    plan = load_plan(repository, [tmp_path / "config.yaml"])
+    recipes = {name: plan.run(name).recipe for name in ("teacher", "stem", "student", "baseline")}
+    assert 2 * recipes["baseline"].epochs == sum(recipe.epochs for recipe in recipes.values())
+    assert plan.run("baseline").model == plan.run("student").model
+    # A sixth of these videos have 10 fps.
+    assert plan.configuration.frame_formats["for_motion"].fps == pytest.approx(10, abs=0.1)
+    with pytest.raises(UserError, match="frame_offset"):
+        load_plan(repository, [tmp_path / "config.yaml"], settings=["motions.pair_flow.frame_offset=3"])
+
+
+@pytest.mark.slow
+@pytest.mark.media
+@pytest.mark.parametrize(("folder", "expected"), [("rodents", True), ("jhmdb/videos", False), ("egogestar", False)])
+def test_the_crop_is_offered_for_a_fixed_camera_only(folder: str, expected: bool, media: Path) -> None:
+    assert has_small_subject(measure(look(media / folder), 1)) == expected
+
+
+@pytest.mark.parametrize(("center", "left"), [(100, 72), (155, 104), (None, 52)])
+def test_the_crop_is_centered_on_motion_and_stays_inside(center: int | None, left: int) -> None:
+    frames = np.zeros((6, 80, 160, 3), np.uint8) + np.arange(160, dtype=np.uint8)[:, None]
+    if center is not None:
+        frames[1::2, 35:45, center - 5 : center + 5] = 255
+    first, *_ = crop_to_motion([simplejpeg.encode_jpeg(frame, 95) for frame in frames], 0.7, 95)
+    np.testing.assert_allclose(simplejpeg.decode_jpeg(first), frames[0, 12:68, left : left + 56], atol=3)
