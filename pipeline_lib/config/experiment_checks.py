@@ -271,6 +271,8 @@ class _ExperimentChecks:
         )
         if not self.objective.needs_keyframes or dataset is None:
             return
+        if getattr(self.configuration.frame_formats.get(self.experiment.frame_format), "motion_crop", None):
+            yield ("frame_format",), "boxes refer to whole frames; use a frame format without `motion_crop`."
         if not dataset.has_boxes:
             yield (
                 ("dataset",),

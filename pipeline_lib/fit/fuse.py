@@ -115,7 +115,7 @@ class Branches:
         index, row = self.indexes["student"], self.rows["student"][id]
         shard, first = Shard(index.frames_paths[index.shards[row]]), int(index.frames_first[row])
         jpegs = shard.read_frames(range(first, first + int(index.video_frames[row])))
-        return JpegVideo.from_jpegs([bytes(jpeg) for jpeg in jpegs], float(index.fps[row]))
+        return JpegVideo.from_jpegs([bytes(jpeg) for jpeg in jpegs], index.video(row).fps, index.video(row).format_fps)
 
     def milliseconds(self) -> dict[str, float]:
         """Return the median inference time per video and branch, after decoding. The teacher's includes its flow."""

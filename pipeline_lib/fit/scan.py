@@ -57,11 +57,13 @@ class VideoStats:
         aspects: Width / height of each video.
         rates: Frame rate of each video in fps.
         short_files: The files among them that are quick to decode.
+        is_flat: Whether most of them use only a few gray levels.
     """
 
     aspects: np.ndarray
     rates: np.ndarray
     short_files: list[Path]
+    is_flat: bool
 
 
 def _is_list(path: Path) -> bool:
@@ -225,4 +227,6 @@ def measure(scan: DatasetScan, num_workers: int) -> VideoStats:
         )
     aspects = [(probe.width or 1) / (probe.height or 1) for probe in usable.values()]
     rates = [probe.fps for probe in usable.values()]
-    return VideoStats(np.array(aspects), np.array(rates, float), [Path(path) for path in short if path in usable])
+    is_flat = 2 * sum(probe.is_flat for probe in usable.values()) > len(usable)
+    files = [Path(path) for path in short if path in usable]
+    return VideoStats(np.array(aspects), np.array(rates, float), files, is_flat)
