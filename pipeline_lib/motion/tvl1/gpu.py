@@ -1,7 +1,7 @@
 """Batched TV-L1 in ``fixed`` mode on the GPU, captured in a CUDA graph.
 
-Each call copies the frames into a static buffer and replays the graph, with no per-iteration launches or host
-synchronization. Pyramids and gradients are computed once per frame, and pairs index them by offset.
+Each call copies the frames into a static buffer. The first calls launch the kernels one by one, and later ones replay a
+graph. Pyramids and gradients are computed once per frame, and pairs index them by offset.
 """
 
 from dataclasses import dataclass
@@ -36,6 +36,9 @@ class Tile:
 # spill 20 bytes per thread with 16 warps and 40 with 8. Smaller tiles give more blocks.
 TILES = (Tile(32, 64, 5, 16), Tile(64, 64, 6, 16), Tile(64, 64, 6, 8), Tile(32, 64, 5, 8), Tile(32, 32, 4, 4))
 BLOCK = 256
+# Capturing costs the host more than a call without a graph, so it pays only for a shape that keeps coming back. These
+# calls also compile the kernels, which is not allowed during capture.
+CALLS_BEFORE_CAPTURE = 4
 _TILE_CACHE: dict[torch.device, Tile] = {}
 
 
@@ -116,9 +119,6 @@ class BatchedTVL1:
         parameters: TV-L1 parameters with mode ``fixed``.
         device: CUDA device. The CPU works with TRITON_INTERPRET=1, without a graph.
         tile: Tiling configuration. Autotuned by default.
-
-    Raises:
-        torch.OutOfMemoryError: If the batch does not fit on the device.
     """
 
     def __init__(
@@ -137,14 +137,7 @@ class BatchedTVL1:
         self._first, self._second = max(0, -frame_offset), max(0, frame_offset)
         self._frames = torch.zeros(num_frames, 1, height, width, dtype=torch.float32, device=device)
         self._graph: torch.cuda.CUDAGraph | None = None
-        if device.type == "cuda":
-            # Warm up first, since kernel compilation and memory reservation are not allowed during capture.
-            stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-            stream.wait_stream(torch.cuda.current_stream(device))
-            with torch.cuda.stream(stream):
-                self._solve()
-            torch.cuda.current_stream(device).wait_stream(stream)
-            self._capture()
+        self._num_calls = 0
 
     def __call__(self, frames: torch.Tensor) -> torch.Tensor:
         """Compute float32 (num_frames − abs(gap), 2, H, W) flow from (num_frames, 1, H, W) frames in [0, 255].
@@ -152,6 +145,9 @@ class BatchedTVL1:
         The result is a new tensor that later calls do not overwrite.
         """
         self._frames.copy_(frames)
+        self._num_calls += 1
+        if self._graph is None and self._frames.is_cuda and self._num_calls > CALLS_BEFORE_CAPTURE:
+            self._capture()
         if self._graph is None:
             return self._solve()
         self._graph.replay()

@@ -121,14 +121,8 @@ class TVL1OnGPU:
             return tvl1_from_pyramids(
                 [level[first] for level in levels], [level[second] for level in levels], self._values
             )
-        num_pairs = len(frames) - abs(frame_offset)
-        # Each batch size needs its own CUDA graph, so pad a video's last batch to a power of two.
-        size = max(num_pairs, min(self.pairs_per_call(height, width), 1 << (num_pairs - 1).bit_length()))
-        missing = size - num_pairs
-        if missing:
-            gray = torch.cat([gray, gray[-1:].expand(missing, -1, -1, -1)])
         try:
-            return self._solver(len(gray), height, width, frame_offset)(gray)[:num_pairs]
+            return self._solver(len(gray), height, width, frame_offset)(gray)
         except RuntimeError:
             # Free the cached graphs, so the caller can retry with a smaller batch after an OOM.
             self._batched.clear()
@@ -137,15 +131,14 @@ class TVL1OnGPU:
     def _solver(
         self, num_frames: int, height: int, width: int, frame_offset: int
     ) -> Callable[[torch.Tensor], torch.Tensor]:
-        """Return the CUDA graph solver for this shape. Graphs hold memory, so only the last four are cached."""
+        """Return the solver for this shape. Graphs hold memory, so only the four most recently used are kept."""
         # Imported lazily because CPU-only installs have no Triton.
         from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
 
         key = (num_frames, height, width, frame_offset)
-        if key not in self._batched:
-            while len(self._batched) >= 4:
-                self._batched.pop(next(iter(self._batched)))
-            self._batched[key] = BatchedTVL1(*key, self._values, self._device)
+        self._batched[key] = self._batched.pop(key, None) or BatchedTVL1(*key, self._values, self._device)
+        if len(self._batched) > 4:
+            del self._batched[next(iter(self._batched))]
         return self._batched[key]
 
 

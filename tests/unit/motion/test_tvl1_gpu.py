@@ -64,9 +64,7 @@ def noisy(frames: np.ndarray) -> torch.Tensor:
 @pytest.mark.slow
 @pytest.mark.parametrize("frame_offset", [1, -2])
 def test_kernels_in_the_interpreter_equal_the_definition(tmp_path: Path, frame_offset: int) -> None:
-    """Tiles of 16 px with halos of 3 and 1 (4 iterations) on a frame of 3 × 3 tiles: seams and borders would show.
-
-    Three pairs are computed as four, the last of which is dropped."""
+    """Tiles of 16 px with halos of 3 and 1 (4 iterations) on a frame of 3 × 3 tiles: seams and borders would show."""
     frames = noisy(moving_frames(4, 21, 27, (1, 1), seed=2))
     values = {"num_scales": 2, "num_warps": 2, "iterations": 4}
     flow, wanted = interpreted(tmp_path, frames, frame_offset, Tile(16, 16, 3, 4), values)
@@ -191,7 +189,6 @@ def test_running_out_of_memory_gives_the_graphs_back(
             return (frames[1:] - frames[:-1]).float().expand(-1, 2, -1, -1)
 
     monkeypatch.setattr(tvl1_gpu, "BatchedTVL1", Solver)
-    monkeypatch.setattr(TVL1OnGPU, "pairs_per_call", lambda *_: 1)
     method = TVL1OnGPU(Motion(method="tvl1"), torch.device("cpu"))
     frames = np.arange(9, dtype=np.uint8)[:, None, None].repeat(16, 1).repeat(16, 2) * 3
     for count in (4, 9):
@@ -199,6 +196,21 @@ def test_running_out_of_memory_gives_the_graphs_back(
         assert images.shape[0] == count - 1 and (images[:, 0, 0] == 128 + round(127 * 3 / 20)).all()
     assert re.search(r"\b8 pairs.*\b4\b", capsys.readouterr().err)
     assert {solver.num_pairs for solver in solvers} == {4}
+
+
+def test_videos_of_mixed_sizes_solve_each_pair_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    solved = []
+
+    def solve(solver: tvl1_gpu.BatchedTVL1) -> torch.Tensor:
+        solved.append(solver._num_pairs)
+        return torch.zeros(solver._num_pairs, 2, 1, 1)
+
+    monkeypatch.setattr(tvl1_gpu.BatchedTVL1, "_solve", solve)
+    method = TVL1OnGPU(Motion(method="tvl1"), torch.device("cpu"))
+    lengths = np.random.default_rng(0).integers(1, 65, 40).tolist()
+    for position, num_pairs in enumerate(lengths):
+        method.motion(np.zeros((num_pairs + 1, 16, 16 + position % 7), np.uint8), 1)
+    assert solved == lengths
 
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU here")
@@ -211,7 +223,7 @@ def test_captured_graph_equals_the_definition_on_a_gpu() -> None:
         frames = torch.from_numpy(moving_frames(4, 120, 160, step)).to(device)[:, None].float()
         # Run again it gives the same; every tile gives the same.
         flow = solver(frames).clone()
-        assert torch.equal(flow, solver(frames))
+        assert all(torch.equal(flow, solver(frames)) for _ in range(tvl1_gpu.CALLS_BEFORE_CAPTURE))
         for tile in TILES:
             other = BatchedTVL1(4, 120, 160, 1, TVL1Parameters(), device, tile)(frames)
             torch.testing.assert_close(flow, other, atol=1e-3, rtol=0)
