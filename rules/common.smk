@@ -225,14 +225,21 @@ def gpu_permille(num_gpus):
 
 
 @combine_errors()
+def training_gpus(wildcards):
+    run = PLAN.run(wildcards.experiment, wildcards.split, wildcards.seed)
+    return CONFIG.hardware.gpus_per_training or run.useful_gpus(NUM_GPUS)
+
+
+@combine_errors()
 def launcher(num_gpus):
     """Return what starts a job: `python`, or a command that first reserves GPUs of this machine."""
     if not NUM_GPUS:
         return "python"
     if num_gpus > NUM_GPUS:
         raise UserError(f"hardware.gpus_per_training: {num_gpus}, but {NUM_GPUS} GPUs can be used here")
-    hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu {num_gpus}"
-    return f"{hold} python" if num_gpus == 1 else f"{hold} torchrun --standalone --nproc-per-node={num_gpus}"
+    hold = f"env PIPELINE_CORES={gpu_threads(num_gpus) // CORES_PER_THREAD} python -m pipeline_lib.utils.gpu"
+    count = num_gpus if CONFIG.hardware.gpus_per_training else f"1-{num_gpus}"
+    return f"{hold} 1 python" if num_gpus == 1 else f"{hold} {count} torchrun --standalone"
 
 
 def gpu_threads(num_gpus, otherwise=CORES_PER_THREAD):
@@ -248,7 +255,7 @@ def cpu_threads(num_jobs, least=1):
     Beside GPUs it takes as many as a GPU job: many small jobs would starve those, and larger ones would wait for them.
     """
     if NUM_GPUS:
-        return PROVIDED_CORES // max(1, PROVIDED_CORES // gpu_threads(CONFIG.hardware.gpus_per_training))
+        return PROVIDED_CORES // max(1, PROVIDED_CORES // gpu_threads(CONFIG.hardware.gpus_per_training or 1))
     return max(least * CORES_PER_THREAD, PROVIDED_CORES // max(2, num_jobs))
 
 

@@ -1,7 +1,6 @@
 """Training. There is one trainer, but each stage has a rule, because users force and configure rules by name."""
 
 WEIGHTS = Artifact(LAYOUT.weights("{experiment}", "{split}", "{seed}"), "train", "{experiment}", "{split}-{seed}")
-TRAINING_GPUS = CONFIG.hardware.gpus_per_training
 
 
 rule import_weights:
@@ -34,11 +33,11 @@ rule train_teacher:
     priority: 10
     conda:
         "../envs/training.yaml"
-    threads: gpu_threads(TRAINING_GPUS, CONFIG.hardware.num_threads * CORES_PER_THREAD)
+    threads: lambda wildcards: gpu_threads(training_gpus(wildcards), CONFIG.hardware.num_threads * CORES_PER_THREAD)
     resources:
         # A cluster's profile sets torchrun here (docs/cluster.md).
-        launcher=lambda wildcards: launcher(TRAINING_GPUS),
-        gpu_permille=gpu_permille(TRAINING_GPUS),
+        launcher=lambda wildcards: launcher(training_gpus(wildcards)),
+        gpu_permille=lambda wildcards: gpu_permille(training_gpus(wildcards)),
     params:
         arguments=WEIGHTS.arguments,
     shell:

@@ -8,7 +8,7 @@ from os.path import normpath
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import Discriminator, Field, Tag, TypeAdapter, field_validator, model_validator
+from pydantic import Discriminator, Field, PositiveInt, Tag, TypeAdapter, field_validator, model_validator
 
 from pipeline_lib.config.base import PathText, Section
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, Name
@@ -40,8 +40,11 @@ class Hardware(Section):
     """Prefer deterministic GPU kernels. The CPU is always deterministic."""
     num_threads: int = Field(default=2, ge=1)
     """Threads for training on the CPU. Fixed rather than detected, because it determines the summation order."""
-    gpus_per_training: int = Field(default=1, ge=1, exclude=True)
-    """Local GPUs per training, with one torchrun process each. Cluster profiles set their own number."""
+    gpus_per_training: PositiveInt | None = Field(default=None, exclude=True)
+    """Local GPUs per training, with one torchrun process each. null: all free GPUs that the recipe can use.
+
+    Cluster profiles set their own number.
+    """
     compile: bool = False
     """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
     activation_checkpointing: Literal["auto", "always", "never"] = Field(default="auto", exclude=True)

@@ -47,9 +47,8 @@ class Limits:
         training_rules = ("train_teacher", "train_baseline", "distill", "pretrain", "finetune")
         threads = dict.fromkeys(training_rules, hardware.num_threads)
         description = f"one machine of {num_cores} cores" + (f" and {num_gpus} GPUs" if num_gpus > 1 else "")
-        return cls(
-            None, num_cores, threads, dict.fromkeys(training_rules, hardware.gpus_per_training), num_gpus, description
-        )
+        gpus = dict.fromkeys(training_rules, hardware.gpus_per_training or num_gpus)
+        return cls(None, num_cores, threads, gpus, num_gpus, description)
 
     @classmethod
     def of_profile(cls, folder: Path) -> Self:

@@ -1,5 +1,6 @@
 """A single run: its artifact paths, its job specs and the runs it depends on."""
 
+import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -332,6 +333,16 @@ class Run:
             # Checked with the references.
             recipe = Recipe.model_validate(recipe.with_overrides(changes))
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
+
+    def useful_gpus(self, available: int) -> int:
+        """Return how many of ``available`` GPUs make this training faster without changing its BatchNorm batches."""
+        total, size = self.recipe.global_batch_size, self.recipe.micro_batch_size
+        if size is None or available < 2:
+            return 1
+        if self.recipe.sync_bn:
+            return min(available, total % size or size)
+        num_micro_batches = math.ceil(total / size)
+        return math.ceil(num_micro_batches / math.ceil(num_micro_batches / available))
 
     @cached_property
     def training(self) -> TrainingSpec:

@@ -2,7 +2,8 @@
 
 Local jobs would otherwise all use the first GPU. This wrapper waits until ``COUNT`` GPUs are free, sets
 ``CUDA_VISIBLE_DEVICES`` and execs the command. Each GPU is locked by a named socket, which the kernel releases when the
-command and all its children have exited. On a cluster the scheduler allocates GPUs instead.
+command and all its children have exited. ``1-8`` takes up to eight that other programs leave idle, and at least one.
+On a cluster the scheduler allocates GPUs instead.
 """
 
 import ctypes
@@ -29,19 +30,29 @@ CONTROL_GROUP = Path("/sys/fs/cgroup")
 CORES_PER_GPU = 17
 """The most cores that a GPU job can use: 16 data loader workers and the main process."""
 
+# A desktop takes less. A GPU with more memory in use belongs to another program.
+_IDLE_MIB = 2048
+
+
+def _query_gpus(columns: str) -> str:
+    """Return nvidia-smi's CSV rows, or "" without a driver. Importing torch would take seconds."""
+    try:
+        command = ["nvidia-smi", f"--query-gpu={columns}", "--format=csv,noheader"]
+        # Its status does not count: it is 14 where a GPU that works has a damaged infoROM, with a warning in the list.
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
+    except (OSError, subprocess.SubprocessError):
+        return ""
+
+
+def idle_gpus(gpus: Mapping[str, str]) -> dict[str, str]:
+    """Return the entries of ``visible_gpus`` whose memory is nearly empty."""
+    used_mib = dict(re.findall(r"^(\S+), (\d+) MiB$", _query_gpus("uuid,memory.used"), re.MULTILINE))
+    return {name: uuid for name, uuid in gpus.items() if int(used_mib.get(uuid, 0)) < _IDLE_MIB}
+
 
 def visible_gpus() -> dict[str, str]:
-    """Map the ``CUDA_VISIBLE_DEVICES`` name of each visible GPU to its UUID.
-
-    This calls ``nvidia-smi``, because importing torch takes seconds.
-    """
-    try:
-        command = ["nvidia-smi", "--query-gpu=index,uuid", "--format=csv,noheader"]
-        # Its status does not count: it is 14 where a GPU that works has a damaged infoROM, with a warning in the list.
-        listed = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
-    except (OSError, subprocess.SubprocessError):
-        listed = ""
-    installed = dict(re.findall(r"^(\d+), (\S+)$", listed, re.MULTILINE))
+    """Map the ``CUDA_VISIBLE_DEVICES`` name of each visible GPU to its UUID."""
+    installed = dict(re.findall(r"^(\d+), (\S+)$", _query_gpus("index,uuid"), re.MULTILINE))
     named = os.environ.get("CUDA_VISIBLE_DEVICES")
     if named is None:
         return installed
@@ -87,7 +98,7 @@ def _lock(uuid: str) -> int | None:
     return taken.detach()
 
 
-def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[str]:
+def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5, max_count: int = 0) -> list[str]:
     """Wait for ``count`` free GPUs, and lock them until this process and its children exit.
 
     Args:
@@ -95,6 +106,7 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
         of: The result of ``visible_gpus``. GPUs are locked by UUID, because two cluster jobs on one machine may each
             call a different GPU 0.
         poll_seconds: Polling interval.
+        max_count: Lock up to this many, if more than ``count`` are free.
 
     Raises:
         UserError: If the machine has fewer GPUs.
@@ -108,9 +120,9 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5) -> list[s
     while True:
         held: dict[str, int] = {}
         for gpu, uuid in of.items():
-            if len(held) < count and (descriptor := _lock(uuid)) is not None:
+            if len(held) < max(count, max_count) and (descriptor := _lock(uuid)) is not None:
                 held[gpu] = descriptor
-        if len(held) == count:
+        if len(held) >= count:
             for descriptor in held.values():
                 os.set_inheritable(descriptor, True)
             return list(held)
@@ -147,17 +159,20 @@ def _cores_of_container() -> int | None:
 
 def main(words: Sequence[str]) -> NoReturn:
     """Lock the number of GPUs given by the first argument, then exec the remaining arguments."""
-    if len(words) < 2 or not words[0].isdecimal() or words[0] == "0":
-        print("usage: python -m pipeline_lib.utils.gpu COUNT COMMAND [ARGUMENT …]", file=sys.stderr)
+    if len(words) < 2 or not (counts := re.fullmatch(r"([1-9]\d*)(?:-(\d+))?", words[0])):
+        print("usage: python -m pipeline_lib.utils.gpu COUNT[-MAX] COMMAND [ARGUMENT …]", file=sys.stderr)
         sys.exit(2)
-    count, command = int(words[0]), list(words[1:])
+    count, max_count, command = int(counts[1]), int(counts[2] or 0), list(words[1:])
     visible = visible_gpus()
+    idle = idle_gpus(visible) if max_count else {}
     try:
-        held = hold(count, visible)
+        held = hold(count, idle, max_count=max_count) if len(idle) >= count else hold(count, visible)
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
         sys.exit(2)
     os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(held)
+    # torchrun's default for --nproc-per-node.
+    os.environ["PET_NPROC_PER_NODE"] = str(len(held))
     print(f"GPU {', '.join(held)} of {', '.join(visible)}", file=sys.stderr, flush=True)
     os.execvp(command[0], command)
 

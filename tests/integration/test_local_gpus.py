@@ -39,8 +39,14 @@ def test_jobs_get_gpus_of_their_own(machine: Project) -> None:
     overlay.write_text("hardware: {gpus_per_training: 2, activation_checkpointing: always}\n" + small)
     plan = machine.plan(training, options=("--printshellcmds",)).text
     # The loader's processes keep to the cores that Snakemake may use.
-    assert "env PIPELINE_CORES=2 python -m pipeline_lib.utils.gpu 2 torchrun --standalone --nproc-per-node=2 -m" in plan
+    assert "env PIPELINE_CORES=2 python -m pipeline_lib.utils.gpu 2 torchrun --standalone -m" in plan
     assert "gpu_permille=1000" in plan and "--activation-checkpointing always" in plan
+    # By default a recipe with several micro-batches takes all free GPUs.
+    overlay.write_text(
+        small.replace("    global_batch_size: 4\n", "    global_batch_size: 4\n    micro_batch_size: 2\n")
+    )
+    plan = machine.plan(training, options=("--printshellcmds",)).text
+    assert "pipeline_lib.utils.gpu 1-2 torchrun" in plan and "gpu_permille=1000" in plan
     overlay.write_text("hardware: {gpus_per_training: 3}\n" + small)
     refused = machine.run(training, options=("--dry-run",))
     assert refused.status != 0 and "hardware.gpus_per_training: 3, but 2 GPUs can be used here" in refused.text

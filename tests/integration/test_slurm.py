@@ -14,6 +14,8 @@ from loopback_server import Resource, loopback_server
 from safetensors.torch import load_file
 from small_project import Project, wait_for
 
+from pipeline_lib.training.checkpoints import Checkpoints
+
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.slurm,
@@ -134,6 +136,26 @@ def test_downloads_run_where_snakemake_runs_because_nodes_seldom_reach_the_inter
         outcome = slurm.succeed(project, "download")
     assert (project.folder / "fetched/video.mp4").read_bytes() == b"content"
     assert outcome.jobs["fetch_videos"] == 1 and not slurm.job_ids(outcome.text)
+
+
+def test_the_time_limit_signal_leaves_a_checkpoint_with_torchrun_on_one_node(
+    longer: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    longer.edit("small.yaml", f"    steps: {LONG}\n", "    steps: 100000\n")
+    # Only the signal can cause a checkpoint.
+    longer.edit("small.yaml", "    save_every: 2\n", "    save_every: 100000\n")
+    monkeypatch.setenv("PROCESSES_PER_TASK", "2")
+    slurm.site_profile(longer, retries=0, runtime=30, slurm_extra="'--signal=USR1@900'")
+    with slurm.start(longer, WEIGHTS) as run:
+        wait_for(lambda: "/100000 steps" in longer.log("train", "baseline_demo", "1-0") or run.poll() is not None, 600)
+        # The limit is now less than 900 seconds away, so SLURM itself sends the warning.
+        subprocess.run(["scontrol", "update", f"jobid={training_job(longer)}", "timelimit=15"], check=True)
+        outcome = slurm.finish(run)
+    log = longer.log("train", "baseline_demo", "1-0")
+    stopped = re.search(r"stopped after step (\d+)", log)
+    assert outcome.status != 0 and "2 processes" in log and stopped, log
+    checkpoints = Checkpoints(longer.output / "experiments/baseline_demo/1-0/checkpoints", "", 1)
+    assert checkpoints.path(int(stopped[1])).is_file()
 
 
 @pytest.mark.soak

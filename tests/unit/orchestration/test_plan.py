@@ -393,3 +393,14 @@ def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> Non
     assert plan.reported("baseline_demo").seeds == [42, 0, 1]
     made = [path for path in plan.report_inputs("demo") if path.name in ("features.parquet", "gradcam.json")]
     assert {path.parts[-3] for path in made if "baseline_demo" in path.parts} == {"1-42"}
+
+
+@pytest.mark.parametrize(
+    ("experiment", "available", "used"),
+    # 64 micro-batches; ten, which eight GPUs finish no sooner than five; no micro-batches.
+    [("d3d_k400", 8, 8), ("d3d_k400", 3, 3), ("d3d_k400", 0, 1), ("d3d_ucf101", 8, 5), ("d3d_demo", 8, 1)],
+)
+def test_a_training_takes_the_gpus_that_make_it_faster(
+    planned: Any, experiment: str, available: int, used: int
+) -> None:
+    assert planned({}).run(experiment).useful_gpus(available) == used

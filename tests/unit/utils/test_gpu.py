@@ -24,7 +24,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def start(count: int, command: str) -> subprocess.Popen[str]:
+def start(count: int | str, command: str) -> subprocess.Popen[str]:
     words = [sys.executable, "-m", "pipeline_lib.utils.gpu", str(count), "sh", "-c", command]
     return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
 
@@ -183,3 +183,10 @@ def test_a_machine_without_a_gpu_hears_nothing(
     monkeypatch.setattr(torch.cuda, "init", Mock(side_effect=RuntimeError("No CUDA GPUs are available")))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert choose_device("auto").type == "cpu" and not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("busy", "taken"), [("", "0,1,2 3"), ("b", "0,2 2"), ("abc", "0 1")])
+def test_a_range_takes_the_gpus_that_other_programs_leave_idle(machine: Path, busy: str, taken: str) -> None:
+    with (machine / "bin" / "nvidia-smi").open("a") as program:
+        program.writelines(f"echo GPU-{name}-{os.getpid()}, {30000 if name in busy else 300} MiB\n" for name in "abc")
+    assert start("1-8", "echo $CUDA_VISIBLE_DEVICES $PET_NPROC_PER_NODE").communicate()[0].strip() == taken
