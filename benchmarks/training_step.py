@@ -31,7 +31,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from pipeline_lib.__main__ import keep_freed_memory
-from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.models.registry import resolve
 

@@ -23,7 +23,7 @@ from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, cores, outdated_
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.orchestration.interrupts import end_jobs_on_interrupt, interrupt_after
+from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt, interrupt_after
 from pipeline_lib.orchestration.pretrained import fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns

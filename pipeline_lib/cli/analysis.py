@@ -372,9 +372,9 @@ def plot(
 ) -> None:
     """Save a plot of a target's report. If it has several figures, the files are numbered."""
     from pipeline_lib.config.errors import nearest
+    from pipeline_lib.report.build import plots
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.compare import PlotInputs
-    from pipeline_lib.report.plots.registry import plots
     from pipeline_lib.tasks.plotting import save_figure
 
     known = plots()

@@ -202,6 +202,6 @@ def _model_row(entry: dict[str, Any]) -> tuple[str, ...]:
 @app.command()
 def plots() -> None:
     """List the plots of `visualize plot`, and the results that each needs."""
-    from pipeline_lib.report.plots import registry
+    from pipeline_lib.report import build
 
-    _print_table(("plot", "needs"), [(name, plot.needs) for name, plot in registry.plots().items()])
+    _print_table(("plot", "needs"), [(name, plot.needs) for name, plot in build.plots().items()])

@@ -194,9 +194,8 @@ def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
     from pipeline_lib.data.manifest.findings import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.compare import compare
-    from pipeline_lib.report.costs import costs_text
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
-    from pipeline_lib.report.results_table import differences_text, results_text
+    from pipeline_lib.report.results_table import costs_text, differences_text, results_text
 
     report, page = collect(plan.report(target), layout.root), layout.report(target)
     tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(compare(report))]

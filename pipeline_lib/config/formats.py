@@ -45,15 +45,15 @@ _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc
 FORMATS: dict[str, Format] = {
     "synthetic": Format(None),
     "kinetics": Format(
-        "pipeline_lib.data.datasets.kinetics:read_kinetics", {"train": _KINETICS, "validation": _KINETICS}
+        "pipeline_lib.data.datasets.official:read_kinetics", {"train": _KINETICS, "validation": _KINETICS}
     ),
     "ucf101": Format(
-        "pipeline_lib.data.datasets.ucf101_hmdb51:read_ucf101",
+        "pipeline_lib.data.datasets.official:read_ucf101",
         {"splits": "the folder with classInd.txt, trainlist01.txt … testlist03.txt"},
         seconds_per_video=7.0,
     ),
     "hmdb51": Format(
-        "pipeline_lib.data.datasets.ucf101_hmdb51:read_hmdb51",
+        "pipeline_lib.data.datasets.official:read_hmdb51",
         {"splits": "the folder with the {class}_test_split{1,2,3}.txt files"},
         seconds_per_video=3.0,
     ),
@@ -62,7 +62,7 @@ FORMATS: dict[str, Format] = {
         "pipeline_lib.data.datasets.custom:read_table", any_list={"train": "a CSV with path,label[,subset]"}
     ),
     "something_v1": Format(
-        "pipeline_lib.data.datasets.ssv2:read_v1",
+        "pipeline_lib.data.datasets.official:read_something_v1",
         {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},
         folders_of_frames=True,
         seconds_per_video=4.0,
@@ -70,7 +70,7 @@ FORMATS: dict[str, Format] = {
     ),
     "rawframes": Format("pipeline_lib.data.datasets.custom:read_rawframes", folders_of_frames=True),
     "something_v2": Format(
-        "pipeline_lib.data.datasets.ssv2:read_v2",
+        "pipeline_lib.data.datasets.official:read_something_v2",
         {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
         seconds_per_video=4.0,
     ),
@@ -103,7 +103,7 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=7.0,
     ),
     "sports1m": Format(
-        "pipeline_lib.data.datasets.kinetics:read_sports1m",
+        "pipeline_lib.data.datasets.official:read_sports1m",
         {
             "train": "train_partition.txt (url label,label,…)",
             "validation": "test_partition.txt (url label,label,…)",

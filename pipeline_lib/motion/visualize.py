@@ -11,7 +11,7 @@ import numpy as np
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.hdf5 import new_hdf5
+from pipeline_lib.artifacts.journal import new_hdf5
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
 from pipeline_lib.motion.base import FramePairs, MotionMethod, pair_indices
 from pipeline_lib.motion.color_wheel import flow_to_rgb

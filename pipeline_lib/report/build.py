@@ -7,8 +7,11 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+
+from markupsafe import Markup
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.layout import Layout
@@ -24,16 +27,55 @@ from pipeline_lib.artifacts.records import (
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.stage_modules import REPORT
+from pipeline_lib.config.tasks import TASKS
 from pipeline_lib.data.manifest.findings import findings_html
+from pipeline_lib.inference.gradcam import plots as gradcam
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.compare import Comparison, PlotInputs, compare, pair_labels, teacher_distances
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, color_wheel_image, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
-from pipeline_lib.report.plots.registry import render_plots
+from pipeline_lib.report.plots import representations, tradeoffs, training
 from pipeline_lib.report.results_table import Table, result_tables
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
+from pipeline_lib.tasks.flow_probe import visualize as predicted_flow
+from pipeline_lib.tasks.plotting import Plot, svg
 from pipeline_lib.tasks.results import Section, load_presentation
 from pipeline_lib.utils.templates import templates
+
+
+def _of_task(task: str) -> list[Plot[PlotInputs]]:
+    """Adapt a task's plots to take the whole report as input."""
+
+    def whole(plot: Plot) -> Plot[PlotInputs]:
+        return replace(plot, draw=lambda material: plot.draw(material.of_task(task)))
+
+    return [whole(plot) for plot in load_presentation(task).plots]
+
+
+def plots() -> dict[str, Plot[PlotInputs]]:
+    """Return the plots by name, in page order."""
+    overview = (
+        tradeoffs.COST,
+        *tradeoffs.CLIP_PLOTS,
+        training.DIFFERENCES,
+        training.LEARNING_GAP,
+        *training.PLOTS,
+    )
+    analysis = (gradcam.PLOT, representations.TSNE, representations.TEMPORAL_WEIGHTS)
+    task_plots = [plot for task in TASKS for plot in _of_task(task)]
+    return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.PLOT, *analysis)}
+
+
+def render_plots(material: PlotInputs) -> dict[str, list[tuple[Markup, str]]]:
+    """Render all applicable plots and return section anchor → (SVG, caption) pairs."""
+    by_section: dict[str, list[tuple[Markup, str]]] = {}
+    for plot in plots().values():
+        for i, rendered in enumerate(plot.draw(material)):
+            by_section.setdefault(plot.place, []).append(
+                (svg(rendered.figure, f"{plot.name} {i}", rendered.title), rendered.caption)
+            )
+    return by_section
+
 
 DATA_FILES = ("page.html.j2", "page.css")
 """The page template and style sheet next to this module, included in the code fingerprint."""

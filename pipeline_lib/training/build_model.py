@@ -15,12 +15,11 @@ from pipeline_lib.config.plugin_registry import PLUGINS
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.loading.batches import CHANNELS
 from pipeline_lib.data.loading.class_names import as_words
-from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.plugin import PluginNetwork
 from pipeline_lib.models.registry import resolve
-from pipeline_lib.models.two_stream import TwoStreams
 from pipeline_lib.utils.errors import UserError
 
 Module = TypeVar("Module", bound=nn.Module)

@@ -24,8 +24,8 @@ from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
+from pipeline_lib.models.base import TwoStreams
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.models.two_stream import TwoStreams
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm

@@ -26,8 +26,7 @@ from pipeline_lib.data.download.session import (
     read_items,
     server_of,
 )
-from pipeline_lib.data.download.transfer import extract, fetch
-from pipeline_lib.data.download.youtube import fetch_clip
+from pipeline_lib.data.download.transfer import extract, fetch, fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
 from pipeline_lib.utils.safe_load import parse_json
 

@@ -29,8 +29,7 @@ import numpy as np
 
 from pipeline_lib.artifacts.atomic import named_faults, publish
 from pipeline_lib.artifacts.digest import digest
-from pipeline_lib.artifacts.hdf5 import FIRST_BLOCK_BYTES, new_hdf5
-from pipeline_lib.artifacts.journal import Entry, Part
+from pipeline_lib.artifacts.journal import FIRST_BLOCK_BYTES, Entry, Part, new_hdf5
 from pipeline_lib.artifacts.records import Record
 from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
 from pipeline_lib.utils.errors import UserError

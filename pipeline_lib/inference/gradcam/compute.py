@@ -32,8 +32,7 @@ from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.trained import TrainedNetwork
 from pipeline_lib.inference.gradcam.maps import GradCam, GradCamVideo, Over, read_gradcams, write_gradcams
-from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, VideoNetwork
-from pipeline_lib.models.two_stream import TwoStreams
+from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
 from pipeline_lib.tasks.classification.task import TASK

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.motion.tvl1.kernels import LEFT, MARGIN, iterate, pack_level, resize_level, warp_level
-from pipeline_lib.motion.tvl1.median_network import median_5x5
+from pipeline_lib.motion.tvl1.kernels import LEFT, MARGIN, iterate, median_5x5, pack_level, resize_level, warp_level
 from pipeline_lib.motion.tvl1.parameters import has_large_motion, iteration_bounds, level_sizes
 
 

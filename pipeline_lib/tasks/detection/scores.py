@@ -20,7 +20,7 @@ import numpy as np
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.digest import canonical_json, digest
-from pipeline_lib.artifacts.hdf5 import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import new_hdf5, read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
 from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
 from pipeline_lib.config.formats import KEYFRAME_STATUSES

@@ -22,7 +22,7 @@ import numpy as np
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.formats import EMPTY
 from pipeline_lib.data.datasets.annotation_files import DOCUMENT, annotation, named_sources
-from pipeline_lib.data.datasets.ucf101_hmdb51 import official_group, read_hmdb51, read_ucf101_lists
+from pipeline_lib.data.datasets.official import official_group, read_hmdb51, read_ucf101_lists
 from pipeline_lib.data.manifest.probe_pool import limit_resources, run_in_subprocess
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError

@@ -12,7 +12,7 @@ from test_download_stage import causes, fetch, settings
 
 from pipeline_lib.data.download.session import FailedError, Session, StoppedError
 from pipeline_lib.data.download.stage import run_download
-from pipeline_lib.data.download.youtube import arguments, trim
+from pipeline_lib.data.download.transfer import arguments, trim
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.utils.errors import UserError
 

@@ -9,7 +9,7 @@ import torchvision
 from torch import Tensor, nn
 
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import SOURCES, TORCHVISION_VIDEO
 from pipeline_lib.models.registry import resolve
 

@@ -25,7 +25,7 @@ from pipeline_lib.evaluation import evaluate as runner
 from pipeline_lib.models import mvit
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.models.pretrained.publishers import convert
+from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import IMAGENET, PYSLOWFAST, SOURCES
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.objectives.base import TrainModule

@@ -3,8 +3,7 @@
 import torch
 from small_networks import small
 
-from pipeline_lib.models.base import LOGITS
-from pipeline_lib.models.two_stream import TwoStreams
+from pipeline_lib.models.base import LOGITS, TwoStreams
 
 
 def test_an_endpoint_is_the_mean_of_both_networks_and_reads_both_clips() -> None:

@@ -14,8 +14,7 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.models.pretrained.convert import fit
-from pipeline_lib.models.pretrained.publishers import classes
+from pipeline_lib.models.pretrained.importer import classes, fit
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.training.build_model import initialize
 from pipeline_lib.utils.errors import UserError

@@ -21,13 +21,12 @@ from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.data.synthetic.objects import CLASSES, Pose
 from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene, true_flow
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.models.pretrained.raft import from_original, load_weights
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.edges import create as create_edges
 from pipeline_lib.motion.edges import sobel_magnitude
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.quantize import Quantization, decode_image
-from pipeline_lib.motion.raft import RAFT, CorrelationPyramid, create, pad_frames
+from pipeline_lib.motion.raft import RAFT, CorrelationPyramid, create, from_original, load_weights, pad_frames
 from pipeline_lib.motion.visualize import endpoint_error
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
 from pipeline_lib.utils.errors import UserError

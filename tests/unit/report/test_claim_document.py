@@ -13,7 +13,7 @@ from matplotlib.image import imread
 
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.collect import Curve
-from pipeline_lib.report.plots.comparisons import RECOGNIZED, leads
+from pipeline_lib.report.plots.training import RECOGNIZED, leads
 from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.results import signed
 

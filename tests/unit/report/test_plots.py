@@ -22,12 +22,11 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.inference.gradcam.maps import GradCam
 from pipeline_lib.inference.gradcam.plots import Row
+from pipeline_lib.report.build import plots
 from pipeline_lib.report.collect import Curve, DatasetSummary, Report
 from pipeline_lib.report.compare import Comparison, PlotInputs
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.report.plots import comparisons as leads
-from pipeline_lib.report.plots import representations
-from pipeline_lib.report.plots.registry import plots
+from pipeline_lib.report.plots import representations, training
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, family, num_clips
 from pipeline_lib.report.results_table import input_suffix
 from pipeline_lib.tasks.classification import presentation as of_classes
@@ -222,10 +221,10 @@ def curves_of(shares: np.ndarray, split: int = 1, steps: tuple[int, int] = (10, 
 
 def test_a_lead_has_the_interval_of_a_paired_t_test_and_splits_count_alike() -> None:
     ours, theirs = np.random.default_rng(0).uniform(0.4, 0.6, (2, 5, 2))
-    found = leads.leads(curves_of(ours), curves_of(theirs)[::-1])
+    found = training.leads(curves_of(ours), curves_of(theirs)[::-1])
     expected = ttest_rel(ours, theirs).confidence_interval()
     assert np.allclose([[found[step].low, found[step].high] for step in (10, 20)], np.transpose(expected))
-    both = leads.leads(curves_of(ours) + curves_of(ours[:2] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
+    both = training.leads(curves_of(ours) + curves_of(ours[:2] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
     assert both[20].mean == pytest.approx((found[20].mean + 0.1) / 2)
 
 

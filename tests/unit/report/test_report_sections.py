@@ -22,9 +22,9 @@ from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.report.build import page, write_report
 from pipeline_lib.report.collect import Curve, collect, read_curve
 from pipeline_lib.report.compare import compare
-from pipeline_lib.report.costs import costs, costs_text
 from pipeline_lib.report.galleries import NUM_MISTAKES, color_wheel_image, galleries, mistake_galleries, motion_to_rgb
 from pipeline_lib.report.plots.training import errors, losses, smoothed
+from pipeline_lib.report.results_table import costs, costs_text
 from pipeline_lib.tasks.classification.comparison import confident_mistakes, recognized
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot

@@ -1,0 +1,313 @@
+"""Importers for the official annotations of Kinetics, Sports-1M, Something-Something, UCF101 and HMDB51.
+
+Kinetics' CSV columns are label, youtube_id, time_start, time_end, split and, in some releases, is_cc (ActivityNet's
+Crawler/Kinetics). The JSON maps each YouTube ID to ``annotations`` (label, segment) and ``subset``. Each segment of a
+YouTube video is a separate video.
+"""
+
+import csv
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.datasets.annotation_files import (
+    CLASS_LIST,
+    DOCUMENT,
+    SUBSET_NAMES,
+    WHOLE_NUMBER,
+    all_sources,
+    annotation,
+    annotation_paths,
+    class_list,
+    csv_lines,
+    finite,
+    named_sources,
+    number,
+    read_lines,
+    read_text,
+    sniff_rows,
+)
+from pipeline_lib.data.manifest.schema import UNLABELED, ListedVideo, Listing
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.safe_load import parse_json
+
+_LINE = re.compile(rf"^\S*[?&/](?:v=|v/)?([\w-]{{11}})\S*\s+({WHOLE_NUMBER}(?:\s*,\s*{WHOLE_NUMBER})*)$")
+
+
+def read_sports1m(dataset: DatasetConfig) -> Listing:
+    """Read ``train_partition.txt`` and ``test_partition.txt``, whose lines are a URL and comma-separated labels.
+
+    ``annotations.labels`` may point to ``labels.txt``, which names the 0-based label indices; otherwise the indices are
+    the class names. Video files are named by YouTube ID.
+
+    Raises:
+        UserError: If a line is malformed or a label is out of range.
+    """
+    classes = class_list(dataset)
+    videos = []
+    for key in ("train", "validation"):
+        path = annotation(dataset, key)
+        for line, text in enumerate(read_text(path).splitlines(), 1):
+            if not text.strip():
+                continue
+            match = _LINE.match(text.strip())
+            if match is None:
+                raise UserError(f"{path}:{line}: {text!r:.200} is not a YouTube URL and label numbers; see {DOCUMENT}.")
+            numbers = [int(word) for word in match[2].split(",")]
+            if classes is not None and max(numbers) >= len(classes):
+                raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
+            labels = tuple(str(label) if classes is None else classes[label] for label in numbers)
+            videos.append(ListedVideo(match[1], labels, (key,), (match[1],)))
+    return Listing(videos, all_sources(dataset), classes)
+
+
+def video_id(youtube_id: str, start: float, end: float) -> str:
+    """Return ``{youtube_id}_{start:06d}_{end:06d}``, the file name used by most copies of Kinetics."""
+    return f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+
+
+def _subset(key: str, named: str) -> str:
+    """Return the subset given by the configuration key, falling back to the file's own column."""
+    return SUBSET_NAMES.get(key, SUBSET_NAMES.get(named, ""))
+
+
+def _read_csv(path: Path, key: str) -> list[ListedVideo]:
+    videos = []
+    # Intern the tuples: half a million videos have only a few hundred distinct labels.
+    interned: dict[tuple[str, ...], tuple[str, ...]] = {}
+    for line, row in sniff_rows(path, ("label", "youtube_id", "time_start", "time_end")):
+        youtube_id = row["youtube_id"]
+        if not youtube_id:
+            raise UserError(f"{path}:{line}: youtube_id is empty.")
+        start = number(row["time_start"], path, line, "time_start")
+        end = number(row["time_end"], path, line, "time_end")
+        name = video_id(youtube_id, start, end)
+        labels: tuple[str, ...] = (row["label"],) if row["label"] else ()
+        subsets: tuple[str, ...] = (_subset(key, row.get("split", "")),)
+        labels, subsets = interned.setdefault(labels, labels), interned.setdefault(subsets, subsets)
+        videos.append(ListedVideo(name, labels, subsets, (name, youtube_id), start, end))
+    return videos
+
+
+def _read_json(path: Path, key: str) -> list[ListedVideo]:
+    try:
+        content = parse_json(read_text(path))
+        videos = []
+        for youtube_id, entry in content.items():
+            annotations = entry["annotations"]
+            start, end = (finite(value) for value in annotations["segment"])
+            name = video_id(youtube_id, start, end)
+            label = (annotations.get("label") or "").strip()
+            subset = _subset(key, entry.get("subset", ""))
+            videos.append(ListedVideo(name, (label,) if label else (), (subset,), (name, youtube_id), start, end))
+        return videos
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise UserError(
+            f"{path} is not a Kinetics JSON ({type(error).__name__}: {error}): it must map each YouTube id to "
+            "annotations (label, segment) and subset."
+        ) from error
+
+
+def read_kinetics(dataset: DatasetConfig) -> Listing:
+    """Read the Kinetics annotation files.
+
+    ``annotations`` must have ``train`` and ``validation`` (CSV or JSON) and may have more files. ``annotations.labels``
+    may point to a class list.
+
+    Raises:
+        UserError: If a file is malformed.
+    """
+    videos: list[ListedVideo] = []
+    for key, path in annotation_paths(dataset).items():
+        videos += _read_json(path, key) if path.suffix == ".json" else _read_csv(path, key)
+    return Listing(videos, all_sources(dataset), class_list(dataset))
+
+
+_LISTS = ("train", "validation")
+
+
+def _unlabeled(ids: Iterable[str]) -> list[ListedVideo]:
+    return [ListedVideo(id, (), (UNLABELED,), (id,)) for id in ids]
+
+
+def read_something_v1(dataset: DatasetConfig) -> Listing:
+    """Read ``something-something-v1-{train,validation}.csv``, whose lines are ``id;label``.
+
+    Optionally, ``annotations.labels`` is ``something-something-v1-labels.csv`` (one class per line) and
+    ``annotations.unlabeled`` is ``something-something-v1-test.csv`` (one ID per line). Each video is an image directory
+    named by its ID.
+
+    Raises:
+        UserError: If a line is malformed.
+    """
+    videos = []
+    for key in _LISTS:
+        path = annotation(dataset, key)
+        for line, row in enumerate(csv.reader(csv_lines(path), delimiter=";"), 1):
+            if not any(map(str.strip, row)):
+                continue
+            if len(row) != 2 or not row[0].strip():
+                raise UserError(
+                    f"{path}:{line}: {';'.join(row)!r:.200} is not 'id;label'. {DOCUMENT} shows the format."
+                )
+            videos.append(ListedVideo(row[0].strip(), (row[1].strip(),), (key,), (row[0].strip(),)))
+    if dataset.annotations.get(UNLABELED):
+        videos += _unlabeled(filter(None, map(str.strip, read_lines(annotation(dataset, UNLABELED)))))
+    return Listing(videos, all_sources(dataset), class_list(dataset))
+
+
+def _json(path: Path) -> Any:
+    try:
+        return parse_json(read_text(path))
+    except ValueError as error:
+        raise UserError(f"{path} is not JSON ({error}). {DOCUMENT} shows the format.") from error
+
+
+def read_something_v2(dataset: DatasetConfig) -> Listing:
+    """Read ``something-something-v2-{train,validation}.json``, whose entries have id, label, template and placeholders.
+
+    The class is the template without brackets, as in ``something-something-v2-labels.json`` (the optional
+    ``annotations.labels``). The label field is not used because it names the specific objects.
+    ``annotations.unlabeled`` may be ``something-something-v2-test.json``, whose entries have only an ID.
+
+    Raises:
+        UserError: If the JSON is malformed.
+    """
+    videos = []
+    subsets = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
+    for key in subsets:
+        path = annotation(dataset, key)
+        try:
+            if key == UNLABELED:
+                videos += _unlabeled(str(entry["id"]) for entry in _json(path))
+                continue
+            for entry in _json(path):
+                label = entry["template"].replace("[", "").replace("]", "").strip()
+                videos.append(ListedVideo(str(entry["id"]), (label,), (key,), (str(entry["id"]),)))
+        except (KeyError, TypeError, AttributeError) as error:
+            raise UserError(
+                f"{path} is not a list of id and template ({type(error).__name__}: {error}); see {DOCUMENT}."
+            ) from error
+    classes = list(_json(annotation(dataset, CLASS_LIST))) if dataset.annotations.get(CLASS_LIST) else None
+    return Listing(videos, all_sources(dataset), classes)
+
+
+_UCF101_GROUP = re.compile(r"_g(\d+)_c\d+$")
+# From the readme of HMDB51's splits: 1 is train, 2 is test, 0 is unused in that split.
+_HMDB51_FLAGS = {"0": "", "1": "train", "2": "validation"}
+
+
+def official_group(label: str, name: str) -> str:
+    """Return the source group of a UCF101 or HMDB51 clip (also UCF101-24 and JHMDB), or "" if it has none.
+
+    Clips of one class from the same video are correlated, and the official splits keep them together.
+
+    Args:
+        label: Class of the clip.
+        name: File stem, e.g. ``v_Class_g01_c01`` or ``TITLE_class_u_cm_np1_fr_med_0``.
+    """
+    if match := _UCF101_GROUP.search(name):
+        return f"{label}_g{match[1]}"
+    title = name.rpartition(f"_{label}_")[0]
+    return f"{label}/{title}" if title else ""
+
+
+def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
+    try:
+        text = read_text(path)
+    except (OSError, UnicodeDecodeError) as error:
+        raise UserError(f"{path} cannot be read ({error}); {DOCUMENT} lists the files of the format.") from error
+    for line_number, line in enumerate(text.splitlines(), 1):
+        if line.strip():
+            yield line_number, line.strip()
+
+
+class Lists(NamedTuple):
+    """UCF101's split files, and each video's subset in each split, keyed by ``Class/file.avi``."""
+
+    paths: list[Path]
+    subsets: dict[str, list[str]]
+
+
+def read_ucf101_lists(folder: Path, num_splits: int) -> Lists:
+    """Read ``trainlist0{s}.txt`` and ``testlist0{s}.txt``. The test sets become ``validation``.
+
+    Raises:
+        UserError: If a file is missing or a line is not ``Class/v_Class_g01_c01.avi [number]``.
+    """
+    paths = []
+    subsets: dict[str, list[str]] = {}
+    for split in range(1, num_splits + 1):
+        for file, subset in ((f"trainlist{split:02d}.txt", "train"), (f"testlist{split:02d}.txt", "validation")):
+            path = folder / file
+            paths.append(path)
+            for line_number, line in _read_lines(path):
+                name = line.split()[0]
+                if "/" not in name:
+                    raise UserError(f"{path}:{line_number}: {line!r:.200} is not 'Class/video.avi'.")
+                row = subsets.setdefault(name, [""] * num_splits)
+                if row[split - 1] not in ("", subset):
+                    raise UserError(
+                        f"{path}:{line_number}: {name} is in the training and the test list of split {split}."
+                    )
+                row[split - 1] = subset
+    return Lists(paths, subsets)
+
+
+def read_ucf101(dataset: DatasetConfig) -> Listing:
+    """Read ``classInd.txt`` and the splits of UCF101's action recognition task.
+
+    Videos may be in class directories or in a flat directory, with any video suffix.
+
+    Raises:
+        UserError: If a file is missing or malformed.
+    """
+    folder = annotation(dataset, "splits")
+    classes = []
+    for line_number, line in _read_lines(folder / "classInd.txt"):
+        parts = line.split()
+        if len(parts) != 2:
+            raise UserError(f"{folder / 'classInd.txt'}:{line_number}: {line!r:.200} is not 'number ClassName'.")
+        classes.append(parts[1])
+    paths, subsets = read_ucf101_lists(folder, dataset.num_splits)
+    paths = [folder / "classInd.txt", *paths]
+    videos = []
+    for name, membership in sorted(subsets.items()):
+        label, _, file = name.partition("/")
+        stem = file.rsplit(".", 1)[0]
+        videos.append(ListedVideo(stem, (label,), tuple(membership), (name, stem), group=official_group(label, stem)))
+    return Listing(videos, named_sources(paths), classes)
+
+
+def read_hmdb51(dataset: DatasetConfig) -> Listing:
+    """Read ``{class}_test_split{s}.txt``, whose lines are a file name and 0 (unused), 1 (train) or 2 (test).
+
+    Video IDs include the class because some releases reuse file names across classes.
+
+    Raises:
+        UserError: If a split file is missing or malformed.
+    """
+    folder = annotation(dataset, "splits")
+    paths = []
+    classes = sorted({path.name.rsplit("_test_split", 1)[0] for path in folder.glob("*_test_split*.txt")})
+    if not classes:
+        raise UserError(f"{folder} holds no file {{class}}_test_split1.txt; {DOCUMENT} names the archive.")
+    subsets: dict[tuple[str, str], list[str]] = {}
+    for label in classes:
+        for split in range(1, dataset.num_splits + 1):
+            path = folder / f"{label}_test_split{split}.txt"
+            paths.append(path)
+            for line_number, line in _read_lines(path):
+                parts = line.rsplit(maxsplit=1)
+                if len(parts) != 2 or parts[1] not in _HMDB51_FLAGS:
+                    raise UserError(f"{path}:{line_number}: {line!r:.200} is not 'video.avi' and a flag 0, 1 or 2.")
+                subsets.setdefault((label, parts[0]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[parts[1]]
+    videos = []
+    for (label, file), membership in sorted(subsets.items()):
+        stem, names = file.rsplit(".", 1)[0], (f"{label}/{file}", file)
+        videos.append(
+            ListedVideo(f"{label}/{stem}", (label,), tuple(membership), names, group=official_group(label, stem))
+        )
+    return Listing(videos, named_sources(paths), classes)
