@@ -14,7 +14,7 @@ from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.inference.video import read_video
 from pipeline_lib.motion.base import pair_indices
 from pipeline_lib.motion.raft import RAFT, load_weights, pad_frames
-from pipeline_lib.motion.visualize import endpoint_error, read_video
+from pipeline_lib.motion.visualize import endpoint_error
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 WEIGHTS = Path(os.environ.get("PIPELINE_WEIGHTS", MEDIA.parent / "weights"))

@@ -123,11 +123,7 @@ def _analysis(module: str, path: Path, source: bytes) -> dict[str, Any]:
 
 
 def source_hashes(modules: Iterable[str]) -> dict[str, str]:
-    """Return the hash of every source that ``modules`` depend on, by name.
-
-    Raises:
-        ValueError: a name is not a module of the package, or a file uses a relative import.
-    """
+    """Return the hash of every source that ``modules`` depend on, by name."""
 
     @cache
     def analyze(module: str) -> dict[str, Any] | None:

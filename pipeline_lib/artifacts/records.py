@@ -124,12 +124,7 @@ def _header(path: Path) -> tuple[bool, dict[str, Any]]:
 
 
 def check_weights_file(path: Path) -> None:
-    """Verify the checksums of a ``.safetensors`` file in chunks, without importing torch.
-
-    Raises:
-        UserError: If the file is missing.
-        CorruptFileError: If it is corrupt or has no checksums.
-    """
+    """Verify the checksums of a ``.safetensors`` file in chunks, without importing torch."""
     is_ours, _ = _header(path)
     with corruption_named(path, "the target that makes it has not run"), open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
@@ -154,12 +149,7 @@ def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
 
 
 def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
-    """Verify a ``.safetensors`` header; return whether this package wrote it, and its metadata.
-
-    Raises:
-        CorruptFileError: If this package wrote the header and its checksum does not match.
-        UserError: If the file has a newer format version.
-    """
+    """Verify a ``.safetensors`` header; return whether this package wrote it, and its metadata."""
     texts = dict(header.get("__metadata__", {}))
     # This comes first because a newer format may also compute its checksums differently.
     version = _plain(texts.get("format_version", "0"))
@@ -280,11 +270,7 @@ def beside_digests(paths: Iterable[Path]) -> dict[str, dict[str, str]]:
 
 
 def check_beside(artifact: Path, path: Path, content: bytes) -> None:
-    """Verify a companion file's ``content`` against the provenance of ``artifact``, if that exists.
-
-    Raises:
-        CorruptFileError: If the provenance is corrupt or the digest does not match.
-    """
+    """Verify a companion file's ``content`` against the provenance of ``artifact``, if that exists."""
     record = _record(artifact) if artifact.is_file() else None
     if record is not None and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
         raise CorruptFileError(path, f"it is not what was written with {artifact.name}")

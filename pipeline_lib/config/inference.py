@@ -109,11 +109,7 @@ class InferenceConfig(Section):
 
     @classmethod
     def from_metadata(cls, metadata: Mapping[str, Any], path: Path) -> Self:
-        """Parse and validate the config in the metadata of the weights file at ``path``.
-
-        Raises:
-            UserError: If there is no config, or it names a model, task, head or option that this version lacks.
-        """
+        """Parse and validate the config in the metadata of the weights file at ``path``."""
         if not isinstance(metadata.get("config"), Mapping):
             raise UserError(
                 f"{path} has no inference config in its metadata. Train the model again, or convert a third-party "

@@ -81,11 +81,7 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
 
 
 def expand_variants(sources: Sources) -> None:
-    """Resolve ``extends`` in place, and replace each ``sweep`` by its experiments and a target that compares them.
-
-    Raises:
-        UserError: If a parent is unknown, parents form a cycle, or a sweep is malformed.
-    """
+    """Resolve ``extends`` in place, and replace each ``sweep`` by its experiments and a target that compares them."""
     experiments = sources.values.get("experiments")
     if not isinstance(experiments, dict):
         return

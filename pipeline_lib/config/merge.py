@@ -47,11 +47,7 @@ _UniqueKeyLoader.add_constructor(yaml.resolver.BaseResolver.DEFAULT_MAPPING_TAG,
 
 
 def read_yaml(path: Path) -> dict[str, Any]:
-    """Read a YAML file that contains a mapping. An empty file gives an empty mapping.
-
-    Raises:
-        UserError: If the file is missing, is invalid YAML, is not a mapping or has duplicate keys.
-    """
+    """Read a YAML file that contains a mapping. An empty file gives an empty mapping."""
     try:
         content = _parsed(path.read_text(encoding="utf-8"))
     except FileNotFoundError as error:
@@ -149,9 +145,6 @@ def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str
     2. ``base`` (config.yaml).
     3. ``overlays`` (``--configfile``), in order.
     4. ``changes`` (``--config``).
-
-    Raises:
-        UserError: If a file is missing or malformed, or two built-in files define the same name.
     """
     if not base.exists():
         raise UserError(

@@ -75,9 +75,6 @@ def apply(sources: Sources, settings: Sequence[str], model: type[BaseModel]) -> 
         sources: The merged configuration files.
         settings: Strings such as ``experiments.d3d_demo.seeds=[0, 1]``.
         model: The root schema, which says which values are strings.
-
-    Raises:
-        UserError: If a setting is malformed or its key is inside an unknown entry.
     """
     for setting in settings:
         names, text = split(setting)

@@ -44,11 +44,7 @@ def missing_data(name: str, dataset: DatasetConfig) -> list[str]:
 
 
 def check_data(wanted: str, names: Iterable[str], datasets: Mapping[str, DatasetConfig]) -> None:
-    """Check that the datasets ``names`` exist on disk. ``wanted`` is the target or rule named in the message.
-
-    Raises:
-        UserError: If annotation files or video directories are not configured or do not exist.
-    """
+    """Check that the datasets ``names`` exist on disk. ``wanted`` is the target or rule named in the message."""
     problems = list(dict.fromkeys(problem for name in names for problem in missing_data(name, datasets[name])))
     if problems:
         lines = "\n".join(f"  {problem}" for problem in problems)

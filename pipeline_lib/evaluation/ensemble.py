@@ -12,11 +12,7 @@ from pipeline_lib.tasks.files import combine, metrics_of, read_metrics, write_me
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
-    """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics.
-
-    Raises:
-        UserError: If a member's scores are missing, or the members have different classes or no video in common.
-    """
+    """Write an ensemble's ``scores.h5`` and ``metrics.json`` to ``output``, and return the metrics."""
     layout, task = Layout(root), specification.task
     scores, metrics = output / SCORES, output / METRICS
     with Stage("ensemble", ensemble_modules(specification.task), scores, [metrics], root) as stage:

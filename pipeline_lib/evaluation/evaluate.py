@@ -128,11 +128,7 @@ class Evaluator:
 
 
 def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
-    """Load a run's model from the output root ``root`` for evaluation.
-
-    Raises:
-        UserError: If the weights are missing, corrupt or belong to another run.
-    """
+    """Load a run's model from the output root ``root`` for evaluation."""
     layout = Layout(root)
     trained = load_run(layout, specification.training)
     workers = loader_workers(num_workers, trained.device)
@@ -166,9 +162,6 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
         root: The output root, with the manifest, shards and weights.
         output: Folder for the two files.
         num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
-
-    Raises:
-        UserError: If an input is missing or unreadable, or the model was trained on other classes.
     """
     training, subset = specification.training, specification.protocol.subset
     scores, metrics = output / SCORES, output / METRICS

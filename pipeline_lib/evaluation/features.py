@@ -250,9 +250,6 @@ def store_features(
     """Write a run's ``features.parquet`` and return each layer's feature size. An interrupted call resumes.
 
     ``output`` is the file to write. The other arguments are as in ``evaluate``.
-
-    Raises:
-        UserError: If an input is missing or unreadable, or the model has no such layer.
     """
     training = specification.training
     modules = features_modules(training.model.name, specification.task)

@@ -58,11 +58,7 @@ class TrainedNetwork:
 
 
 def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
-    """Load trained or imported weights onto a device (``auto``, ``cpu`` or ``cuda``).
-
-    Raises:
-        UserError: If the file is missing, corrupt or incompatible, or does not say how to prepare the model's input.
-    """
+    """Load trained or imported weights onto a device (``auto``, ``cpu`` or ``cuda``)."""
     network, config = load_network(path)
     metadata = read_metadata(path)
     if config.sampling is None:
@@ -76,11 +72,7 @@ def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
 
 
 def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
-    """Load the model of a run, and make CPU inference bitwise reproducible for this process.
-
-    Raises:
-        UserError: If the weights are missing, corrupt or belong to another run.
-    """
+    """Load the model of a run, and make CPU inference bitwise reproducible for this process."""
     path = layout.weights(spec.experiment, str(spec.split), str(spec.seed))
     trained = load_trained(path, spec.hardware.device)
     expected = {"experiment": spec.experiment, "split": spec.split, "seed": spec.seed}

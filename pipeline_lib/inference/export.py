@@ -32,9 +32,6 @@ def export_onnx(model: Any, num_frames: int, crop: int, path: Path) -> tuple[flo
 
     Returns:
         The largest relative error, and the axes that are static, each with the reason.
-
-    Raises:
-        UserError: If the ``export`` extra is not installed, or no export matches torch.
     """
     try:
         import onnxruntime  # noqa: F401

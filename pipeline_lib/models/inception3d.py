@@ -258,9 +258,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     """Build an Inception-3D model with TF-slim's endpoint names.
 
     ``in_channels`` is 3 for RGB and 2 for flow. See ``InceptionOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(InceptionOptions, options, "model.options")
     torchvision_like = config.variant == "torchvision"

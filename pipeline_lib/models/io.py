@@ -48,12 +48,7 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
 
 
 def load_weights(path: Path) -> tuple[dict[str, torch.Tensor], dict[str, Any]]:
-    """Read tensors and metadata; the file is read once.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: it is not as it was written.
-    """
+    """Read tensors and metadata; the file is read once."""
     content, metadata = read_weights_file(path)
     with corruption_named(path, WEIGHTS_MAKER):
         return safetensors.torch.load(content), metadata

@@ -54,9 +54,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
     """Build an MViTv2 with endpoints ``conv_proj`` (patch embedding) and ``blocks.N``, without the class token.
 
     ``in_channels`` is 3 for RGB and 2 for flow. See ``MViTOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(MViTOptions, options, "model.options")
     settings = block_settings(config.depths, config.width, config.num_heads)

@@ -136,9 +136,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     """Build a video ResNet with endpoints conv1 and conv2_x … conv5_x (Table 1).
 
     ``in_channels`` is 3 for RGB and 2 for flow. See ``ResNetOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(ResNetOptions, options, "model.options")
     channels = in_channels * config.num_frames if config.fold_time else in_channels

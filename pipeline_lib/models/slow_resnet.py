@@ -82,9 +82,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     """Build a visual or motion pathway with endpoints conv1, pool1 and res2 … res5.
 
     ``in_channels`` is 3 for RGB and 2 for flow. See ``SlowOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(SlowOptions, options, "model.options")
     stacked = config.frames == "stacked"

@@ -21,9 +21,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
 
     The endpoints are ``patch_embed`` and ``features.N``, where even N are stages and odd N are 2×2 patch merging
     layers. ``in_channels`` is 3 for RGB and 2 for flow. See ``SwinOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(SwinOptions, options, "model.options")
     body = SwinTransformer3d(

@@ -50,9 +50,6 @@ class MotionMethod(Protocol):
             float32 (N − abs(gap), C, H, W) on the method's device, in ``quantization.unit``. Output i belongs to frame
             i if ``frame_offset`` is positive, and to frame i + abs(gap) otherwise. For C = 2 the channels are (u, v):
             point (x, y) in frame t moves to (x + u, y + v) in frame t + gap.
-
-        Raises:
-            ValueError: If the frames are too small.
         """
         ...
 
@@ -69,11 +66,7 @@ class DerivedMethod(MotionMethod, Protocol):
 
 
 def create_method(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod:
-    """Create the method for a motion config.
-
-    Raises:
-        UserError: If its parameters are invalid or its pretrained weights are missing.
-    """
+    """Create the method for a motion config."""
     module = importlib.import_module(METHODS[kind.method].module)
     method: MotionMethod = module.create(kind, device, num_threads)
     return method

@@ -328,10 +328,6 @@ def extract_motion(
 
     Returns:
         Statistics of this run (pairs, pairs per second, bottleneck); empty if the shard was up to date.
-
-    Raises:
-        UserError: If too many videos fail, a parameter is invalid, or the weights or the frame shard are missing.
-        CorruptFileError: If the frame shard is corrupt.
     """
     kind = specification.motion_kind
     # A job that needs no GPU reserves none: the GPUs are other jobs'.

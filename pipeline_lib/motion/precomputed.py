@@ -134,9 +134,6 @@ def pack_motion(
 
     Returns:
         Throughput metrics, or an empty dict if the shard is up to date.
-
-    Raises:
-        UserError: If too many videos fail or the bound of the images is not configured.
     """
     kind = specification.motion_kind
     params = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")

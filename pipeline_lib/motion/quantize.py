@@ -74,9 +74,6 @@ class Quantization:
         """Quantize float (…, C, H, W) values in ``unit`` to uint8 on the same device.
 
         Signed values map to [1, 255], so that q → 256 − q negates them.
-
-        Raises:
-            ValueError: If a value is NaN or infinite.
         """
         import torch
 

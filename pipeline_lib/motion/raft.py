@@ -96,11 +96,7 @@ def from_original(state: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
 
 
 def load_weights(network: torch.nn.Module, parameters: RAFTParameters) -> str:
-    """Load pretrained weights into torchvision's ``raft_large`` or ``raft_small`` and return the file's SHA-256.
-
-    Raises:
-        UserError: If the checkpoint is missing, corrupt, for the other model size, or has the wrong SHA-256.
-    """
+    """Load pretrained weights into torchvision's ``raft_large`` or ``raft_small`` and return the file's SHA-256."""
     path, sha256 = parameters.weights_file, parameters.sha256
     if path is None:
         path = fetch(f"raft_{parameters.model}", parameters.weights)
@@ -241,12 +237,7 @@ class _Unit(nn.Module):
 
 
 class UpdateStep(nn.Module):
-    """One RAFT update iteration.
-
-    Args:
-        block: torchvision ``UpdateBlock`` with its weights loaded.
-        num_context: Number of context channels.
-    """
+    """One RAFT update iteration."""
 
     def __init__(self, block: Any, num_context: int) -> None:
         super().__init__()
@@ -315,16 +306,7 @@ def _norm_frames(module: nn.Module) -> None:
 
 
 class RAFT:
-    """RAFT inference on a video, encoding each frame once.
-
-    Args:
-        parameters: Model size, pretrained weights and number of iterations.
-        device: Device to run on.
-        num_threads: Number of CPU threads, each processing its own pairs.
-
-    Raises:
-        UserError: If the weights are missing or do not match the model.
-    """
+    """RAFT inference on a video, encoding each frame once."""
 
     def __init__(self, parameters: RAFTParameters, device: torch.device, num_threads: int = 1) -> None:
         build = getattr(torchvision.models.optical_flow, f"raft_{parameters.model}")

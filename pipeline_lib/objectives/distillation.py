@@ -126,11 +126,7 @@ class DistillationObjective:
         self.clip, self.target = clip, target
 
     def attach(self, network: nn.Module) -> TrainModule:
-        """Wrap the student, adding an adapter if its feature shape differs from the teacher's.
-
-        Raises:
-            UserError: If the endpoint is unknown, or the shapes differ and the adapter is disabled.
-        """
+        """Wrap the student, adding an adapter if its feature shape differs from the teacher's."""
         settings = self.settings
         check_endpoint(network, settings.endpoint, "student")
         if self.target is None:
@@ -196,11 +192,7 @@ def check_endpoint(network: nn.Module, endpoint: str, who: str) -> None:
 
 
 def build(specification: TrainingSpec) -> DistillationObjective:
-    """Build the objective from a training spec.
-
-    Raises:
-        UserError: If the teacher lacks the endpoint or does not accept the student's clip shape.
-    """
+    """Build the objective from a training spec."""
     settings, teacher, target = specification.objective, specification.teacher, None
     assert isinstance(settings, Distillation) and teacher is not None
     clip = (specification.recipe.sampling.num_frames, specification.recipe.sampling.crop)

@@ -109,11 +109,7 @@ def _segment_durations(section: str) -> SegmentDurations | None:
 
 
 def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
-    """Return a dataset's total number of videos, its number of training videos, and the source of the counts.
-
-    Raises:
-        UserError: If there is neither a manifest nor an annotation file.
-    """
+    """Return a dataset's total number of videos, its number of training videos, and the source of the counts."""
     section = plan.configuration.datasets[dataset]
     summary = plan.layout.summary(dataset)
     if summary.exists():
@@ -251,11 +247,7 @@ def _gmacs(run: Run) -> float:
 
 
 def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
-    """Estimate the cost of each stage of ``target``.
-
-    Raises:
-        UserError: If the target does not exist, or a dataset has neither a manifest nor annotations.
-    """
+    """Estimate the cost of each stage of ``target``."""
     names = plan.experiments_of(target)
     runs = required_trainings(plan.runs(*names))
     stages: list[StageCost] = []

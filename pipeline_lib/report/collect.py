@@ -100,11 +100,7 @@ class Report:
 
 
 def read_curve(path: Path, split: int, seed: int) -> Curve | None:
-    """Read a training log, or return None if it is missing or empty.
-
-    Raises:
-        CorruptFileError: the log does not match the checksum stored with the weights.
-    """
+    """Read a training log, or return None if it is missing or empty."""
     if not path.is_file():
         return None
     with corruption_named(path, "the training that writes it has not run"):
@@ -144,9 +140,6 @@ def read_dataset(
         name: dataset name.
         places: (frame format, motion or None) pairs in use. Deleted shards contribute no rejections.
         split: official split.
-
-    Raises:
-        UserError: the manifest or its summary is missing.
     """
     summary = read_summary(layout.summary(name))
     hint = f"the manifest of {name} has to be built first"

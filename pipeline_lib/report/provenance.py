@@ -220,11 +220,7 @@ class Chain:
 
 
 def chain_of(path: Path) -> Link:
-    """Return the provenance tree of an artifact (metrics, scores, weights, shard, report, manifest) or its folder.
-
-    Raises:
-        UserError: If the path is not an artifact below an output root.
-    """
+    """Return the provenance tree of an artifact (metrics, scores, weights, shard, report, manifest) or its folder."""
     if not path.exists():
         raise UserError(f"{path}: there is no such file or folder.")
     paths = [path.absolute()]

@@ -183,11 +183,7 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
 
 
 def verify(folder: Path, num_workers: int) -> Verification:
-    """Verify all artifacts in an output root or one of its subfolders, in parallel and in bounded memory.
-
-    Raises:
-        UserError: If the folder does not exist or contains no artifacts.
-    """
+    """Verify all artifacts in an output root or one of its subfolders, in parallel and in bounded memory."""
     if not folder.is_dir():
         raise UserError(f"{folder}: there is no such folder; give the output root, or a folder below it.")
     root = root_of(folder)

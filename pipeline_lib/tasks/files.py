@@ -24,12 +24,7 @@ def write_metrics(path: Path, record: Mapping[str, Any]) -> None:
 
 
 def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
-    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given.
-
-    Raises:
-        UserError: If the file is missing.
-        CorruptFileError: If the file is corrupt or lacks the metric.
-    """
+    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given."""
     hint = "run the target evaluate first"
     content = read_sealed_json(path, hint)
     with corruption_named(path, hint):
@@ -62,11 +57,7 @@ class ExportOptions(NamedTuple):
 
 
 def write_text(predictions: Path, output: Path, form: str, wanted: ExportOptions) -> int:
-    """Export predictions in one of their task's ``EXPORT_FORMATS`` and return the number of videos written.
-
-    Raises:
-        UserError: the task has no such format, or a required option is missing.
-    """
+    """Export predictions in one of their task's ``EXPORT_FORMATS`` and return the number of videos written."""
     task = task_of(predictions)
     module = f"{task_package(task)}.predictions"
     exporters: Mapping[str, Callable[[Path, Path, ExportOptions], int]] = {}
@@ -84,19 +75,11 @@ def check_predictions(predictions: Path) -> None:
 
 
 def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
-    """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details.
-
-    Raises:
-        UserError: the file is unreadable or has nothing to evaluate.
-    """
+    """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details."""
     compute_metrics: Callable[[Path], dict[str, Any]] = importlib.import_module(f"{task_package(task)}.metrics").figures
     return compute_metrics(predictions)
 
 
 def combine(task: str, members: Mapping[str, Path], output: Path, record: Record, average: Averaged) -> None:
-    """Write an ensemble's predictions from its members' files.
-
-    Raises:
-        UserError: the members have different classes or no sample in common.
-    """
+    """Write an ensemble's predictions from its members' files."""
     importlib.import_module(f"{task_package(task)}.predictions").combine(members, output, record, average)

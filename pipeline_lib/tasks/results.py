@@ -244,9 +244,6 @@ class Presentation(Protocol):
         """Compute the difference in the primary metric between two experiments, given one predictions file per run.
 
         ``paired`` means that run k of both has the same seed. ``groups`` maps video ids to bootstrap groups.
-
-        Raises:
-            UserError: the files do not cover the same videos.
         """
         ...
 

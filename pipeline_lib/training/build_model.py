@@ -52,9 +52,6 @@ def build_network(model: ModelConfig, num_classes: int, modality: str, dropout: 
         num_classes: Number of logits.
         modality: ``rgb`` (3 channels), ``flow`` (2 channels) or ``rgb+flow`` (a ``TwoStreams`` model).
         dropout: Dropout probability before the classifier, unless the model options set one.
-
-    Raises:
-        UserError: If the name or an option is unknown.
     """
     networks = [build_model(model, num_classes, CHANNELS[stream], dropout) for stream in streams(modality)]
     return networks[0] if len(networks) == 1 else TwoStreams(*networks)
@@ -97,9 +94,6 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
 
     Returns:
         Keys of the tensors that were not loaded.
-
-    Raises:
-        UserError: If the weights belong to a different architecture.
     """
     tensors, metadata = load_weights(path)
     # The source run's task head does not transfer.
@@ -153,11 +147,7 @@ def grouped(names: Sequence[str], most: int = 6) -> str:
 
 
 def load_network(path: Path) -> tuple[VideoNetwork, InferenceConfig]:
-    """Load a frozen model in eval mode, and its config, from a weights file.
-
-    Raises:
-        UserError: If the file is missing, corrupt or incompatible, or can only initialize a training.
-    """
+    """Load a frozen model in eval mode, and its config, from a weights file."""
     tensors, metadata = load_weights(path)
     config = InferenceConfig.from_metadata(metadata, path)
     if not config.num_classes:

@@ -53,9 +53,6 @@ class CheckpointPolicy:
             weights: Trainable parameters, checked for non-finite values.
             state: Returns the trainer state. Only called on the writing rank.
             score: Latest validation score, or None without validation.
-
-        Raises:
-            UserError: If any weight is not finite.
         """
         self._check_finite(step, weights)
         previous_best, is_best = self._best, self._is_best(step, score)

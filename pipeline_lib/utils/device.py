@@ -57,9 +57,6 @@ def choose_device(name: str, *, without_gpu: Literal["refuse", "warn"] = "refuse
     Args:
         name: The configured device.
         without_gpu: What to do if ``cuda`` is unavailable: ``refuse``, or ``warn`` and fall back to the CPU.
-
-    Raises:
-        UserError: If the name is unknown, or ``cuda`` is unavailable with ``refuse``.
     """
     if name not in ("auto", "cpu", "cuda"):
         raise UserError(

@@ -41,9 +41,6 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
 
     ``annotations.labels`` may point to ``labels.txt``, which names the 0-based label indices; otherwise the indices are
     the class names. Video files are named by YouTube ID.
-
-    Raises:
-        UserError: If a line is malformed or a label is out of range.
     """
     classes = class_list(dataset)
     videos = []
@@ -115,9 +112,6 @@ def read_kinetics(dataset: DatasetConfig) -> Listing:
 
     ``annotations`` must have ``train`` and ``validation`` (CSV or JSON) and may have more files. ``annotations.labels``
     may point to a class list.
-
-    Raises:
-        UserError: If a file is malformed.
     """
     videos: list[ListedVideo] = []
     for key, path in annotation_paths(dataset).items():
@@ -138,9 +132,6 @@ def read_something_v1(dataset: DatasetConfig) -> Listing:
     Optionally, ``annotations.labels`` is ``something-something-v1-labels.csv`` (one class per line) and
     ``annotations.unlabeled`` is ``something-something-v1-test.csv`` (one ID per line). Each video is an image directory
     named by its ID.
-
-    Raises:
-        UserError: If a line is malformed.
     """
     videos = []
     for key in _LISTS:
@@ -171,9 +162,6 @@ def read_something_v2(dataset: DatasetConfig) -> Listing:
     The class is the template without brackets, as in ``something-something-v2-labels.json`` (the optional
     ``annotations.labels``). The label field is not used because it names the specific objects.
     ``annotations.unlabeled`` may be ``something-something-v2-test.json``, whose entries have only an ID.
-
-    Raises:
-        UserError: If the JSON is malformed.
     """
     videos = []
     subsets = [*_LISTS, *([UNLABELED] if dataset.annotations.get(UNLABELED) else [])]
@@ -232,11 +220,7 @@ class Lists(NamedTuple):
 
 
 def read_ucf101_lists(folder: Path, num_splits: int) -> Lists:
-    """Read ``trainlist0{s}.txt`` and ``testlist0{s}.txt``. The test sets become ``validation``.
-
-    Raises:
-        UserError: If a file is missing or a line is not ``Class/v_Class_g01_c01.avi [number]``.
-    """
+    """Read ``trainlist0{s}.txt`` and ``testlist0{s}.txt``. The test sets become ``validation``."""
     paths = []
     subsets: dict[str, list[str]] = {}
     for split in range(1, num_splits + 1):
@@ -260,9 +244,6 @@ def read_ucf101(dataset: DatasetConfig) -> Listing:
     """Read ``classInd.txt`` and the splits of UCF101's action recognition task.
 
     Videos may be in class directories or in a flat directory, with any video suffix.
-
-    Raises:
-        UserError: If a file is missing or malformed.
     """
     folder = annotation(dataset, "splits")
     classes = []
@@ -285,9 +266,6 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
     """Read ``{class}_test_split{s}.txt``, whose lines are a file name and 0 (unused), 1 (train) or 2 (test).
 
     Video IDs include the class because some releases reuse file names across classes.
-
-    Raises:
-        UserError: If a split file is missing or malformed.
     """
     folder = annotation(dataset, "splits")
     paths = []

@@ -61,10 +61,6 @@ class StoppedError(OutcomeError):
 class Session:
     """State shared by the workers of one download.
 
-    Args:
-        settings: Download config.
-        stop: Event that cancels all waits and transfers.
-
     Attributes:
         ended: Reason for stopping early, or "".
         refusals: Number of consecutive refusals by the site.
@@ -234,9 +230,6 @@ def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str,
     Args:
         download: Download config.
         read_text: Returns the contents of a URL list or annotation file, given its path or URL.
-
-    Raises:
-        UserError: If a file is missing or malformed, a path escapes the destination, or two URLs map to one path.
     """
     items: dict[str, Item] = {}
     for source in download.annotations if download.urls is None else [download.urls]:

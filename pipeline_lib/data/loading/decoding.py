@@ -20,12 +20,6 @@ def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Se
     """Read the JPEGs for clips of one video, with one contiguous read per clip.
 
     A frame that occurs more than once is read once and returned as the same object.
-
-    Args:
-        shard: Shard that contains the video.
-        first: Index of the video's first frame in the shard.
-        video_frames: Number of frames in the video.
-        requests: Clips to read.
     """
     encoded: dict[int, memoryview | None] = {PADDING: None}
     clips: list[Encoded] = []
@@ -160,9 +154,6 @@ def decode_frames(
         requests: One request per clip, all with the same ``size``.
         out: One uint8 (T, H, W, 3) output array per clip. Padded frames are left untouched.
         what: Name of the video for error messages.
-
-    Raises:
-        UserError: If a frame is not a valid JPEG.
     """
     for destinations, image, shape in _decoded(clips, "RGB", what, requests):
         _write([image], destinations, shape, requests, out)
@@ -187,9 +178,6 @@ def decode_motion(
         requests: One request per clip, all with the same ``size``.
         out: One contiguous uint8 (T, H, W, C) array per clip, with (u, v) if C = 2. Padded frames are left untouched.
         what: Name of the video for error messages.
-
-    Raises:
-        UserError: If a frame is not a valid JPEG or has the wrong shape.
     """
     num_channels = out[0].shape[-1]
     expected = (num_channels * padded(height), width)

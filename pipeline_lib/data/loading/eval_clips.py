@@ -61,9 +61,6 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
     """Return the evaluation clips of one video, ordered by start frame and then by crop.
 
     Protocol options that are None default to those in ``sampling``.
-
-    Raises:
-        UserError: If ``sampling.fps`` is set and the video's frame rate is unknown.
     """
     crop = protocol.crop or sampling.crop
     num_frames = protocol.num_frames or sampling.num_frames

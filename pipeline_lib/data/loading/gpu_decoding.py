@@ -48,9 +48,6 @@ class EncodedClips:
             requests: One request per clip.
             shape: Stored frame (height, width) in pixels.
             what: Name of the video for error messages.
-
-        Raises:
-            UserError: If a frame is not a JPEG.
         """
         jpeg_indices: dict[int, int] = {}
         for batch_index, clip, request in zip(places, clips, requests, strict=True):
@@ -85,9 +82,6 @@ def decoded(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, t
     """Decode the JPEGs in a ``ClipReader.read`` batch to uint8 (B, T, H, W, C) clips on the device.
 
     An already decoded batch is returned unchanged.
-
-    Raises:
-        UserError: If a frame cannot be decoded.
     """
     result = dict(batch)
     for name in _MODALITIES:

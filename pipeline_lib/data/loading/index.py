@@ -222,9 +222,6 @@ def build_index(
         share: Fraction of each class to keep, in (0, 1]. See ``kept_fraction``.
         with_keyframes: Also load the keyframes and boxes of a detection dataset.
         proposals: Name of the proposals to load. None uses the ground-truth boxes.
-
-    Raises:
-        UserError: If a manifest or shard is missing or unreadable, a class is unknown, or no video remains.
     """
     summary = read_summary(layout.summary(dataset))
     classes, below = tuple(summary.classes), summary.shard_owner or dataset

@@ -169,9 +169,6 @@ def read_keyframes(
 
     Returns:
         The keyframes and their content digest.
-
-    Raises:
-        UserError: If a table is missing or corrupt, or a keyframe's time in seconds is unknown.
     """
     row_of = pd.Series(np.arange(len(ids)), index=list(ids))
     table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _MAKER).to_pandas()

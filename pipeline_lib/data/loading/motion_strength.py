@@ -86,17 +86,8 @@ def read_strengths(
 ) -> tuple[Strengths, list[str]]:
     """Load the motion strengths of the videos in an index.
 
-    Args:
-        paths: Strength tables in shard order.
-        ids: Video IDs in index order.
-        shards: Index into ``paths`` per video.
-        video_frames: Number of frames per video.
-
     Returns:
         The strengths and the content digests of the tables that were read.
-
-    Raises:
-        UserError: If a table is missing, corrupt or does not match its motion shard.
     """
     first = np.concatenate([[0], np.cumsum(video_frames)[:-1]]).astype(np.int64)
     values = np.zeros(int(video_frames.sum()), np.float32)

@@ -48,17 +48,7 @@ def _check_lists(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]
 
 
 def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], there: str = "") -> None:
-    """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing.
-
-    Args:
-        name: Dataset name.
-        dataset: Dataset configuration.
-        columns: Manifest columns.
-        there: Description of the video directories' contents, for the error message.
-
-    Raises:
-        UserError: With a count and an example for each reason, or the name of the missing subset.
-    """
+    """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing."""
     _check_lists(name, dataset, columns)
     reasons = Counter(reason_code(reason) for reason in columns["reason"] if reason)
     total, accepted = len(columns["id"]), columns["status"].count(ACCEPTED)

@@ -54,9 +54,6 @@ def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[Listed
     Args:
         videos: Videos with unique IDs.
         settings: The filter. Its ``ids`` may be video IDs or 11-character YouTube IDs, which match all their segments.
-
-    Raises:
-        UserError: If a filter file is unreadable or invalid, or no video remains.
     """
     kept = list(videos)
     if settings.ids is not None:

@@ -44,11 +44,7 @@ def first_few(names: Iterable[str], limit: int = 5) -> str:
 
 
 def read_findings(folder: Path) -> list[Finding]:
-    """Return the findings of the manifest in ``manifests/{dataset}``: the split, then warnings, then the rest.
-
-    Raises:
-        UserError: If the manifest is missing or corrupt.
-    """
+    """Return the findings of the manifest in ``manifests/{dataset}``: the split, then warnings, then the rest."""
     findings = [Finding(**entry) for entry in read_summary(folder / SUMMARY).findings]
     return sorted(findings, key=lambda finding: (finding.check != SPLIT, finding.level != "warning"))
 

@@ -20,9 +20,6 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
         folder: ``manifests/{dataset}``, or the manifest.parquet in it.
         reason: If given, list all videos with this rejection reason instead.
         limit: Number of examples per reason.
-
-    Raises:
-        UserError: If there is no manifest, or no video has the given reason.
     """
     folder = folder.parent if folder.name == MANIFEST else folder
     if not (folder / SUMMARY).is_file():

@@ -87,9 +87,6 @@ def pose(
         speed_factor: Multiplier for the sampled speed.
         generator: RNG for position, phase and speed.
         size: Reference length for radius and speed, in pixels. Defaults to the frame's short side.
-
-    Raises:
-        ValueError: If the label is unknown.
     """
     short = min(height, width) if size is None else size
     time = np.arange(num_frames, dtype=np.float64)
@@ -189,9 +186,6 @@ def pattern(kind: str, height: int, width: int, wavelength: float, generator: np
 
     Returns:
         float32 (height, width) in [0, 1].
-
-    Raises:
-        ValueError: If the pattern is unknown.
     """
     angle, phase_u, phase_v = generator.uniform(0, 2 * np.pi, size=3)
     y, x = np.mgrid[0:height, 0:width].astype(np.float32)
@@ -244,11 +238,7 @@ def colorize(gray: Floats, hue: float, saturation: float, values: tuple[float, f
 
 
 def outline(kind: str, num_points: int = 180) -> Doubles:
-    """Return a shape's closed outline within the unit disc, as (num_points, 2) (x, y) coordinates.
-
-    Raises:
-        ValueError: If the shape is unknown.
-    """
+    """Return a shape's closed outline within the unit disc, as (num_points, 2) (x, y) coordinates."""
     theta = np.linspace(0, 2 * np.pi, num_points, endpoint=False)
     cos, sin = np.cos(theta), np.sin(theta)
     radius: Doubles
@@ -318,11 +308,6 @@ class MovingObject:
 
 def sample_sprite(family: str, size: float, generator: np.random.Generator) -> tuple[Floats, float]:
     """Sample an object's shape, texture and color.
-
-    Args:
-        family: Dataset family, which determines the available patterns and shapes.
-        size: Reference length for the radius, in pixels.
-        generator: RNG.
 
     Returns:
         The ``sprite`` and ``sprite_radius`` of a :class:`MovingObject`.

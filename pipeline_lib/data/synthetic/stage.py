@@ -54,9 +54,6 @@ def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, e
         rotated: Store the frames rotated, with a display matrix that undoes the rotation.
         path: Output file.
         executable: The ffmpeg to run.
-
-    Raises:
-        UserError: If ffmpeg fails, for example because it was built without libx264.
     """
     if rotated:
         frames = np.ascontiguousarray(np.rot90(frames, axes=(1, 2)))
@@ -111,9 +108,6 @@ def generate(
         output: Output folder.
         num_threads: Number of videos rendered in parallel. It does not affect the output.
         flow: Also write the ground-truth flow to ``flow/{subset}/*.npz``.
-
-    Raises:
-        UserError: If ffmpeg is missing or fails, the folder contains other videos, or another process holds the lock.
     """
     _check_ours(output)
     executable = ffmpeg_executable()

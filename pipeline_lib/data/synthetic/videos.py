@@ -89,11 +89,7 @@ def label_index(synthetic: SyntheticConfig, index: int) -> int:
 
 
 def sample_scene(synthetic: SyntheticConfig, subset: str, index: int) -> Scene:
-    """Sample the scene of one video, deterministically from the dataset seed, subset and index.
-
-    Raises:
-        ValueError: If ``subset`` is not ``train`` or ``validation``.
-    """
+    """Sample the scene of one video, deterministically from the dataset seed, subset and index."""
     classes = CLASSES[synthetic.family]
     generator = np.random.default_rng(
         [synthetic.seed, list(CLASSES).index(synthetic.family), SUBSETS.index(subset), index, 20]
@@ -289,13 +285,7 @@ def object_boxes(scene: Scene, frame: int) -> list[ObjectBox]:
 
 
 def keyframe_rows(scene: Scene, path: str, generator: np.random.Generator) -> list[str]:
-    """Return a video's annotation rows in the ``boxes`` CSV format, without newlines.
-
-    Args:
-        scene: Scene of the video.
-        path: Video path to write in each row.
-        generator: RNG that selects the excluded keyframes.
-    """
+    """Return a video's annotation rows in the ``boxes`` CSV format, without newlines."""
     lines = []
     for frame in range(KEYFRAME_GAP // 2, scene.num_frames, KEYFRAME_GAP):
         excluded = generator.random() < EXCLUDED_FRACTION

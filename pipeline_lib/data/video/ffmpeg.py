@@ -76,9 +76,6 @@ def ffmpeg_executable() -> str:
     """Return the path of ffmpeg, validating it once per process.
 
     Set IMAGEIO_FFMPEG_EXE to override it. If imageio-ffmpeg has no binary for this platform, the one on PATH is used.
-
-    Raises:
-        UserError: If ffmpeg is missing, too old or converts colors incorrectly.
     """
     try:
         executable: str = imageio_ffmpeg.get_ffmpeg_exe()
@@ -94,9 +91,5 @@ def ffmpeg_executable() -> str:
 
 
 def ffmpeg_version() -> str:
-    """Return ffmpeg's version string (e.g. ``7.0.2-static``) for provenance.
-
-    Raises:
-        UserError: If no usable ffmpeg is available.
-    """
+    """Return ffmpeg's version string (e.g. ``7.0.2-static``) for provenance."""
     return _version(ffmpeg_executable())

@@ -150,10 +150,6 @@ def grad_cam(
             and width of at least ``MIN_MAP_SIZE``.
         over: Dimensions over which gradients are averaged.
         row: Position of the video in ``index``.
-
-    Raises:
-        UserError: If the model is not a single-stream classifier, the class or layer is unknown, or the layer has no
-            spatial extent or no effect on the logit.
     """
     if trained.config.task != TASK.name:
         raise UserError(
@@ -241,9 +237,6 @@ def explain(
 
     The choice of videos depends only on the subset, so all models are shown on the same ones and none is cherry-picked.
     ``output`` is the file to write. The other arguments are as in ``evaluate``.
-
-    Raises:
-        UserError: If an input is missing or unreadable, or the model has no classifier.
     """
     training = specification.training
     modules = gradcam_modules(training.model.name, specification.task)

@@ -105,12 +105,7 @@ def write_gradcams(path: Path, videos: Sequence[GradCamVideo], record: Mapping[s
 
 
 def read_gradcams(path: Path) -> list[GradCamVideo]:
-    """Read a file written by ``write_gradcams``. Each video's maps are normalized to a maximum of 1.
-
-    Raises:
-        UserError: If the file is missing.
-        CorruptFileError: If the file is corrupt.
-    """
+    """Read a file written by ``write_gradcams``. Each video's maps are normalized to a maximum of 1."""
     hint = "the rule explain makes it"
     content = read_sealed_json(path, hint)
     with corruption_named(path, hint):

@@ -39,9 +39,6 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
     """Read a state dict of CPU tensors from a PyTorch (zip or legacy), pickle, npz or safetensors file.
 
     Entries that are not numeric arrays are dropped.
-
-    Raises:
-        UserError: If the file is missing, truncated, not a checkpoint, or requires executing code.
     """
     if not path.is_file():
         raise UserError(f"{path}: there is no such file")

@@ -132,11 +132,7 @@ def classes(source: Source) -> list[str] | None:
 
 
 def check_digest(path: Path) -> None:
-    """Verify a file against the SHA-256 prefix in a torchvision-style name (``s3d-d76dad2f.pth``), if it has one.
-
-    Raises:
-        UserError: If the file is missing or the hash does not match.
-    """
+    """Verify a file against the SHA-256 prefix in a torchvision-style name (``s3d-d76dad2f.pth``), if it has one."""
     if not path.is_file():
         raise UserError(f"{path}: there is no such file")
     stem, _, hash_prefix = path.stem.rpartition("-")
@@ -173,10 +169,6 @@ def convert(
     Returns:
         The state dict, and metadata with ``model`` (name, options), ``two_dimensional``, ``num_classes`` (None without
             a head) and ``in_channels``.
-
-    Raises:
-        UserError: If the model is incompatible with the source, or keys are missing, unexpected or have the wrong
-            shape.
     """
     if source.two_dimensional and (model is not None or in_channels != 3):
         raise UserError(
@@ -243,10 +235,6 @@ def import_checkpoint(
 
     Returns:
         The metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
-
-    Raises:
-        UserError: If the source is unknown, or the file is missing, corrupt, unsafe to load, incompatible with the
-            model or contains non-finite values.
     """
     source = find_source(name)
     check_digest(file)

@@ -21,9 +21,6 @@ def fetch(model: str, name: str) -> Path:
     Args:
         model: torchvision model name, such as ``raft_large``.
         name: Weights name, such as ``C_T_V2``.
-
-    Raises:
-        UserError: If the weights are unknown, or are not cached and cannot be downloaded.
     """
     known = torchvision.models.get_model_weights(model)
     names = known.__members__

@@ -40,11 +40,7 @@ def _aligned(*shape: int) -> np.ndarray:
 
 
 class TVL1:
-    """TV-L1 solver for a fixed frame size. Not thread-safe.
-
-    Raises:
-        ValueError: If ``height`` or ``width`` is below 16 px.
-    """
+    """TV-L1 solver for a fixed frame size. Not thread-safe."""
 
     def __init__(self, height: int, width: int, parameters: TVL1Parameters) -> None:
         self.sizes = level_sizes(height, width, parameters)
@@ -69,9 +65,6 @@ class TVL1:
         """Build the packed pyramid of an (H, W) grayscale frame in [0, 255], finest level first.
 
         The same pyramid can be used as either frame of a pair.
-
-        Raises:
-            ValueError: If the frame has the wrong size or non-finite values.
         """
         if frame.shape != self.sizes[0]:
             raise ValueError(f"a frame of shape {frame.shape}; wanted {self.sizes[0]}")

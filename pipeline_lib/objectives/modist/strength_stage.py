@@ -32,10 +32,6 @@ def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
 
     Returns:
         Video and frame counts, or an empty dict if the table is up to date.
-
-    Raises:
-        UserError: If the shard is missing.
-        CorruptFileError: If the shard is corrupt.
     """
     with Stage("motion_strength", STRENGTH, output) as stage:
         shard = Shard(motion)

@@ -160,9 +160,6 @@ def count(
 
     The input has shape (1, in_channels, num_frames, side, side). ``counting="weights"`` excludes biases and
     normalization parameters, as the papers do. ``options`` overrides the registered options.
-
-    Raises:
-        UserError: If the model is unknown or does not accept this input shape.
     """
     with torch.device("meta"), torch.no_grad():
         network = build_model(ModelConfig(name=name, options=options or {}), num_classes, in_channels)

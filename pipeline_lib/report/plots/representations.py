@@ -171,12 +171,7 @@ def _by_depth(name: str) -> tuple[bool, list[tuple[int, str]]]:
 
 
 def read_layers(path: Path) -> list[LayerWeights]:
-    """Compute ``temporal_weights`` of a ``.safetensors`` file without importing torch, which is slow.
-
-    Raises:
-        UserError: the file is missing or has no temporal convolution.
-        CorruptFileError: the file is corrupt.
-    """
+    """Compute ``temporal_weights`` of a ``.safetensors`` file without importing torch, which is slow."""
     content, _ = read_weights_file(path)
     with corruption_named(path, WEIGHTS_MAKER):
         tensors = load(content)
@@ -184,11 +179,7 @@ def read_layers(path: Path) -> list[LayerWeights]:
 
 
 def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
-    """Compute statistics of every (out, in, T, H, W) kernel with T > 1 in a state dict, in depth order.
-
-    Raises:
-        UserError: there is no such kernel.
-    """
+    """Compute statistics of every (out, in, T, H, W) kernel with T > 1 in a state dict, in depth order."""
     layers = []
     for name in sorted(tensors, key=_by_depth):
         tensor = tensors[name]

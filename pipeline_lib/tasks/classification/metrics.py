@@ -109,9 +109,6 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
 
     Yields:
         A slice of video rows and their probabilities, float64 (N, num_classes).
-
-    Raises:
-        UserError: a logit is not finite.
     """
     for rows, clips in video_chunks(scores):
         nonfinite = clips.video[~np.isfinite(clips.logits).all(axis=1)]
@@ -127,11 +124,7 @@ def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """Compute the contents of ``metrics.json`` for a score file. Unlabeled subsets get only counts.
-
-    Raises:
-        UserError: the file is unreadable or has no videos.
-    """
+    """Compute the contents of ``metrics.json`` for a score file. Unlabeled subsets get only counts."""
     scores = ScoreFile(predictions)
     # Subsets with withheld labels are predicted for an external evaluation server.
     is_labeled = any(video.labels for video in scores.videos) or not scores.videos
@@ -156,9 +149,6 @@ class Evaluation:
         top5_hits: bool (num_videos,), whether a label is in the top 5.
         confidence: float64 (num_videos,), probability of the top-1 class.
         losses: float64 (num_videos,), negative log-likelihood of the most probable label, in nats.
-
-    Raises:
-        UserError: there are no videos, or a video has no label.
     """
 
     def __init__(self, scores: Scores) -> None:

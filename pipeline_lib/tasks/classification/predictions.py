@@ -58,9 +58,6 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     """Average the members' predictions, chunk by chunk, and write a score file.
 
     ``files`` maps at least two member names to score files. A file listed under two names counts twice.
-
-    Raises:
-        UserError: the members have different manifests or classes, or no video in common.
     """
     members: dict[str, Scores] = {name: ScoreFile(path) for name, path in files.items()}
     _check_members(members)

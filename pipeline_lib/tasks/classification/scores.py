@@ -119,11 +119,7 @@ def same_clips(first: Scores, second: Scores) -> bool:
 
 
 class MemoryScores:
-    """In-memory ``Scores``, used for validation during training. ``videos`` must be sorted by id.
-
-    Raises:
-        ValueError: the shapes disagree or a video has no clips.
-    """
+    """In-memory ``Scores``, used for validation during training. ``videos`` must be sorted by id."""
 
     def __init__(self, videos: Iterable[LabeledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
         self.videos, self.classes, self.record = tuple(videos), tuple(classes), record
@@ -146,12 +142,7 @@ class MemoryScores:
 
 
 class ScoreFile:
-    """``Scores`` read lazily from a file.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: the file is corrupt or not a score file.
-    """
+    """``Scores`` read lazily from a file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -243,9 +234,6 @@ def on_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Sco
     """Restrict all scores to their common videos, since a stage may reject a video for only some runs.
 
     ``names`` label the scores in error messages.
-
-    Raises:
-        UserError: the scores have different manifests or no video in common.
     """
     first, *others = (manifest_hash(run.record) for run in scores)
     for name, manifest in zip(names[1:], others, strict=True):

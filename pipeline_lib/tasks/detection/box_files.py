@@ -34,11 +34,7 @@ class DetectedBox(NamedTuple):
 
 
 def read_boxes(path: Path, ids: Iterable[str]) -> Iterator[DetectedBox]:
-    """Read the boxes of the videos ``ids`` from a PySlowFast CSV, an MMAction2 pickle or a tube pickle.
-
-    Raises:
-        UserError: the file is missing or in none of these formats.
-    """
+    """Read the boxes of the videos ``ids`` from a PySlowFast CSV, an MMAction2 pickle or a tube pickle."""
     if not path.is_file():
         raise UserError(f"proposals: the file {path} does not exist.")
     video_ids = frozenset(ids)

@@ -127,9 +127,6 @@ class TrainingKeyframes(TrainingClips):
         global_batch_size: Global batch size.
         boxes: Which boxes to train on. The index must contain the proposals it names.
         whole_frames: Use the full frame resized to ``sampling.resize`` instead of a square crop.
-
-    Raises:
-        UserError: If no keyframe has a box, or if proposals are requested and there are none.
     """
 
     def __init__(

@@ -85,9 +85,6 @@ def difference(
         paired: whether run k of both experiments has the same seed.
         groups: video id → group. Videos in a group are resampled together.
         num_draws: number of bootstrap resamples.
-
-    Raises:
-        UserError: the files differ in manifest, classes, keyframes or evaluator, or have no video in common.
     """
     compared, ids = _compared([*first, *second], names)
     resampled = ResampledGroups.of(ids, groups)

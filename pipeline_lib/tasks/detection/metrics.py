@@ -123,11 +123,7 @@ class Evaluation:
 
     @cached_property
     def detections(self) -> Boxes:
-        """One detection per box and evaluated class. A score of 0 marks a suppressed duplicate, which is dropped.
-
-        Raises:
-            UserError: a score is not finite.
-        """
+        """One detection per box and evaluated class. A score of 0 marks a suppressed duplicate, which is dropped."""
         parts = []
         num_classes = len(self.eval_classes)
         for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
@@ -189,11 +185,7 @@ def _interval(evaluation: Evaluation, matches: MatchedDetections) -> dict[str, f
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """Compute the contents of ``metrics.json`` for a detection file.
-
-    Raises:
-        UserError: the file is unreadable or has no videos.
-    """
+    """Compute the contents of ``metrics.json`` for a detection file."""
     evaluation = Evaluation.of(predictions)
     file, matches = evaluation.file, evaluation.match()
     precisions, priors = matches.average_precisions(), evaluation.class_priors

@@ -19,11 +19,7 @@ from pipeline_lib.tasks.detection.roi_head import RoIHead, box_scores, recognize
 
 
 def with_head(network: nn.Module, specification: TrainingSpec, head: type[RoIHead]) -> VideoNetwork:
-    """Replace the network's classifier with a new box head.
-
-    Raises:
-        UserError: If the model lacks the objective's endpoint.
-    """
+    """Replace the network's classifier with a new box head."""
     assert isinstance(network, VideoNetwork) and isinstance(specification.objective, Detection)
     check_endpoint(network, specification.objective.endpoint, "network")
     network.aux_head = head(network, specification.objective, network.num_classes, specification.recipe.dropout)

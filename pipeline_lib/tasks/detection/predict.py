@@ -71,9 +71,6 @@ def read_boxes(path: Path, video: Path, fps: float, source_fps: float, start_off
         fps: Frame rate after resampling.
         source_fps: Frame rate that the ``frame`` column refers to.
         start_offset: Time of the video's first frame, in seconds.
-
-    Raises:
-        UserError: If a column is missing, a value is out of range, or all rows belong to other videos.
     """
     rows: dict[int, list[tuple[float, ...]]] = {}
     other_videos: set[str] = set()
@@ -191,9 +188,6 @@ def detect_actions(
         output: The MP4 file to write.
         every: Seconds between keyframes, unless the boxes come from a CSV.
         k: Number of classes per box.
-
-    Raises:
-        UserError: If the model is not a detector, the video is unreadable, or there are no boxes.
     """
     trained, head = predictor.trained, predictor.config.head_settings
     if head is None or predictor.config.task != TASK.name:

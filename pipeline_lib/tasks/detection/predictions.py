@@ -47,9 +47,6 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
     """Average the members' scores video by video, dropping videos that any member lacks.
 
     ``average`` must be "scores", because detection files store no logits.
-
-    Raises:
-        UserError: the members have different boxes or classes, or no video in common.
     """
     assert average == "scores"  # validated with the configuration
     members = {name: DetectionFile(path) for name, path in files.items()}
@@ -99,9 +96,6 @@ def write_ava(predictions: Path, path: Path, wanted: ExportOptions) -> int:
 
     The columns are video, second, x1, y1, x2, y2, action id and score, without a header. Classes missing from the label
     map are dropped (20 of 80 with the map of the 60 evaluated classes).
-
-    Raises:
-        UserError: the label map is not given or contains none of the classes.
     """
     if wanted.actions is None:
         raise UserError("--format ava needs --actions: AVA's label map, whose numbers the official script knows.")

@@ -142,10 +142,6 @@ def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: 
 
     Returns:
         Counts and recall, or an empty dict if the table was up to date.
-
-    Raises:
-        UserError: the dataset has no boxes, or a box or weights file is missing or malformed.
-        CorruptFileError: an input is corrupt.
     """
     settings = specification.proposals
     with Stage("propose", proposal_modules(settings), output) as stage:

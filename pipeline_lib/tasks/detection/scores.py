@@ -86,10 +86,6 @@ class DetectionFile:
         classes: class names in score order.
         counts: int64 (num_videos,), number of boxes per video.
         record: provenance.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: the file is corrupt or not a detection file.
     """
 
     def __init__(self, path: Path) -> None:

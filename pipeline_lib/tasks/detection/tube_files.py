@@ -58,9 +58,6 @@ def load_tubes(path: Path) -> dict[str, Any]:
         A dict with ``labels`` (class names), ``gttubes`` (video → class index → tubes, each with rows of frame, x1, y1,
             x2, y2), ``nframes`` (video → frame count), ``train_videos`` and ``test_videos`` (names per split), and
             ``resolution`` (video → height, width).
-
-    Raises:
-        UserError: If the file is malformed, references anything but arrays and plain data, or exceeds the limits.
     """
     script = "import sys; from pipeline_lib.tasks.detection.tube_files import print_tubes; print_tubes(sys.argv[1])"
     try:
@@ -151,9 +148,6 @@ def read_ucf101_24(dataset: DatasetConfig) -> Listing:
     Every frame is a keyframe, with the status ``empty`` if it has no tube. A box's ``time`` is its 0-based frame index,
     and ``person`` is the index of its tube in the video. Videos are looked up as ``Class/name`` or ``name``. For a file
     without splits, ``annotations.splits`` is a directory with UCF101's ``trainlist01.txt`` and ``testlist01.txt``.
-
-    Raises:
-        UserError: If the file is malformed or has fewer than ``num_splits`` splits.
     """
     path = annotation(dataset, "boxes")
     content = load_tubes(path)
@@ -222,9 +216,6 @@ def read_jhmdb(dataset: DatasetConfig) -> Listing:
     ``{class}/{video}.mat``, each with a ``part_mask`` of shape (H, W, T). ``splits`` contains HMDB51-style
     ``{class}_test_split1.txt`` files. Some clips have fewer masks than frames. Frames without a mask are not keyframes
     here, whereas the pickle repeats the last mask.
-
-    Raises:
-        UserError: If a file is missing or malformed.
     """
     if dataset.annotations.get("boxes"):
         return read_ucf101_24(dataset)
@@ -253,11 +244,7 @@ def read_jhmdb(dataset: DatasetConfig) -> Listing:
 
 
 def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
-    """Return the normalized bounding box (x1, y1, x2, y2) of each frame's mask, or None for an empty mask.
-
-    Raises:
-        UserError: If the file has no valid ``part_mask``.
-    """
+    """Return the normalized bounding box (x1, y1, x2, y2) of each frame's mask, or None for an empty mask."""
     from scipy.io import loadmat
 
     try:

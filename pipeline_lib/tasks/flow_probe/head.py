@@ -104,9 +104,6 @@ class FlowHead(nn.Module):
         decoder: Flow decoder, or None if the endpoint already outputs flow.
         bound: Flow clipping bound in pixels, i.e. the displacement that a value of 1 represents in a flow clip.
         pixels: Displacement in pixels that a predicted magnitude of 1 represents.
-
-    Raises:
-        UserError: If there is no decoder and the endpoint does not output flow.
     """
 
     def __init__(self, network: VideoNetwork, settings: FlowRegression, bound: float) -> None:

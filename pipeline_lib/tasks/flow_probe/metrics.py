@@ -41,9 +41,6 @@ def error_difference(
     """Compute the EPE difference (first − second) on the common videos, averaged over runs, in pixels.
 
     ``groups`` maps video ids to groups that are resampled together.
-
-    Raises:
-        UserError: the files have different manifests or no video in common.
     """
     runs = [FlowScores(path) for path in (*first, *second)]
     ids = common_ids(runs)
@@ -52,11 +49,7 @@ def error_difference(
 
 
 def figures(predictions: Path) -> dict[str, Any]:
-    """Compute the contents of ``metrics.json`` for a file of flow errors.
-
-    Raises:
-        UserError: the file is unreadable or has no videos.
-    """
+    """Compute the contents of ``metrics.json`` for a file of flow errors."""
     scores = FlowScores(predictions)
     if not scores.ids:
         raise UserError("cannot compute flow metrics: no video of the subset was usable.")

@@ -25,9 +25,6 @@ class FlowPredictor(nn.Module):
     """Flow predictor: a backbone truncated at an endpoint, followed by a flow decoder.
 
     D3D truncates at "3A" and uses the Simple decoder in section 4.1 and the PWC decoder in section 5.6.
-
-    Raises:
-        UserError: If the endpoint is unknown or is ``logits``.
     """
 
     def __init__(self, network: StagedNetwork, endpoint: str, kind: Literal["simple", "spatial", "pwc"]) -> None:
@@ -77,9 +74,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     The stages are ``predicted_flow`` (for a flow loss), ``resampled_flow`` and those of the temporal stream. The latter
     keep their names, so a trained temporal stream's weights can be loaded. See ``PredictedFlowOptions`` for
     ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
     """
     config = parsed(PredictedFlowOptions, options, "model.options")
 

@@ -100,11 +100,7 @@ class FlowRegressionObjective:
         self.pixels = 1.0 if settings.unit == "pixels" else bound
 
     def attach(self, network: nn.Module) -> TrainModule:
-        """Attach a flow head and wrap the model.
-
-        Raises:
-            UserError: If the endpoint is unknown, or there is no decoder and the endpoint does not output flow.
-        """
+        """Attach a flow head and wrap the model."""
         check_endpoint(network, self.settings.endpoint, "network")
         assert isinstance(network, VideoNetwork)
         return FlowModule(network, self.settings, self.bound)
@@ -132,11 +128,7 @@ class FlowRegressionObjective:
 
 
 def build(specification: TrainingSpec) -> FlowRegressionObjective:
-    """Build the objective from a training spec.
-
-    Raises:
-        UserError: If flow in pixels is needed but the spec has no ``motion_kind`` to provide the bound.
-    """
+    """Build the objective from a training spec."""
     settings, motion = specification.objective, specification.motion_kind
     assert isinstance(settings, FlowRegression)
     if motion is None and (settings.unit == "pixels" or settings.aux_head is not None):

@@ -123,10 +123,6 @@ class FlowScores:
         clips: int64 (num_videos,), number of clips per video.
         sums: float64 (num_videos, num_sums).
         record: provenance.
-
-    Raises:
-        UserError: the file is missing.
-        CorruptFileError: the file is corrupt or of another format version.
     """
 
     def __init__(self, path: Path) -> None:

@@ -158,9 +158,6 @@ def write_predicted_flow(path: Path, flows: Sequence[PredictedFlow], count: int 
     """Write the flow predicted by one or more models for one video.
 
     A ``.png`` or ``.svg`` path gives a figure of at most ``count`` time steps, and ``.mp4`` a real-time video.
-
-    Raises:
-        UserError: the decoders were trained on different flow methods.
     """
     methods = list(dict.fromkeys(flow.method for flow in flows))
     if len(methods) > 1:

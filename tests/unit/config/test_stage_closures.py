@@ -127,7 +127,7 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
 
 @pytest.mark.parametrize("method", METHODS)
 def test_flow_knows_its_own_method_and_no_network_or_training(closures: dict[str, list[str]], method: str) -> None:
-    modules = [module for module in closures[f"motion {method}"] if module != "motion.raft"]
+    modules = closures[f"motion {method}"]
     # Only flow that is read from files needs to know where they lie.
     assert packages(modules) <= {"artifacts", "data.video", "motion", *["data.manifest"] * METHODS[method].reads_files}
     assert METHODS[method].module.removeprefix("pipeline_lib.") in modules
