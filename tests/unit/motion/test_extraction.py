@@ -180,23 +180,23 @@ def test_a_gpu_that_others_hold_rejects_no_video(
     reason: str,
 ) -> None:
     from pipeline_lib.motion import extract as motion_stage
-    from pipeline_lib.motion import farneback
+    from pipeline_lib.motion import opencv
 
     videos = {f"v{index}": moving_frames(4, 32, 32, (1, 0), seed=index) for index in range(8)}
     frames = write_frames_shard(tmp_path / "frames.h5", videos)
     wanted = specification(method="farneback")
     extract_motion(wanted, frames, tmp_path / "whole.h5", 1)
     monkeypatch.setattr(motion_stage, "_WAITS", (0.01, 0.01))
-    compute, calls, failing = farneback.Farneback.motion, [], [True]
+    compute, calls, failing = opencv.OpenCVFlow.motion, [], [True]
 
-    def motion(self: farneback.Farneback, images: np.ndarray, frame_offset: int) -> torch.Tensor:
+    def motion(self: opencv.OpenCVFlow, images: np.ndarray, frame_offset: int) -> torch.Tensor:
         calls.append(len(images))
         # Another process takes the memory after six videos, and gives it back after the job has failed.
         if failing[0] and len(calls) > 6:
             raise error
         return compute(self, images, frame_offset)
 
-    monkeypatch.setattr(farneback.Farneback, "motion", motion)
+    monkeypatch.setattr(opencv.OpenCVFlow, "motion", motion)
     output = tmp_path / "motion.h5"
     with pytest.raises(UserError, match=rf"32×32.*{reason}"):
         extract_motion(wanted, frames, output, 1)
@@ -310,19 +310,19 @@ def test_what_only_trainings_read_is_made_of_training_videos(
 def test_an_interrupted_pass_goes_on_for_both(
     tmp_path: Path, of_one_flow: tuple[Path, dict[str, MotionSpec]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from pipeline_lib.motion import farneback
+    from pipeline_lib.motion import opencv
 
     frames, kinds = of_one_flow
     places = {name: tmp_path / "together" / name / "000.h5" for name in kinds}
-    compute, calls = farneback.Farneback.motion, []
+    compute, calls = opencv.OpenCVFlow.motion, []
 
-    def motion(self: farneback.Farneback, images: np.ndarray, frame_offset: int) -> torch.Tensor:
+    def motion(self: opencv.OpenCVFlow, images: np.ndarray, frame_offset: int) -> torch.Tensor:
         calls.append(len(images))
         if len(calls) == 4:
             raise KeyboardInterrupt
         return compute(self, images, frame_offset)
 
-    monkeypatch.setattr(farneback.Farneback, "motion", motion)
+    monkeypatch.setattr(opencv.OpenCVFlow, "motion", motion)
     with pytest.raises(KeyboardInterrupt):
         extract_motion(kinds["edges"], frames, places["edges"], 1, beside=[kinds["flow"]])
     figures = extract_motion(kinds["edges"], frames, places["edges"], 1, beside=[kinds["flow"]])
