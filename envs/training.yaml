@@ -72,6 +72,7 @@ dependencies:
   - pandas==3.1.1
   - pillow==13.0.0
   - protobuf==7.36.2
+  - psutil==7.2.2
   - pyarrow==26.0.1
   - pydantic==2.14.3
   - pydantic_core==2.50.4

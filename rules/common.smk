@@ -35,7 +35,9 @@ PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
 # Jobs call `python`: Snakemake's own, unless a conda environment puts its interpreter first. Both use this clone's library.
 SEARCH_PATH = [str(Path(sys.executable).parent), str(PROJECT.joinpath("profiles", "slurm")), *os.get_exec_path()]
 os.environ.update(PATH=os.pathsep.join(SEARCH_PATH))
-LIBRARY = shlex.quote(str(PROJECT if (PROJECT / PACKAGE.name).is_dir() else linked_package()))
+# PYTHONPATH cannot hold a folder with a colon in its name.
+IS_IMPORTABLE = (PROJECT / PACKAGE.name).is_dir() and os.pathsep not in str(PROJECT)
+LIBRARY = shlex.quote(str(PROJECT if IS_IMPORTABLE else linked_package()))
 shell.prefix("set -euo pipefail; export PYTHONPATH={LIBRARY}${{PYTHONPATH:+:$PYTHONPATH}}; ")
 
 
@@ -53,12 +55,29 @@ def combine_errors():
         sys.exit(f"error: {error}")
 
 
-with combine_errors():
-    PLAN = load_plan(PROJECT, changes=config)
-    if {"{", "}"} & set(str(PLAN.layout.root)):
+def check_repeated_options():
+    for option, pattern in {"--configfile": r"--configf\w*(=.*)?", "--config": r"--config(=.*)?|-C.*"}.items():
+        if sum(bool(re.fullmatch(pattern, word)) for word in sys.argv) > 1:
+            raise UserError(
+                f"{option} is given more than once, and Snakemake would ignore all but the last. Give it once with all "
+                f"values ({option} FIRST SECOND), or use `flowdistill run`, which combines them."
+            )
+
+
+def check_folder_name(role, folder):
+    # Snakemake takes braces for wildcards, and its patterns and logs need one line of UTF-8.
+    if re.search("[{}\x00-\x1f\ud800-\udfff]", str(folder)):
         raise UserError(
-            f"output: Snakemake takes the braces in {PLAN.layout.root} for a wildcard. Choose another folder."
+            f"{role}: Snakemake cannot use the folder {str(folder)!r}. Choose a path without braces, control characters "
+            "or bytes that are not UTF-8."
         )
+
+
+with combine_errors():
+    check_repeated_options()
+    check_folder_name("project", PROJECT)
+    PLAN = load_plan(PROJECT, changes=config)
+    check_folder_name("output", PLAN.layout.root)
 CONFIG, LAYOUT, RERUNS = PLAN.configuration, PLAN.layout, Reruns(PLAN)
 SCRATCH = tempfile.TemporaryDirectory()
 

@@ -107,7 +107,7 @@ def largest(fields: np.ndarray) -> float:
 def write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
     """Atomically write equally sized (H, W, 3) RGB frames as an H.264 MP4."""
     with atomic_path(path) as temporary:
-        with av.open(str(temporary), "w", format="mp4") as container:
+        with av.open(f"file:{temporary}", "w", format="mp4") as container:
             stream: Any = None
             for image in frames:
                 # 4:2:0 chroma subsampling requires even dimensions.

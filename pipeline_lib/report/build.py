@@ -93,7 +93,7 @@ def _tiles(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]
         tiles.append(
             {
                 "value": f"{column.signed(entry.difference.mean)} {column.unit_of_difference}",
-                "label": f"{pair}, {label} ({low} … {high}; over {entry.difference.over})",
+                "label": f"{pair}, {label}: {entry.verdict} (95 % CI {low} … {high} over {entry.difference.over})",
                 "tone": {"better": "good", "worse": "bad"}.get(entry.verdict, ""),
             }
         )

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pipeline_lib.report.collect import Report
-from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.differences import MIN_RUNS, Difference
 from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, TaskResults, load_presentation, runs_by_split
 from pipeline_lib.utils.errors import UserError
 
@@ -37,11 +37,11 @@ class Comparison:
         if self.difference.num_videos <= self.difference.num_splits:
             return "too few videos"
         if self.difference.low <= 0 <= self.difference.high:
-            return "no clear difference"
+            return "not significant"
         direction = "better" if (self.difference.low > 0) == self.column.rising else "worse"
-        # With a single run the CI omits run-to-run variance, so it says nothing about the methods in general.
-        is_single = min(self.difference.num_first, self.difference.num_second) == 1
-        return f"{direction} in this run" if is_single else direction
+        # With too few runs the CI omits run-to-run variance, so it says nothing about the methods in general.
+        has_few_runs = min(self.difference.num_first, self.difference.num_second) < MIN_RUNS
+        return f"{direction} in these runs" if has_few_runs else direction
 
 
 def pair_labels(comparisons: Sequence[Comparison]) -> list[str]:

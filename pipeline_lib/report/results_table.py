@@ -28,7 +28,7 @@ class Cost:
         num_listed: training runs in the report; 0 for ensembles and for models evaluated without training.
         seconds: mean wall time of a training run.
         machine: training hardware, e.g. ``1 × NVIDIA H100`` or ``2 CPU threads``.
-        hours: total GPU hours or core hours of all runs.
+        hours: total GPU hours, or CPU time in core hours, of all runs.
         unit: ``GPU h`` or ``core h``.
         gigabytes: peak memory of rank 0 in GiB: GPU memory, or RAM when training on the CPU.
         validation: fraction of the training time spent on validation.
@@ -72,14 +72,14 @@ def _duration(seconds: float | None) -> str:
     return f"{minutes}:{rest:02d} min" if minutes < 60 else f"{minutes // 60}:{minutes % 60:02d} h"
 
 
-def _machine(sidecar: dict[str, Any], specification: dict[str, Any]) -> tuple[str, int, str]:
-    """Return a run's hardware label, its number of GPUs or threads, and the cost unit."""
+def _machine(sidecar: dict[str, Any], specification: dict[str, Any]) -> tuple[str, str]:
+    """Return a run's hardware label and the cost unit."""
     stats = sidecar["figures"]
     processes = int(stats.get("processes", 1))
     if str(stats.get("device", "")).startswith("cuda"):
-        return f"{processes} × {sidecar.get('gpu', 'GPU')}", processes, "GPU h"
+        return f"{processes} × {sidecar.get('gpu', 'GPU')}", "GPU h"
     threads = processes * int(specification.get("hardware", {}).get("num_threads", 1))
-    return f"{threads} CPU thread{'s' if threads > 1 else ''}", threads, "core h"
+    return f"{threads} CPU thread{'s' if threads > 1 else ''}", "core h"
 
 
 def _evaluation_seconds(report: Report, name: str) -> float | None:
@@ -124,9 +124,9 @@ def costs(report: Report) -> list[Cost]:
                 num_runs=len(sidecars),
                 num_listed=num_listed,
                 seconds=sum(seconds) / len(seconds) if seconds else None,
-                machine=", ".join(dict.fromkeys(label for label, _, _ in machines)),
-                hours=_hours(seconds, machines),
-                unit=machines[0][2] if machines else "",
+                machine=", ".join(dict.fromkeys(label for label, _ in machines)),
+                hours=_hours([sidecar["figures"] for sidecar in sidecars], seconds, {unit for _, unit in machines}),
+                unit=machines[0][1] if machines else "",
                 gigabytes=max(memory, default=None),
                 validation=sum(timing.get("validation", 0.0) for timing in phases) / total if total else None,
                 evaluation_seconds=_evaluation_seconds(report, experiment.name),
@@ -135,11 +135,13 @@ def costs(report: Report) -> list[Cost]:
     return rows
 
 
-def _hours(seconds: Sequence[float], machines: Sequence[tuple[str, int, str]]) -> float | None:
-    """Return total GPU or core hours, or None if there are no runs or they mix both units."""
-    if len({unit for _, _, unit in machines}) != 1:
-        return None
-    return sum(time * count for time, (_, count, _) in zip(seconds, machines, strict=True)) / 3600
+def _hours(figures: Sequence[dict[str, Any]], seconds: Sequence[float], units: set[str]) -> float | None:
+    """Return the hours that GPUs were held, or the CPU time. None if it is unknown or the runs mix both units."""
+    if units == {"GPU h"}:
+        return sum(time * int(run.get("processes", 1)) for time, run in zip(seconds, figures, strict=True)) / 3600
+    if units == {"core h"} and all("cpu_seconds" in run for run in figures):
+        return sum(float(run["cpu_seconds"]) for run in figures) / 3600
+    return None
 
 
 def costs_text(report: Report) -> str:

@@ -12,6 +12,8 @@ NUM_RESAMPLES = 10_000
 MAX_CHUNK_ITEMS = 1 << 24
 MIN_GROUPS = 3
 """With only two groups, equal gains are common by chance and would give a zero-width interval."""
+MIN_RUNS = 3
+"""Two runs say almost nothing about their variance: Student's interval would be ±12.7 standard errors."""
 
 
 @dataclass(frozen=True)
@@ -41,9 +43,9 @@ class Difference:
     """Difference of two experiments' means over runs (first − second) with its 95% CI, in the metric's unit.
 
     There are two sources of variance: videos, estimated by bootstrap, and training runs, estimated from their standard
-    deviation. They are combined following Zou and Donner ("Construction of confidence intervals about effect measures",
-    Statistics in Medicine 2008). Bootstrapping over two or three runs instead would give a false positive rate of about
-    20%.
+    deviation if there are at least ``MIN_RUNS``. They are combined following Zou and Donner ("Construction of
+    confidence intervals about effect measures", Statistics in Medicine 2008). Bootstrapping over two or three runs
+    instead would give a false positive rate of about 20%.
 
     Attributes:
         mean: the difference.
@@ -53,7 +55,7 @@ class Difference:
         num_first: runs of the first experiment per split.
         num_second: runs of the second experiment per split.
         paired: whether the runs have the same seeds.
-        error: standard error over runs, or 0 with one run each.
+        error: standard error over runs, or 0 with too few runs.
         degrees: degrees of freedom of ``error``.
         num_splits: number of splits averaged.
         group_dof: degrees of freedom of ``below`` and ``above``; infinite if single videos were resampled.
@@ -95,7 +97,7 @@ class Difference:
         """
         mean, (low, high) = float(first.mean() - second.mean()), interval(draws)
         samples = [first - second] if paired else [first, second]
-        variances = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) > 1]
+        variances = [(float(runs.var(ddof=1)) / len(runs), len(runs) - 1) for runs in samples if len(runs) >= MIN_RUNS]
         names = frozenset(resampled.names if resampled else ())
         degrees = len(names) - 1 if 0 < len(names) < num_videos else math.inf
         # Bessel's correction: the bootstrap variance divides by n groups instead of n − 1.
@@ -174,12 +176,12 @@ class Difference:
         """Description of the sources of variance that the CI covers."""
         fewer, more = sorted((self.num_first, self.num_second))
         videos = "videos" if math.isinf(self.group_dof) else "groups of videos"
-        if more == 1:
-            sources = f"{videos}; one training run each"
-        elif fewer > 1:
+        if more < MIN_RUNS:
+            sources = f"{videos} only; fewer than {MIN_RUNS} seeds"
+        elif fewer >= MIN_RUNS:
             sources = f"training runs and {videos}"
         else:
-            sources = f"{videos} and the {more} training runs of one; one run of the other"
+            sources = f"{videos} and the {more} training runs of one; the other has fewer than {MIN_RUNS}"
         return sources if self.num_splits == 1 else f"{sources}; mean of {self.num_splits} splits"
 
     def as_data(self) -> dict[str, Any]:

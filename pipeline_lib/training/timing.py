@@ -3,11 +3,22 @@
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
+import psutil
 import torch
 
 PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoint", "validation")
+
+
+def cpu_seconds() -> float:
+    """Return the CPU time of this process and its descendants, such as data loader workers, finished ones included."""
+    total = 0.0
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        with suppress(psutil.Error):
+            times = process.cpu_times()
+            total += times.user + times.system + times.children_user + times.children_system
+    return total
 
 
 class PhaseTimes:

@@ -195,11 +195,14 @@ def train(
                 goes_on = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
                 ranks.say(f"stopped after step {trainer.step}; the same command resumes from {goes_on}")
                 return EXIT_INTERRUPTED
+            cpu_time = {"cpu_seconds": round(float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device))), 2)}
             if ranks.is_main:
                 network = trainer.final_network()
                 clip_metadata = {} if starts is None else {"motion_starts": starts._asdict()}
                 write_artifacts(output, network, metrics.log, specification, index, stage, clip_metadata)
-                stage.finish(figures(trainer) | clip_metadata, [output / TRAINING_LOG, output / SPECIFICATION])
+                stage.finish(
+                    figures(trainer) | cpu_time | clip_metadata, [output / TRAINING_LOG, output / SPECIFICATION]
+                )
                 ranks.say(f"time in this run: {shares(trainer.times.summary())}")
                 checkpoints.remove()
         ranks.barrier()

@@ -28,7 +28,7 @@ from pipeline_lib.training.optimizers import averaged, build_optimizer
 from pipeline_lib.training.schedules import learning_rate, scaled
 from pipeline_lib.training.signals import StopRequest
 from pipeline_lib.training.skipping import SkippedSteps
-from pipeline_lib.training.timing import PhaseTimes
+from pipeline_lib.training.timing import PhaseTimes, cpu_seconds
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.errors import UserError
 
@@ -100,6 +100,7 @@ class Trainer:
         self.skipped = SkippedSteps(module, recipe.max_skipped_steps)
         self.times = PhaseTimes(runtime.device)
         self._earlier, self._began = 0.0, time.monotonic()
+        self._cpu_origin = cpu_seconds()
 
     def run(self) -> bool:
         """Train until the last step and return True. On a stop signal, save a checkpoint and return False.
@@ -241,6 +242,7 @@ class Trainer:
             "metrics": self.metrics.state(),
             "skipped": self.skipped.count,
             "elapsed": self.elapsed,
+            "cpu_seconds": self.cpu_seconds,
         }
 
     def resume(self) -> None:
@@ -267,6 +269,7 @@ class Trainer:
         self.saving.restore(state["saving"])
         self.skipped.count = int(state["skipped"])
         self._earlier = float(state["elapsed"])
+        self._cpu_origin -= float(state["cpu_seconds"])
 
     def _load_weights(self, state: dict[str, Any]) -> None:
         self.module.load_state_dict(state["module"])
@@ -277,6 +280,11 @@ class Trainer:
     def elapsed(self) -> float:
         """Training time in seconds, including earlier attempts up to their last checkpoint."""
         return self._earlier + time.monotonic() - self._began
+
+    @property
+    def cpu_seconds(self) -> float:
+        """CPU time of this rank and its data loader. For earlier attempts, every rank counts that of rank 0."""
+        return cpu_seconds() - self._cpu_origin
 
     @property
     def kept(self) -> TrainModule:

@@ -305,7 +305,7 @@ def trim(ffmpeg: str, source: Path, target: Path, start: float, end: float) -> N
         *("-y", "-loglevel", "error", "-progress", "-", *reading_arguments()),
         *("-ss", str(start), "-i", f"file:{source}", "-t", str(end - start)),
         *("-c:v", "libx264", "-crf", "18", "-preset", "fast", "-pix_fmt", "yuv420p", "-c:a", "aac"),
-        *("-threads", "1", "-f", "mp4", str(target)),
+        *("-threads", "1", "-f", "mp4", f"file:{target}"),
     ]
     result = subprocess.run(
         [ffmpeg, "-nostdin", *ffmpeg_args], capture_output=True, text=True, errors="replace", check=False

@@ -63,7 +63,10 @@ def encode(frames: npt.NDArray[np.uint8], fps: int, rotated: bool, path: Path, e
     source = ("-f", "rawvideo", "-pix_fmt", "rgb24", "-video_size", f"{width}x{height}")
     command = [str(executable), "-nostdin", "-v", "error", "-y", *source, "-framerate", str(fps)]
     result = subprocess.run(
-        [*command, "-i", "pipe:0", *_ENCODE, str(temporary)], input=frames.tobytes(), capture_output=True, check=False
+        [*command, "-i", "pipe:0", *_ENCODE, f"file:{temporary}"],
+        input=frames.tobytes(),
+        capture_output=True,
+        check=False,
     )
     if result.returncode != 0:
         temporary.unlink(missing_ok=True)

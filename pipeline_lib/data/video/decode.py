@@ -116,7 +116,7 @@ class DecodingOptions:
     def of(cls, video: Mapping[str, Any], frame_format: FrameFormat, **options: Any) -> Self:
         """Create the options for a shard list entry, or for a probe as a dict."""
         options |= {key: video[key] for key in (*SOURCE_KEYS, "start", "end", "max_frames") if key in video}
-        options |= frame_format.model_dump(exclude={"jpeg_quality"})
+        options |= frame_format.model_dump(include={"short_side", "square", "fps", "normalize_contrast"})
         return cls(source_fps=video.get("images_per_second") or video.get("fps"), **options)
 
     @property

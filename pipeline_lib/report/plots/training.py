@@ -10,7 +10,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.report.collect import Curve
 from pipeline_lib.report.compare import Comparison, PlotInputs, pair_labels
-from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.differences import MIN_RUNS, Difference
 from pipeline_lib.tasks.plotting import COLORS, INK, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import Column
 
@@ -57,7 +57,7 @@ def leads(first: Sequence[Curve], second: Sequence[Curve]) -> dict[int, Differen
     """Return step → difference in validation top-1 accuracy (first − second), in [−1, 1].
 
     Runs are paired by split and seed. Logs have no per-video results, so the CI covers only run-to-run variance. The
-    result is empty unless every common split has at least two pairs and all runs were validated at the same steps,
+    result is empty unless every common split has ``MIN_RUNS`` pairs and all runs were validated at the same steps,
     because schedules of different lengths have different learning rates at a given step.
     """
     first_logs, second_logs = (
@@ -66,7 +66,7 @@ def leads(first: Sequence[Curve], second: Sequence[Curve]) -> dict[int, Differen
     pairs = sorted(first_logs.keys() & second_logs.keys())
     splits = [[pair for pair in pairs if pair[0] == split] for split in sorted({split for split, _ in pairs})]
     schedules = {tuple(runs[pair]) for runs in (first_logs, second_logs) for pair in pairs}
-    if len(schedules) != 1 or min(map(len, splits)) < 2:
+    if len(schedules) != 1 or min(map(len, splits)) < MIN_RUNS:
         return {}
 
     def of_split(own: Sequence[tuple[int, int]], step: int) -> Difference:
@@ -98,7 +98,7 @@ def draw_learning_gap(material: PlotInputs) -> list[RenderedPlot]:
         figure = Figure(figsize=(3.9 * columns, 2.8 * rows), layout="constrained")
         grid = figure.subplots(rows, columns, sharey=True, squeeze=False)
         for axes, (title, gaps) in zip(grid.flat, panels.items(), strict=False):
-            # With two runs the t interval can exceed the possible range.
+            # With few runs the t interval can exceed the possible range.
             low, mean, high = 100 * np.clip([[gap.low, gap.mean, gap.high] for gap in gaps.values()], -1, 1).T
             axes.fill_between(list(gaps), low, high, color=COLORS[0], alpha=0.2, linewidth=0)
             axes.plot(list(gaps), mean, ".-", color=COLORS[0], linewidth=1.6)
@@ -118,7 +118,7 @@ def draw_learning_gap(material: PlotInputs) -> list[RenderedPlot]:
 
 
 LEARNING_GAP = Plot(
-    "leads", "differences", "two compared experiments with validation curves of two equal seeds", draw_learning_gap
+    "leads", "differences", "two compared experiments with validation curves of three equal seeds", draw_learning_gap
 )
 
 

@@ -1,7 +1,7 @@
 """Comparison of two classifiers: accuracy difference with its CI, and student-teacher distance."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from heapq import nsmallest
 from typing import Any
 
@@ -87,7 +87,12 @@ def paired_difference(
     runs = on_common_videos([*first, *second], [names[0]] * len(first) + [names[1]] * len(second))
     correct = np.stack([Evaluation(run).correct.astype(float) for run in runs])
     resampled = ResampledGroups.of([video.id for video in runs[0].videos], groups)
-    return difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
+    difference = difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
+    if difference.mean == difference.below == difference.above == 0:
+        # The bootstrap has no width if the models never disagree. They still may on up to this fraction of videos.
+        bound = 1 - 0.05 ** (1 / difference.num_videos)
+        return replace(difference, below=bound, above=bound)
+    return difference
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,9 @@
 """The workflow as people who know Snakemake use it: without a target, with conda, and through its public API only."""
 
+import json
 import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -25,6 +27,38 @@ def planned(folder: Path, *arguments: str) -> str:
 def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> None:
     text = planned(tmp_path, "--snakefile", str(repository / "Snakefile"))
     assert "\nwrite_report " in text and "\ndistill " in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        (["--configfile", "a.yaml", "--configfile=a.yaml"], "--configfile"),
+        (["--config", "output=mine", "-C", "debug_scale=0.1"], "--config "),
+        (["--configfile", "a.yaml"], "output"),
+    ],
+)
+def test_what_snakemake_would_drop_or_misread_is_one_message(
+    repository: Path, tmp_path: Path, arguments: list[str], named: str
+) -> None:
+    (tmp_path / "a.yaml").write_text('output: "two\\nlines"')
+    outcome = snakemake(tmp_path, "--dry-run", "--snakefile", str(repository / "Snakefile"), *arguments)
+    assert outcome.returncode and f"error: {named}" in outcome.stderr and "Traceback" not in outcome.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["-a b'c\"d$e:f[g]*(h)é%s#&;\\x,+?", "{a}"])
+def test_any_folder_name_works_or_is_one_message(repository: Path, tmp_path: Path, name: str) -> None:
+    for part in ("rules", "profiles", "workflow", "envs", "pipeline_lib"):
+        shutil.copytree(repository / part, tmp_path / name / part)
+    for part in ("Snakefile", "config.yaml"):
+        shutil.copy(repository / part, tmp_path / name)
+    config = {"output": f"{name}-out", "datasets": {"synthetic": {"synthetic": {"num_train": 8, "num_validation": 8}}}}
+    (tmp_path / "a.json").write_text(json.dumps(config))
+    summary = f"{name}-out/manifests/synthetic/summary.json"
+    outcome = snakemake(tmp_path, "-s", str(tmp_path / name / "Snakefile"), "--configfile", "a.json", "--", summary)
+    assert "Traceback" not in outcome.stderr
+    assert "error: project" in outcome.stderr if "{" in name else (tmp_path / summary).is_file(), outcome.stderr
 
 
 @pytest.mark.parametrize(

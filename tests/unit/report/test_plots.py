@@ -137,9 +137,9 @@ def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest
     [
         ((5, 5), 0.2, "better"),
         ((5, 5), -0.2, "worse"),
-        ((5, 5), 0.01, "no clear difference"),
-        ((1, 1), 0.2, "better in this run"),
-        ((5, 1), -0.2, "worse in this run"),
+        ((5, 5), 0.01, "not significant"),
+        ((1, 1), 0.2, "better in these runs"),
+        ((5, 1), -0.2, "worse in these runs"),
     ],
 )
 def test_a_single_training_tells_no_methods_apart(runs: tuple[int, int], mean: float, expected: str) -> None:
@@ -224,16 +224,16 @@ def test_a_lead_has_the_interval_of_a_paired_t_test_and_splits_count_alike() -> 
     found = training.leads(curves_of(ours), curves_of(theirs)[::-1])
     expected = ttest_rel(ours, theirs).confidence_interval()
     assert np.allclose([[found[step].low, found[step].high] for step in (10, 20)], np.transpose(expected))
-    both = training.leads(curves_of(ours) + curves_of(ours[:2] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
+    both = training.leads(curves_of(ours) + curves_of(ours[:3] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
     assert both[20].mean == pytest.approx((found[20].mean + 0.1) / 2)
 
 
 def test_leads_are_drawn_of_several_seeds_with_one_schedule() -> None:
-    shares = np.array([[0.2, 0.6], [0.3, 0.7]])
+    shares = np.array([[0.2, 0.6], [0.3, 0.7], [0.3, 0.6]])
     curves = {
         "student": curves_of(shares + [0.25, 0.0]),
         "baseline": curves_of(shares),
-        "single": curves_of(shares[:1]),
+        "two": curves_of(shares[:2]),
         "longer": curves_of(shares, steps=(20, 40)),
     }
     first, *others = (result(reported(name, "train_baseline"), "clips_1", 0.5) for name in (*curves, "ensemble"))

@@ -320,6 +320,7 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
     content = page(report)
     tiles = re.findall(r'<div class="tile">.*?</div>', content, re.DOTALL)
     assert "two_clips" in tiles[0] and "reversed" in tiles[1]
+    assert comparisons[0].verdict in tiles[0] and "videos only" in tiles[0]
     matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("<h2")[0], re.DOTALL)
     assert len(matrices) == len(set(matrices)) == 8
     text = text_of(content)

@@ -128,7 +128,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
             sidecar = {"gpu": "NVIDIA H100", "seconds": 1.0, "figures": figures}
             weights = layout.weights("baseline", "1", str(seed))
             write_sealed_json(weights.with_name("weights.safetensors.run.json"), sidecar)
-        figures = {"device": "cpu", "processes": 2}
+        figures = {"device": "cpu", "processes": 2, "cpu_seconds": 72.0}
         weights = layout.weights("d3d", "1", "0")
         write_sealed_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": figures})
         # A job that was killed had evaluated three quarters of the videos.
@@ -141,7 +141,7 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
     # Two runs of 60 and 120 seconds on two GPUs are 360 seconds of one.
     assert rows["baseline"].hours == pytest.approx(0.1)
     assert " ".join(rows["baseline"].cells[:7]) == "baseline 2 1:30 min 2 × NVIDIA H100 0.1 GPU h 4.5 GiB 25.0 %"
-    assert rows["d3d"].cells[2:6] == ("1:30 min", "2 CPU threads", "0.05 core h", "–")
+    assert rows["d3d"].cells[2:6] == ("1:30 min", "2 CPU threads", "0.02 core h", "–")
     assert rows["d3d"].cells[7] == "20 s"
     assert rows["teacher"].cells[1:6] == ("0 of 1", "–", "–", "–", "–")
     assert rows["rgb_flow"].cells[1] == "–" and rows["rgb_flow"].evaluation_seconds is not None

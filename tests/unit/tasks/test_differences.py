@@ -22,7 +22,7 @@ def test_groups_of_equal_videos_have_students_interval_over_the_groups(num_group
     expected = stats.ttest_1samp(gains, 0).confidence_interval(0.95)
     # The bootstrap of six groups alone is 30 % narrower.
     assert (found.low, found.high) == pytest.approx(tuple(expected), rel=0.06)
-    assert found.over == "groups of videos; one training run each"
+    assert found.over == "groups of videos only; fewer than 3 seeds"
 
 
 @pytest.mark.slow
@@ -81,4 +81,4 @@ def test_videos_without_a_group_and_those_of_too_few_groups_are_drawn_alone() ->
     alone = difference_of_videos(values, 0 * values)
     for groups in (None, dict.fromkeys(ids, "video"), {"a": "video", "b": "video", "c": "other", "d": "other"}):
         found = difference_of_videos(values, 0 * values, resampled=ResampledGroups.of(ids, groups))
-        assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos; one training run each")
+        assert (found.low, found.high, found.over) == (alone.low, alone.high, "videos only; fewer than 3 seeds")

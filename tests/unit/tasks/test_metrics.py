@@ -189,7 +189,7 @@ def test_paired_difference_is_the_difference_of_the_accuracies() -> None:
     assert result.low < result.mean < result.high
     assert result.low > 0
     same = comparison.paired_difference([first, second], [first, second])
-    assert (same.mean, same.low, same.high) == (0, 0, 0)
+    assert same.mean == 0 and same.low == -same.high
 
 
 @pytest.mark.slow
@@ -205,15 +205,15 @@ def test_on_very_many_videos_the_interval_is_students_over_the_runs() -> None:
     assert ends(difference_of_videos(ours, np.zeros((1, 200_000)), False)) == pytest.approx(tuple(one), abs=1e-3)
     paired = stats.ttest_rel(ours.mean(axis=1), theirs.mean(axis=1)).confidence_interval(0.95)
     assert ends(difference_of_videos(ours, theirs, True)) == pytest.approx(tuple(paired), abs=1e-3)
-    for fewer in (theirs, theirs[:2]):
-        apart = stats.ttest_ind(ours.mean(axis=1), fewer.mean(axis=1), equal_var=False).confidence_interval(0.95)
-        assert ends(difference_of_videos(ours, fewer, False)) == pytest.approx(tuple(apart), abs=1e-3)
+    for other in (theirs, theirs[[0, 1, 2, 2]]):
+        apart = stats.ttest_ind(ours.mean(axis=1), other.mean(axis=1), equal_var=False).confidence_interval(0.95)
+        assert ends(difference_of_videos(ours, other, False)) == pytest.approx(tuple(apart), abs=1e-3)
     alone = difference_of_videos(ours[:1], theirs[:1])
     assert alone.high - alone.low < 0.01
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("runs", "videos", "splits"), [(2, 2000, 1), (3, 160, 1), (5, 2000, 1), (2, 54, 4)])
+@pytest.mark.parametrize(("runs", "videos", "splits"), [(3, 160, 1), (5, 2000, 1), (3, 54, 4)])
 def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int) -> None:
     random = np.random.default_rng(runs)
 
@@ -234,13 +234,29 @@ def test_equal_methods_are_seldom_told_apart(runs: int, videos: int, splits: int
     assert np.mean([is_clear() for _ in range(200)]) <= 0.08
 
 
+def test_two_seeds_give_the_interval_over_videos() -> None:
+    """Two models at 98%, whose difference is +0.6 points with one seed and −1.3 with the other."""
+    first, second = np.ones((2, 2, 160))
+    first[0, :2] = second[0, :3] = first[1, 3:7] = second[1, 5:7] = 0
+    two_seeds = difference_of_videos(first, second)
+    pooled = difference_of_videos(first.mean(0)[None], second.mean(0)[None])
+    assert (two_seeds.low, two_seeds.high) == pytest.approx((pooled.low, pooled.high))
+    assert -0.02 < two_seeds.low < 0 < two_seeds.high < 0.02
+
+
+def test_models_that_never_disagree_are_not_known_to_be_equal() -> None:
+    scores = random_scores(1)
+    result = comparison.paired_difference([scores], [scores])
+    assert stats.binom.pmf(0, result.num_videos, [-result.low, result.high]) == pytest.approx(0.05)
+
+
 def test_the_difference_is_that_of_the_means_over_all_runs() -> None:
     runs = [random_scores(seed, signal=signal) for seed, signal in ((1, 3.0), (2, 1.0), (3, 0.5))]
     result = comparison.paired_difference(runs[:1], runs[1:], paired=False)
     accuracies = [Evaluation(one).video_top1 for one in runs]
     assert result.mean == pytest.approx(accuracies[0] - np.mean(accuracies[1:]))
     assert (result.num_first, result.num_second) == (1, 2)
-    assert result.over == "videos and the 2 training runs of one; one run of the other"
+    assert result.over == "videos only; fewer than 3 seeds"
     with pytest.raises(ValueError, match=r"1.*2"):
         comparison.paired_difference(runs[:1], runs[1:])
 
@@ -257,7 +273,7 @@ def test_the_difference_of_several_splits_is_their_mean_and_as_sure_as_all_their
     # Independent splits: half the width of one of them.
     width = np.mean([one.high - one.low for one in found])
     assert together.high - together.low == pytest.approx(width / 2, rel=0.1)
-    assert together.over == "videos; one training run each; mean of 4 splits"
+    assert together.over == "videos only; fewer than 3 seeds; mean of 4 splits"
     assert Difference.of_splits(found[:1]) is found[0]
 
 

@@ -1,11 +1,14 @@
 """Times of phases on a GPU: its events are stood in for, since timing must not wait for a device."""
 
+import subprocess
+import sys
+import time
 from typing import Any
 
 import pytest
 import torch
 
-from pipeline_lib.training.timing import PhaseTimes
+from pipeline_lib.training.timing import PhaseTimes, cpu_seconds
 
 
 class Event:
@@ -40,3 +43,14 @@ def test_events_are_read_on_the_way_and_none_is_lost(monkeypatch: pytest.MonkeyP
         assert len(times._pending) <= 2
     summary = times.summary()
     assert summary["forward"] == summary["backward"] == pytest.approx(1.0) and not times._pending
+
+
+def test_cpu_time_counts_workers_and_no_waiting() -> None:
+    before = cpu_seconds()
+    work = "import time\nwhile time.process_time() < 0.3: pass\nprint(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", work], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()  # type: ignore[union-attr]
+        time.sleep(0.5)
+        running = cpu_seconds() - before
+        worker.communicate(b"\n")
+    assert 0.25 < running <= cpu_seconds() - before + 0.02 < 0.75
