@@ -28,6 +28,7 @@ class Classification(ObjectiveSettings):
 
     name: Literal["classification"] = "classification"
     module: ClassVar[str] = "pipeline_lib.objectives.classification"
+    is_capturable: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb", "flow", "rgb+flow")
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     class_weights: bool = False
@@ -66,6 +67,7 @@ class Distillation(ObjectiveSettings):
 
     name: Literal["distillation"] = "distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.distillation"
+    is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
     endpoint: str = "logits"
     """Student layer to distill into."""
@@ -127,6 +129,7 @@ class StemDistillation(ObjectiveSettings):
 
     name: Literal["stem_distillation"] = "stem_distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.stem_distillation"
+    is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
     copies_teacher: ClassVar[bool] = True
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
@@ -150,6 +153,7 @@ class FlowRegression(ObjectiveSettings):
 
     name: Literal["flow_regression"] = "flow_regression"
     module: ClassVar[str] = "pipeline_lib.tasks.flow_probe.objective"
+    is_capturable: ClassVar[bool] = True
     needs_flow: ClassVar[bool] = True
     unsuited: ClassVar[dict[str, str]] = {
         "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",

@@ -37,7 +37,7 @@ class Hardware(Section):
 
     device: Literal["auto", "cpu", "cuda"] = "auto"
     deterministic: bool = False
-    """Prefer deterministic GPU kernels. The CPU is always deterministic."""
+    """Prefer deterministic GPU kernels. Only the CPU is reproducible bit for bit."""
     num_threads: int = Field(default=2, ge=1)
     """Threads for training on the CPU. Fixed rather than detected, because it determines the summation order."""
     gpus_per_training: PositiveInt | None = Field(default=None, exclude=True)
@@ -47,6 +47,8 @@ class Hardware(Section):
     """
     compile: bool = False
     """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
+    cuda_graph: bool = True
+    """On a GPU, replay each forward and backward pass from a CUDA graph if the objective allows it."""
     activation_checkpointing: Literal["auto", "always", "never"] = Field(default="auto", exclude=True)
     """Recompute activations in the backward pass: the same weights, much less memory, about a third slower.
 

@@ -16,7 +16,7 @@ Forward: TypeAlias = Callable[[torch.Tensor, tuple[str, ...]], Outputs]
 
 
 class TrainModule(nn.Module):
-    """Training wrapper that exposes ``forward_features`` as ``forward``, the only method DDP and compile wrap."""
+    """Training wrapper that exposes ``forward_features`` as ``forward``, the only method that compile wraps."""
 
     def __init__(self, network: nn.Module) -> None:
         super().__init__()

@@ -72,7 +72,11 @@ def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], de
     if device.type == "cpu":
         return True
     _, total_bytes = torch.cuda.mem_get_info(device)
-    return fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
+    does_fit = fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
+    # The headroom must not count as the training's peak memory.
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats(device)
+    return does_fit
 
 
 def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:

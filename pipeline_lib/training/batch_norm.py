@@ -1,11 +1,10 @@
 """BatchNorm utilities: freezing, momentum, PreciseBN and cross-rank synchronization."""
 
 from collections.abc import Callable, Iterable
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 import torch
 import torch.distributed as dist
-import torch.distributed.nn.functional as collectives
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -88,9 +87,19 @@ def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: It
     network.train(was_training)
 
 
-def _sum_over_ranks(values: torch.Tensor) -> torch.Tensor:
-    total: torch.Tensor = collectives.all_reduce(values)  # type: ignore[no-untyped-call]
-    return total
+class _AllReduce(torch.autograd.Function):
+    """Differentiable sum over all ranks. Its gradient is the same sum."""
+
+    @staticmethod
+    def forward(_ctx: Any, values: torch.Tensor) -> torch.Tensor:
+        total = values.clone(memory_format=torch.contiguous_format)
+        dist.all_reduce(total)
+        return total
+
+    backward = forward
+
+
+_sum_over_ranks: Callable[[torch.Tensor], torch.Tensor] = _AllReduce.apply
 
 
 class CpuSyncBatchNorm3d(nn.BatchNorm3d):

@@ -3,7 +3,7 @@
 import logging
 import os
 import pickle
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -48,6 +48,21 @@ class DistContext:
         if self.world_size > 1:
             dist.all_reduce(values)
         return values
+
+    def sum_gradients(self, weights: Sequence[torch.Tensor]) -> None:
+        """Sum the weights' gradients across ranks in one all-reduce. A missing gradient counts as zero.
+
+        Gloo's order of summation depends only on the position in the buffer, so a resumed run rounds in the same way.
+        """
+        if self.world_size == 1:
+            return
+        gradients = []
+        for weight in weights:
+            if weight.grad is None:
+                weight.grad = torch.zeros_like(weight)
+            # A view in memory order, because `flatten` would copy a channels-last kernel.
+            gradients.append(weight.grad.as_strided((weight.numel(),), (1,)))
+        torch._foreach_copy_(gradients, self.sum(torch.cat(gradients)).split([len(flat) for flat in gradients]))
 
     def gather(self, values: torch.Tensor) -> torch.Tensor:
         """All-gather equally shaped tensors (…) into (world_size, …), in rank order."""
@@ -106,29 +121,6 @@ class DistContext:
         objects = [value]
         dist.broadcast_object_list(objects, src=0)
         return objects[0]
-
-
-def mean_in_rank_order(
-    _state: object,
-    bucket: dist.GradBucket,  # type: ignore[name-defined]
-) -> torch.futures.Future[torch.Tensor]:
-    """Average gradients in a fixed rank order (a DDP communication hook for CPU training).
-
-    The summation order of gloo's ring all-reduce depends on the position in the bucket, and DDP rebuilds its buckets
-    after the first step. A resumed run would therefore round differently from an uninterrupted one. This hook is
-    deterministic at the cost of more traffic.
-    """
-    gradients = bucket.buffer()
-    parts = [torch.empty_like(gradients) for _ in range(dist.get_world_size())]
-    work = dist.all_gather(parts, gradients, async_op=True)
-
-    def mean(_done: object) -> torch.Tensor:
-        for part in parts[1:]:
-            parts[0].add_(part)
-        return parts[0].div_(len(parts))
-
-    future: torch.futures.Future[torch.Tensor] = work.get_future().then(mean)
-    return future
 
 
 @contextmanager

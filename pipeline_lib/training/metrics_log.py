@@ -31,9 +31,9 @@ def tag(name: str) -> str:
 
 
 def peak_gigabytes(device: torch.device) -> float:
-    """Return this process's peak memory in GiB: allocated GPU memory on CUDA, otherwise RSS."""
+    """Return this process's peak memory in GiB: reserved GPU memory on CUDA, otherwise RSS."""
     if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device) / 2**30
+        return torch.cuda.max_memory_reserved(device) / 2**30
     # Linux reports ru_maxrss in KiB.
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 import psutil
 import torch
 
-PHASES = ("data", "forward", "backward", "optimizer", "communication", "checkpoint", "validation")
+PHASES = ("data", "forward", "backward", "graph", "optimizer", "communication", "checkpoint", "validation")
 
 
 def cpu_seconds() -> float:
@@ -24,8 +24,8 @@ def cpu_seconds() -> float:
 class PhaseTimes:
     """Cumulative seconds per training phase.
 
-    On a GPU, ``forward``, ``backward`` and ``optimizer`` are timed with CUDA events that are read once they complete,
-    so timing never blocks. The other phases, and all phases on CPU, use wall-clock time.
+    On a GPU, the phases of a step are timed with CUDA events that are read once they complete, so timing never blocks.
+    ``data``, and all phases on CPU, use wall-clock time. ``graph`` is both passes, replayed from a CUDA graph.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -36,7 +36,7 @@ class PhaseTimes:
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
         """Add the time spent in the context to phase ``name``."""
-        if self._events and name in ("forward", "backward", "optimizer"):
+        if self._events and name not in ("data", "checkpoint", "validation"):
             begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
             begin.record()
             yield

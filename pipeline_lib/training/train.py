@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
 from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
@@ -145,10 +146,15 @@ def train(
                 f"give their strongest clips; {starts.one_allowed} have one, which is both motion views"
             )
         batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(recipe.sampling, objective))
+        cuda_graph = device.type == "cuda" and is_capturable(specification)
         if not keeps_activations(specification, module, losses, batches, device, ranks):
             apply_activation_checkpointing(module)
+            # Comparing a graph with eager mode needs the memory of two passes.
+            cuda_graph = False
         if recipe.sync_bn and ranks.world_size > 1:
             batch_norm.synchronize(module, device)
+            # With collectives inside a pass, a rank could not compare or fall back on its own.
+            cuda_graph = False
         validation = None
         if validation_index is not None:
             validation = Validation(
@@ -175,7 +181,7 @@ def train(
 
         # From here on the running step is finished after a signal; before, there is no state to lose.
         with stop_requests() as request:
-            runtime = Runtime(device, ranks, specification.hardware.compile, request)
+            runtime = Runtime(device, ranks, specification.hardware.compile, cuda_graph, request)
             trainer = Trainer(
                 module, losses, batches, index, recipe, specification.seed, runtime, metrics, saving, validation
             )
@@ -330,6 +336,12 @@ def prepare_module(module: TrainModule, recipe: Recipe, device: torch.device) ->
     return place(module, device)
 
 
+def is_capturable(specification: TrainingSpec) -> bool:
+    """Return whether the settings allow a CUDA graph. A plug-in may keep state in Python, which a replay would skip."""
+    has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(specification))
+    return specification.hardware.cuda_graph and specification.objective.is_capturable and not has_plugins
+
+
 def keeps_activations(
     specification: TrainingSpec,
     module: TrainModule,
@@ -429,4 +441,4 @@ def figures(trainer: Trainer) -> dict[str, Any]:
 def shares(seconds: Mapping[str, float]) -> str:
     """Format the fraction of time spent in each phase."""
     whole = sum(seconds.values()) or 1.0
-    return ", ".join(f"{name} {value / whole:.1%}" for name, value in seconds.items())
+    return ", ".join(f"{name} {value / whole:.1%}" for name, value in seconds.items() if value)

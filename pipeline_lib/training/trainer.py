@@ -4,13 +4,11 @@ import logging
 import math
 import time
 from collections.abc import Iterator
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, Protocol, cast
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
@@ -19,9 +17,11 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DROPOUT, generator
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training import batch_norm
+from pipeline_lib.training.batch_plan import Part
 from pipeline_lib.training.build_model import autocast
 from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
-from pipeline_lib.training.distributed import DistContext, mean_in_rank_order
+from pipeline_lib.training.cuda_graph import GraphedPass, GraphError
+from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import MicroBatches
 from pipeline_lib.training.metrics_log import Metrics
 from pipeline_lib.training.optimizers import averaged, build_optimizer
@@ -51,17 +51,22 @@ class Runtime:
         device: This rank's device.
         ranks: Distributed context.
         compile: Whether to use ``torch.compile``.
+        cuda_graph: Whether to replay the passes from CUDA graphs.
         request: Set when a stop signal is received.
     """
 
     device: torch.device
     ranks: DistContext
     compile: bool
+    cuda_graph: bool
     request: StopRequest
 
 
 class Trainer:
-    """Training loop with gradient accumulation, DDP, EMA, validation and checkpointing.
+    """Training loop with gradient accumulation, data parallelism, EMA, validation and checkpointing.
+
+    Gradients are summed over the ranks once per step. ``DistributedDataParallel`` would do that in autograd hooks,
+    which do not run when a CUDA graph is replayed.
 
     All randomness (clip sampling, augmentation and torch's RNG, which is reseeded before each forward pass) is a
     function of (seed, step, micro-batch). Checkpoints therefore need no RNG state, and a resumed run sees the same
@@ -93,6 +98,10 @@ class Trainer:
         self.recipe, self.seed, self.runtime = recipe, seed, runtime
         self.metrics, self.saving, self.validation = metrics, saving, validation
         self.step = 0
+        # A plug-in may initialize its model from a source of randomness that is not seeded.
+        runtime.ranks.share(tensor.detach() for tensor in (*module.parameters(), *module.buffers()))
+        self._model: Any = torch.compile(module) if runtime.compile else module
+        self._graphed = GraphedPass(module, self._forward) if runtime.cuda_graph else None
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         self.schedule = scaled(recipe.schedule, recipe.global_batch_size)
         self.optimizer = build_optimizer(module, recipe.optimizer, self.schedule.lr)
@@ -109,13 +118,12 @@ class Trainer:
             UserError: If too many steps had a non-finite loss, or the weights are not finite.
         """
         num_steps = self.recipe.num_steps
-        model = self._wrapped()
-        model.train()
+        self.module.train()
         batches = self.batches.of_rank(self.runtime.ranks.rank, self.step, num_steps)
         with self.metrics.shown(self.step):
             while self.step < num_steps:
                 lr = learning_rate(self.schedule, self.step, num_steps)
-                stop = self._train_step(model, batches, lr)
+                stop = self._train_step(batches, lr)
                 self.step += 1
                 self.metrics.step_done(self.step, lr)
                 validated = self._validate()
@@ -123,9 +131,11 @@ class Trainer:
                     self._save()
                 if stop and self.step < num_steps:
                     return False
+        # PreciseBN may need the graphs' memory.
+        self._graphed = None
         return True
 
-    def _train_step(self, model: Any, batches: Iterator[Batch], rate: float) -> bool:
+    def _train_step(self, batches: Iterator[Batch], rate: float) -> bool:
         """Run one optimizer step. Return True if any rank received a stop signal."""
         plan = self.batches.plan
         for group in self.optimizer.param_groups:
@@ -134,27 +144,16 @@ class Trainer:
         self.module.begin_step()
         sums: dict[str, torch.Tensor] = {}
         videos: list[torch.Tensor] = []
-        parts = plan.parts[self.runtime.ranks.rank]
-        for part in parts:
+        for part in plan.parts[self.runtime.ranks.rank]:
             with self.times.phase("data"):
                 raw_batch = next(batches)
                 batch = to_model_input(raw_batch, self.runtime.device)
             videos.append(raw_batch["videos"])
-            # Sync gradients only in each rank's last backward pass. DDP matches all-reduces by order, so ranks may have
-            # different numbers of micro-batches as long as each has one. DDP averages over ranks, so the loss weights
-            # are normalized to sum to the world size.
-            skip_sync = isinstance(model, DistributedDataParallel) and part is not parts[-1]
-            weight = plan.weight(part)
-            with model.no_sync() if skip_sync else nullcontext():
-                with self.times.phase("forward"):
-                    losses = self._forward(model, batch, part.number)
-                with self.times.phase("backward"):
-                    torch.autograd.backward(losses["total"] * weight / (plan.total_weight / plan.world_size))
-            for name, value in losses.items():
-                value = value.detach().double() * weight
+            for name, value in self._accumulate(batch, part).items():
+                value = value.detach().double() * plan.weight(part)
                 sums[name] = sums[name] + value if name in sums else value
         with self.times.phase("communication"):
-            means, all_finite, stop = self._mean_over_ranks(sums)
+            means, all_finite, stop = self._reduce(sums)
         with self.times.phase("optimizer"):
             if all_finite:
                 self._update(means)
@@ -163,21 +162,44 @@ class Trainer:
             self.optimizer.zero_grad(set_to_none=True)
         return stop
 
-    def _forward(self, model: Any, batch: Outputs, group: int) -> Outputs:
-        """Seed the RNG for micro-batch number ``group`` and compute its losses."""
-        rng = generator(self.seed, DROPOUT, self.step, group)
-        torch.manual_seed(int(rng.integers(2**62)))
-        with autocast(self.runtime.device, self.recipe.precision):
-            return self.losses(model, batch)
+    def _accumulate(self, batch: Outputs, part: Part) -> Outputs:
+        """Add a micro-batch's share of the step's gradients, and return its losses."""
+        plan = self.batches.plan
+        seed = int(generator(self.seed, DROPOUT, self.step, part.number).integers(2**62))
+        if self._graphed is not None:
+            try:
+                with self.times.phase("graph"):
+                    return self._graphed(batch, plan.weight(part) / plan.total_weight, seed, self.step)
+            except GraphError as error:
+                logger.warning(f"warning: training without a CUDA graph, which may be slower: {error}")
+            self._graphed = None
+            torch.cuda.empty_cache()
+        torch.manual_seed(seed)
+        with self.times.phase("forward"):
+            losses = self._forward(batch)
+        with self.times.phase("backward"):
+            torch.autograd.backward(losses["total"] * plan.weight(part) / plan.total_weight)
+        return losses
 
-    def _mean_over_ranks(self, sums: dict[str, torch.Tensor]) -> tuple[dict[str, torch.Tensor], bool, bool]:
-        """Return (global mean losses, all finite, stop requested), using a single all-reduce to limit latency."""
-        plan, runtime, names = self.batches.plan, self.runtime, sorted(sums)
-        stop_flag = torch.tensor(float(runtime.request.signal > 0), dtype=torch.float64, device=runtime.device)
-        totals = runtime.ranks.sum(torch.stack([sums[name] for name in names] + [stop_flag]))
-        means = totals[:-1] / plan.total_weight
-        *losses, num_stops = totals.tolist()
-        return dict(zip(names, means, strict=True)), all(map(math.isfinite, losses)), num_stops > 0.0
+    def _forward(self, batch: Outputs) -> Outputs:
+        with autocast(self.runtime.device, self.recipe.precision):
+            return self.losses(self._model, batch)
+
+    def _reduce(self, sums: dict[str, torch.Tensor]) -> tuple[dict[str, torch.Tensor], bool, bool]:
+        """Sum the gradients over all ranks. Return (global mean losses, all finite, stop requested).
+
+        This is a step's only host synchronization.
+        """
+        ranks, names = self.runtime.ranks, sorted(sums)
+        flags = torch.tensor([self.runtime.request.signal > 0, *(weight.grad is None for weight in self.weights)])
+        losses = torch.stack([sums[name] for name in names])
+        totals = ranks.sum(torch.cat([losses, flags.to(losses, non_blocking=True)]))
+        values = totals.tolist()
+        num_stops, *num_missing = values[len(names) :]
+        # As in a single process, the optimizer skips the weights that no micro-batch has used.
+        ranks.sum_gradients([w for w, count in zip(self.weights, num_missing, strict=True) if count < ranks.world_size])
+        means = dict(zip(names, totals[: len(names)] / self.batches.plan.total_weight, strict=True))
+        return means, all(map(math.isfinite, values)), num_stops > 0.0
 
     def _update(self, means: dict[str, torch.Tensor]) -> None:
         """Clip gradients, step the optimizer, run the objective's hook, update the EMA and log the losses."""
@@ -220,18 +242,6 @@ class Trainer:
         score = None if self.validation is None else self.validation.score
         with self.times.phase("checkpoint"):
             self.saving.save(self.step, self.weights, self.state, score)
-
-    def _wrapped(self) -> Any:
-        """Wrap the module in ``torch.compile`` and DDP as configured."""
-        runtime = self.runtime
-        model: Any = torch.compile(self.module) if runtime.compile else self.module
-        if runtime.ranks.world_size == 1:
-            return model
-        device_ids = [runtime.ranks.local_rank] if runtime.device.type == "cuda" else None
-        ddp_model = DistributedDataParallel(model, device_ids=device_ids, gradient_as_bucket_view=True)
-        if runtime.device.type == "cpu":
-            ddp_model.register_comm_hook(None, mean_in_rank_order)
-        return ddp_model
 
     def state(self) -> dict[str, Any]:
         """Return the state needed to resume, except for the scores tracked by ``saving``."""

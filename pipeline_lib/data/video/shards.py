@@ -9,7 +9,7 @@ Layout of ``{shard}.h5``:
 - ``rejected``: table of id and reason.
 - ``provenance``: JSON attribute.
 
-Shards use no HDF5 compression and contain no timestamps, so they are byte-for-byte reproducible. All reads are
+Shards use no HDF5 compression and contain no timestamps, so equal frames give equal bytes. All reads are
 verified. Frames have individual checksums because training reads only a few per video, and the tables are checked
 against the content digest in the provenance.
 """

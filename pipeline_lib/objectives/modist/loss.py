@@ -178,8 +178,6 @@ class MoDistModule(TrainModule):
         )
         self.banks = nn.ModuleDict({name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones})
         self._pending: list[dict[str, Tensor]] = []
-        # The banks are identical on all ranks, so DDP need not broadcast them before each forward pass.
-        self._ddp_params_and_buffers_to_ignore = [name for name, _ in self.named_buffers() if name.startswith("banks.")]
 
     def _online(self, name: str, clips: Tensor) -> Tensor:
         backbone = self.network if name == VISUAL else self.motion

@@ -44,8 +44,8 @@ def matched(proposed: Tensor, people: Tensor) -> Tensor:
 class RCNNModule(TrainModule):
     """Training wrapper for a model with a ``RCNNHead``.
 
-    ``forward`` maps a batch to its losses, because DDP needs both stages in a single forward pass. Anchor and proposal
-    sampling is a function of ``seed`` and the global sample index.
+    ``forward`` maps a batch to the losses of both stages. Anchor and proposal sampling is a function of ``seed`` and
+    the global sample index.
     """
 
     def __init__(self, network: VideoNetwork, seed: int, modality: str) -> None:

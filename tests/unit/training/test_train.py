@@ -358,10 +358,10 @@ def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
     specification = tiny_training(packed, recipe={"max_skipped_steps": 1, "steps": 4})
     original = Trainer._forward
 
-    def poisoned(self, wrapped, batch, group):
+    def poisoned(self, batch):
         if self.step == 2:
             batch = {**batch, "rgb": batch["rgb"] * float("nan")}
-        return original(self, wrapped, batch, group)
+        return original(self, batch)
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
     train(specification, packed.root, tmp_path / "run", 0)
@@ -374,11 +374,11 @@ def test_skipped_steps_leave_no_trace(packed, tmp_path, monkeypatch):
 def test_a_training_that_stopped_goes_on_when_more_steps_may_be_skipped(packed, tmp_path, monkeypatch):
     original, steps = Trainer._forward, []
 
-    def poisoned(self, wrapped, batch, group):
+    def poisoned(self, batch):
         steps.append(self.step)
         if self.step == 2:
             batch = {**batch, "rgb": batch["rgb"] * float("nan")}
-        return original(self, wrapped, batch, group)
+        return original(self, batch)
 
     monkeypatch.setattr(Trainer, "_forward", poisoned)
     with pytest.raises(UserError, match=r"step 2.*recipe\.max_skipped_steps: 0"):
@@ -394,9 +394,9 @@ def test_a_training_on_a_few_videos_reads_no_other_one(packed, tmp_path, monkeyp
     seen: set[int] = set()
     original = Trainer._forward
 
-    def watched(self, model, batch, group):
+    def watched(self, batch):
         seen.update(batch["videos"].tolist())
-        return original(self, model, batch, group)
+        return original(self, batch)
 
     monkeypatch.setattr(Trainer, "_forward", watched)
     specification = tiny_training(packed, recipe={"steps": 5, "global_batch_size": 4})

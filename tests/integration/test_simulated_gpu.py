@@ -1,0 +1,391 @@
+"""The CUDA code paths on a simulated GPU, with the CPU as the reference. ``on_gpus`` runs a function in each rank."""
+
+import importlib
+import json
+import logging
+import signal
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from packed_boxes import make_packed_boxes, tiny_detector
+from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
+from simulated_gpu import counters, on_gpus, server
+
+from pipeline_lib import load_model
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
+from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
+from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.motion.extract import decode_frame, extract_motion
+from pipeline_lib.objectives import classification
+from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.training.distributed import DistContext
+from pipeline_lib.training.train import train
+from pipeline_lib.training.trainer import Trainer
+
+pytestmark = pytest.mark.skipif(torch.version.cuda is None, reason="this torch has no CUDA code to simulate")
+
+MODEL = {"name": "slow_r50", "options": {"depth": 18, "width": 4}}
+SAMPLING = {"num_frames": 2, "crop": 32, "short_side": [36, 36]}
+RECIPE = {"steps": 2, "sampling": SAMPLING, "dropout": 0.0, "schedule": {"lr": 0.01}, "precision": "bfloat16"}
+FLOW = {"motion": "exact", "motion_kind": {"method": "tvl1", "bound": 4.0}}
+JOINT = {"name": "joint_detection", "image_init": "random", "image_depth": 18, "image_width": 8, "anchor_sizes": [16]}
+
+
+@pytest.fixture(scope="module")
+def packed(tmp_path_factory) -> PackedSet:
+    packed = make_packed_set(tmp_path_factory.mktemp("squares"), num_train=8, num_validation=2)
+    measure_strengths(packed)
+    return packed
+
+
+@pytest.fixture(scope="module")
+def boxes(tmp_path_factory) -> PackedSet:
+    return make_packed_boxes(tmp_path_factory.mktemp("boxes"), num_train=4, num_validation=1, num_frames=6)
+
+
+def specified(packed: PackedSet, objective: str = "classification", **recipe) -> TrainingSpec:
+    recipe = RECIPE | recipe
+    if objective == "modist":
+        return tiny_modist(packed, recipe=recipe | {"sampling": {"num_frames": 2, "short_side": [36, 40]}})
+    if objective.endswith("detection"):
+        return tiny_detector(packed, objective=JOINT if objective == "joint_detection" else {}, recipe=recipe)
+    changes = {"objective": {"name": objective}}
+    if objective == "flow_regression":
+        changes["objective"] |= {"endpoint": "res3", "decoder": "simple"}
+    if objective == "stem_distillation":
+        changes["objective"] |= {"endpoints": ["res2", "res3"], "unlabeled": False}
+    if objective.endswith("distillation"):
+        teacher = changes["teacher"] = tiny_teacher(packed, model=MODEL, recipe=RECIPE)
+        train(teacher, packed.root, packed.layout.experiment("flow_tiny", "1", "0"), 0)
+    return tiny_training(packed, model=MODEL, recipe=recipe, **FLOW, **changes)
+
+
+def on_cuda(spec: TrainingSpec, **hardware) -> TrainingSpec:
+    return spec.model_copy(update={"hardware": spec.hardware.model_copy(update={"device": "cuda", **hardware})})
+
+
+def losses(folder: Path) -> list[float]:
+    lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    return [line["total"] for line in lines if "total" in line]
+
+
+def assert_same_training(found: Path, expected: Path, tolerance: float) -> None:
+    assert losses(found) == pytest.approx(losses(expected), rel=tolerance)
+    weights = [load_weights(folder / "weights.safetensors")[0] for folder in (found, expected)]
+    torch.testing.assert_close(*weights, rtol=tolerance, atol=tolerance)
+
+
+def training(spec: TrainingSpec, root: Path, output: Path, plant=None) -> dict:
+    """Train in a rank, and return the driver's counters, the warnings and the dtypes that convolutions gave."""
+    warnings, dtypes = [], set()
+    logging.getLogger("pipeline_lib.training.trainer").addFilter(lambda record: warnings.append(record.getMessage()))
+    torch.nn.modules.module.register_module_forward_hook(
+        lambda module, _, output: dtypes.add(output.dtype) if isinstance(module, torch.nn.Conv3d) else None
+    )
+    if plant is not None:
+        plant()
+    train(spec, root, output, 0)
+    return counters() | {"warnings": warnings, "dtypes": dtypes}
+
+
+EAGER = ("modist", "detection", "joint_detection")
+
+
+def test_distillation_is_captured_on_two_gpus(packed, tmp_path):
+    spec = on_cuda(specified(packed, "distillation", steps=1))
+    for rank, result in enumerate(on_gpus(training, spec, packed.root, tmp_path, world_size=2, values=False)):
+        assert result["devices_used"] == 1 << rank and result["dtypes"] == {torch.bfloat16}
+        assert result["captures"] == 1 and not result["warnings"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("world_size", [1, 2, 8])
+@pytest.mark.parametrize("objective", BUILTIN_OBJECTIVES)
+def test_an_objective_trains_in_bfloat16_as_on_the_cpu(objective, world_size, packed, boxes, tmp_path):
+    data = boxes if objective.endswith("detection") else packed
+    # MoDist's BatchNorm is synchronized, so every rank needs a clip. Elsewhere, ranks 2 to 7 are idle.
+    spec = specified(
+        data, objective, **({"global_batch_size": 8} if objective == "modist" else {"micro_batch_size": 2})
+    )
+    train(spec, data.root, tmp_path / "cpu", 0)
+    ranks = on_gpus(training, on_cuda(spec), data.root, tmp_path / "gpu", world_size=world_size)
+    assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
+    for rank, result in enumerate(ranks):
+        assert result["devices_used"] == 1 << rank and torch.bfloat16 in result["dtypes"]
+        assert result["captures"] == (objective not in EAGER) and not result["warnings"]
+
+
+# The graph
+
+# Groups of 2, 2 and 1 clips need two graphs.
+UNEVEN = {"steps": 5, "global_batch_size": 5, "micro_batch_size": 2, "dropout": 0.5, "precision": "float32"}
+UNEVEN |= {"val_every": 2, "ema_decay": 0.5, "sampling": SAMPLING | {"num_frames": 4}}
+
+
+@pytest.fixture(scope="module")
+def eager(packed, tmp_path_factory) -> Path:
+    folder = tmp_path_factory.mktemp("eager")
+    (result,) = on_gpus(training, on_cuda(specified(packed, **UNEVEN), cuda_graph=False), packed.root, folder)
+    assert result["captures"] == 0
+    return folder
+
+
+def stop_after_two_steps() -> None:
+    train_step = Trainer._train_step
+
+    def step(self, *arguments):
+        self.runtime.request.signal = signal.SIGUSR1 if self.step == 1 else 0
+        return train_step(self, *arguments)
+
+    Trainer._train_step = step
+
+
+@pytest.mark.slow
+def test_graphs_keep_accumulation_dropout_and_resuming_on_more_gpus(packed, eager, tmp_path):
+    spec = on_cuda(specified(packed, **UNEVEN))
+    (result,) = on_gpus(training, spec, packed.root, tmp_path / "whole")
+    assert result["captures"] == 2 and result["replays"] == 5 * 3 + 2 * 3 and not result["warnings"]
+    assert_same_training(tmp_path / "whole", eager, 1e-4)
+    on_gpus(training, spec, packed.root, tmp_path / "resumed", stop_after_two_steps)
+    assert not (tmp_path / "resumed" / "weights.safetensors").exists()
+    on_gpus(training, spec, packed.root, tmp_path / "resumed", world_size=2)
+    assert losses(tmp_path / "resumed") == pytest.approx(losses(eager), rel=1e-4)
+
+
+@pytest.mark.slow
+def test_activation_checkpointing_is_eager_and_gives_the_same_weights(packed, eager, tmp_path):
+    spec = on_cuda(specified(packed, **UNEVEN), activation_checkpointing="always")
+    (result,) = on_gpus(training, spec, packed.root, tmp_path)
+    assert result["captures"] == 0
+    assert_same_training(tmp_path, eager, 1e-4)
+
+
+def edit_loss(edit) -> None:
+    cross_entropy = classification.cross_entropy
+    classification.cross_entropy = lambda logits, batch, *rest: cross_entropy(logits, edit(batch), *rest)
+
+
+def read_a_value() -> None:
+    edit_loss(lambda batch: batch if batch["labels"].max() >= 0 else {})
+
+
+def wait_for_the_gpu() -> None:
+    edit_loss(lambda batch: torch.cuda.synchronize() or batch)
+
+
+def keep_state_in_python() -> None:
+    """Make the labels of step 0 part of the graph, where eager mode has the current ones."""
+    labels, accumulate = [], Trainer._accumulate
+
+    def remember(self, batch, part):
+        labels.append(batch["labels"])
+        return accumulate(self, batch, part)
+
+    Trainer._accumulate = remember
+    edit_loss(lambda batch: {"labels": labels[-1] if labels else batch["labels"]})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", [read_a_value, wait_for_the_gpu, keep_state_in_python])
+def test_a_graph_that_fails_or_differs_is_dropped_with_a_warning(plant, packed, tmp_path):
+    spec = on_cuda(specified(packed, steps=3, dropout=0.5, precision="float32"))
+    on_gpus(training, on_cuda(spec, cuda_graph=False), packed.root, tmp_path / "eager")
+    (result,) = on_gpus(training, spec, packed.root, tmp_path / "graph", plant)
+    assert result["captures"] == 1 and len(result["warnings"]) == 1
+    assert_same_training(tmp_path / "graph", tmp_path / "eager", 1e-5)
+
+
+# The papers' sizes
+
+
+@pytest.fixture
+def profiled(repository, packed, tmp_path, monkeypatch):
+    """A function that trains an experiment with two passes per rank, and returns each rank's figures of a step."""
+    monkeypatch.syspath_prepend(repository / "benchmarks")
+    server().submit(exec, f"import sys; sys.path.append({str(repository / 'benchmarks')!r})").result()
+    benchmark = importlib.import_module("training_pass")
+
+    def profile(experiment: str, world_size: int = 1, **variables: str) -> list[dict[str, float]]:
+        spec, num_passes = load_plan(repository).run(experiment).training, 2 * world_size
+        if spec.recipe.sync_bn:  # MoDist's share of one of eight GPUs
+            recipe, num_passes = spec.recipe.model_copy(update={"micro_batch_size": 32 * world_size}), 2
+            spec = spec.model_copy(update={"recipe": recipe, "motion_kind": Motion(method="tvl1")})
+        benchmark.write_teacher(spec, packed)
+        spec = benchmark.on_packed_set(spec, packed, 4, num_passes)
+        return on_gpus(benchmark.profile, spec, packed.root, tmp_path, world_size=world_size, values=False, **variables)
+
+    return profile
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("experiment", "world_size", "gib"),
+    # In GiB: the graph's memory, and as much again for the eager pass that it is compared with.
+    [("teacher_k400", 1, 13), *(("d3d_k400", size, 16) for size in (1, 2, 8)), ("r2plus1d_34_rgb_k400", 1, 56)],
+)
+def test_a_step_at_the_papers_size_synchronizes_once(experiment, world_size, gib, profiled):
+    for step in profiled(experiment, world_size):
+        assert step["syncs"] == 1 and step["collectives"] == (0 if world_size == 1 else 2)
+        assert step["replays"] == 2 and step["launches"] < 150
+        assert 0.8 * gib < step["gib"] <= gib
+
+
+@pytest.mark.slow
+def test_synchronizations_and_memory_of_modist(profiled):
+    (step,) = profiled("modist_k400")
+    assert step["syncs"] == 1 and 9 < step["gib"] <= 11
+
+
+@pytest.mark.slow
+def test_a_gpu_without_room_for_the_comparison_trains_d3d_eagerly(profiled):
+    (step,) = profiled("d3d_k400", SIMULATED_GPU_MIB=str(12 * 1024))
+    assert step["replays"] == 0 and step["syncs"] == 1 and step["launches"] > 2 * 2000
+
+
+# Planted errors
+
+
+def leave_labels_on_the_cpu() -> None:
+    edit_loss(lambda batch: {"labels": batch["labels"].cpu()})
+
+
+def use_the_first_gpu() -> None:
+    edit_loss(lambda batch: {"labels": torch.zeros_like(batch["labels"], device="cuda:0")})
+
+
+def skip_a_collective() -> None:
+    if torch.distributed.get_node_local_rank() == 1:
+        DistContext.sum_gradients = lambda *_: None
+
+
+@pytest.mark.parametrize(
+    ("plant", "world_size", "message"),
+    [
+        (leave_labels_on_the_cpu, 1, "same device"),
+        pytest.param(use_the_first_gpu, 2, "same device", marks=pytest.mark.slow),
+        pytest.param(skip_a_collective, 2, "NCCL", marks=pytest.mark.slow),
+    ],
+)
+def test_a_planted_error_fails(plant, world_size, message, packed, tmp_path):
+    with pytest.raises(RuntimeError, match=message):
+        on_gpus(training, on_cuda(specified(packed)), packed.root, tmp_path, plant, world_size=world_size, values=False)
+
+
+# Evaluation and inference
+
+
+def numbers(metrics) -> list[float]:
+    if isinstance(metrics, dict | list):
+        return [x for value in (metrics.values() if isinstance(metrics, dict) else metrics) for x in numbers(value)]
+    return [metrics] if isinstance(metrics, float) else []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("objective", ["classification", "flow_regression", "detection", "joint_detection"])
+def test_evaluation_gives_the_cpus_predictions(objective, packed, boxes, tmp_path):
+    data = boxes if objective.endswith("detection") else packed
+    spec = specified(data, objective).model_copy(update={"experiment": objective})
+    if objective == "flow_regression":
+        spec = spec.model_copy(update={"objective": spec.objective.model_copy(update={"ce_weight": 0.0})})
+    train(spec, data.root, data.layout.experiment(objective, "1", "0"), 0)
+    task = {"task": spec.objective.task, "protocol_name": "one", "protocol": {"num_clips": 1}}
+    expected = evaluate(EvaluationSpec(training=spec, **task), data.root, tmp_path / "cpu", 0)
+    (found,) = on_gpus(evaluate, EvaluationSpec(training=on_cuda(spec), **task), data.root, tmp_path / "gpu", 1)
+    assert numbers(found) == pytest.approx(numbers(expected), rel=0.05, abs=0.02) and len(numbers(found)) > 5
+
+
+def predicted(weights: Path, device: str) -> np.ndarray:
+    frames = np.random.default_rng(0).integers(0, 256, (6, 36, 48, 3), np.uint8)
+    return np.asarray(load_model(weights, device=device).predict(frames, num_clips=2, num_crops=3).probabilities)
+
+
+@pytest.mark.slow
+def test_predict_gives_the_cpus_probabilities(packed, tmp_path):
+    train(specified(packed), packed.root, tmp_path, 0)
+    (found,) = on_gpus(predicted, tmp_path / "weights.safetensors", "cuda")
+    np.testing.assert_allclose(found, predicted(tmp_path / "weights.safetensors", "cpu"), atol=0.01)
+
+
+# Hub backbones and other families
+
+SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+IMAGE = SMALL | {"image_size": 32, "patch_size": 16}
+VIDEO = IMAGE | {"num_frames": 2}
+BACKBONES = {
+    "dinov2": IMAGE,
+    "timm_wrapper": {"architecture": "test_resnet"},
+    "xclip": {"vision_config": VIDEO | {"mit_hidden_size": 16}, "text_config": SMALL, "projection_dim": 16},
+    "videomae": VIDEO,
+    "timesformer": VIDEO,
+    "vivit": SMALL | {"image_size": 32, "num_frames": 2},
+    "vjepa2": SMALL | {"crop_size": 32, "frames_per_clip": 2, "hidden_size": 24, "pred_num_hidden_layers": 1},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("family", "world_size"), [*((name, 1) for name in BACKBONES), ("xclip", 2), ("dinov2", 8)])
+def test_a_hub_backbone_trains_as_on_the_cpu(family, world_size, packed, tmp_path):
+    transformers = pytest.importorskip("transformers")
+    config = transformers.AutoConfig.for_model(family, **BACKBONES[family])
+    folder = tmp_path / "backbone"
+    transformers.AutoModel.from_config(config).save_pretrained(folder)
+    if family == "timm_wrapper":
+        config.pretrained_cfg = {"input_size": [3, 32, 32]}
+        config.save_pretrained(folder)
+    else:
+        transformers.ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(folder)
+    server().submit(exec, "import pipeline_lib.models.backbone, transformers.modeling_utils, timm").result()
+    model = {"name": "hub", "options": {"backbone": str(folder)}}
+    spec = tiny_training(packed, model=model, recipe=RECIPE | {"micro_batch_size": 2})
+    train(spec, packed.root, tmp_path / "cpu", 0)
+    ranks = on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
+    assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
+    # VideoMAE copies its position embeddings from the CPU in every pass.
+    assert all(result["captures"] == 1 and len(result["warnings"]) == (family == "videomae") for result in ranks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["torchvision/mvit_v2_s", "torchvision/swin3d_t", "r2plus1d_18", "motion_net_small"])
+def test_a_model_family_trains_at_full_size(name, packed, tmp_path):
+    sampling = {"num_frames": 16, "crop": 224, "short_side": [224, 224]}
+    spec = tiny_teacher(packed, model={"name": name}, recipe=RECIPE | {"sampling": sampling, "steps": 1})
+    (result,) = on_gpus(training, on_cuda(spec), packed.root, tmp_path, values=False)
+    # torchvision's MViT computes the indices of its relative positions on the CPU.
+    assert result["captures"] == 1 and len(result["warnings"]) == ("mvit" in name)
+
+
+# The flow stage
+
+
+def extracted(motion: Motion, frames: Path, output: Path, device: str) -> tuple[np.ndarray, int]:
+    """Run the stage, and return the stored images and the number of graph replays."""
+    if device == "cuda" and motion.method == "tvl1":
+        from pipeline_lib.motion.tvl1 import gpu
+
+        # Triton's interpreter takes its time per tile, and would need minutes to tune their size.
+        gpu.fastest_tile, gpu.BLOCK = lambda _: gpu.Tile(64, 64, 4, 4), 2048
+    spec = MotionSpec(dataset="squares", frame_format="short36", motion="m", motion_kind=motion, device=device)
+    extract_motion(spec, frames, output, 1, 0.0)
+    shard = Shard(output)
+    jpegs = [jpeg for row, video in enumerate(shard.videos) for jpeg in shard.read(row, 0, video.num_frames)]
+    return np.stack([decode_frame(jpeg, False) for jpeg in jpegs]), counters()["replays"] if device == "cuda" else 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["tvl1", pytest.param("raft", marks=pytest.mark.media)])
+def test_the_flow_stage_gives_the_cpus_flow(method, weights, tmp_path):
+    frames = make_packed_set(tmp_path, "squares", 6, 0, 1, lengths=(2,)).layout.frames("squares", "short36", "000")
+    parameters = {
+        "tvl1": {"num_scales": 2, "num_warps": 1, "iterations": 4},
+        "raft": {"model": "small", "weights": str(weights / "raft-small.pth"), "iterations": 2},
+    }
+    motion = Motion(method=method, bound=4.0, parameters=parameters[method])
+    expected, _ = extracted(motion, frames, tmp_path / "cpu.h5", "cpu")
+    ((found, replays),) = on_gpus(extracted, motion, frames, tmp_path / "gpu.h5", "cuda")
+    assert expected.std() > 2 and np.abs(found - expected.astype(float)).mean() < 0.5
+    assert bool(replays) == (method == "tvl1")
