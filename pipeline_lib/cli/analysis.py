@@ -5,15 +5,15 @@ import sys
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from typer import Argument, Option, Typer
+from typer import Argument, Option
 
 from pipeline_lib.artifacts.layout import SCORES, Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
 
-analyze = Typer(name="analyze", help="Compare or export predictions, extract features, run retrieval.")
-visualize = Typer(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
+analyze = common.App(name="analyze", help="Compare or export predictions, extract features, run retrieval.")
+visualize = common.App(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")
 
 Scores = Annotated[Path, Argument(help="scores.h5 of an evaluation or an ensemble.")]
 Video = Annotated[Path, Argument(help="Video file.")]
@@ -87,49 +87,29 @@ def export_predictions(
 
 @analyze.command()
 def features(
-    experiment: common.Experiment,
+    options: common.RunOptions,
     endpoint: Annotated[
         list[str] | None, Option(help="Layer to pool. Repeatable.", show_default="the experiment's `features`")
     ] = None,
-    split: common.RunSplit = None,
-    seed: common.RunSeed = None,
     protocol: common.Protocol = None,
-    output: common.RunOutput = None,
-    num_workers: common.NumWorkers = None,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
 ) -> None:
     """Store a run's pooled features of every video, with their t-SNE embedding, as Parquet."""
     from pipeline_lib.cli import stages
 
-    plan = common.read_plan(project, configfiles, settings)
-    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
-    spec = run.stored_features(common.resolve_protocol(run, protocol, "visualization_protocol"), endpoint)
-    stages.features(spec, layout.root, output, num_workers)
+    spec = options.run.stored_features(options.protocol(protocol, "visualization_protocol"), endpoint)
+    stages.features(spec, options.layout.root, options.output, options.num_workers)
 
 
 @analyze.command()
 def retrieval(
-    experiment: common.Experiment,
-    split: common.RunSplit = None,
-    seed: common.RunSeed = None,
+    options: common.RunOptions,
     protocol: common.Protocol = None,
-    output: common.RunOutput = None,
-    num_workers: common.NumWorkers = None,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
 ) -> None:
     """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
     from pipeline_lib.cli import stages
 
-    plan = common.read_plan(project, configfiles, settings)
-    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
-    spec = run.evaluation(common.resolve_protocol(run, protocol, "retrieval"))
-    stages.retrieve(spec, layout.root, output, num_workers)
+    spec = options.run.evaluation(options.protocol(protocol, "retrieval"))
+    stages.retrieve(spec, options.layout.root, options.output, options.num_workers)
 
 
 def _parse_parameters(text: str) -> dict[str, Any]:
@@ -269,19 +249,15 @@ def predicted_flow(
     output: ClipOutput,
     clips: Annotated[Literal["1", "all_frames"], Option(help="The center clip, or the whole video.")] = "1",
     num_columns: NumColumns = None,
-    root: common.Root = common.DEFAULT_ROOT,
-    split: common.Split = 1,
-    seed: common.Seed = 0,
-    device: common.Device = "auto",
-    plugins: common.Plugins = None,
-    threads: common.Threads = None,
+    *,
+    options: common.ModelOptions,
 ) -> None:
     """Render the flow that probes decode from a model's features, next to the reference flow."""
     _check_clip_output(output, video, num_columns)
 
     from pipeline_lib.tasks.flow_probe.visualize import write_predicted_flow
 
-    probes = (common.load_predictor(name, root, split, seed, device, threads, plugins) for name in experiment)
+    probes = (options.load(name) for name in experiment)
     results = [probe.flow(video, "all_frames" if clips == "all_frames" else 1) for probe in probes]
     write_predicted_flow(output, results, num_columns or 6)
     for result in results:
@@ -301,12 +277,8 @@ def gradcam(
     over: Annotated[Literal["space", "space_time"], Option(help="Axes to average the gradients over.")] = "space",
     clips: Clips = "1",
     num_columns: NumColumns = None,
-    root: common.Root = common.DEFAULT_ROOT,
-    split: common.Split = 1,
-    seed: common.Seed = 0,
-    device: common.Device = "auto",
-    plugins: common.Plugins = None,
-    threads: common.Threads = None,
+    *,
+    options: common.ModelOptions,
 ) -> None:
     """Render a model's Grad-CAM heatmaps for a video."""
     _check_clip_output(output, video, num_columns)
@@ -318,7 +290,7 @@ def gradcam(
 
     cams = []
     for name, layer in [(experiment, endpoint), *([(compare_to, compare_endpoint or endpoint)] if compare_to else [])]:
-        predictor = common.load_predictor(name, root, split, seed, device, threads, plugins)
+        predictor = options.load(name)
         cams.append(predictor.gradcam(video, class_name, layer, num_clips, over))
     write_gradcam(output, cams, num_columns or 6)
     for cam in cams:
@@ -332,9 +304,8 @@ def weights(
     model: Annotated[str, Argument(help="A trained experiment, imported/NAME, or a .safetensors file.")],
     output: PlotOutput,
     layer: Annotated[list[str] | None, Option(help="Layer to plot, or all. Repeatable.", show_default="four")] = None,
-    root: common.Root = common.DEFAULT_ROOT,
-    split: common.Split = 1,
-    seed: common.Seed = 0,
+    *,
+    options: common.WeightsOptions,
 ) -> None:
     """Plot the distribution of a model's convolution weights per temporal offset."""
     from pipeline_lib.inference.load import find_imported, find_weights
@@ -346,9 +317,9 @@ def weights(
     if model.endswith(".safetensors"):
         path = Path(model)
     elif model.startswith("imported/"):
-        path = find_imported(Layout(root), model)
+        path = find_imported(Layout(options.root), model)
     else:
-        path = find_weights(Layout(root), model, split, seed)
+        path = find_weights(Layout(options.root), model, options.split, options.seed)
     layers = read_layers(path)
     save_figure(output, make_figure({model: chosen(layers, layer)}))
     rows = [
@@ -365,10 +336,8 @@ def plot(
     name: Annotated[str, Argument(help="A name from `list plots`, such as class-differences.")],
     target: common.Target,
     output: PlotOutput,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
+    *,
+    config: common.ResultOptions,
 ) -> None:
     """Save a plot of a target's report. If it has several figures, the files are numbered."""
     from pipeline_lib.config.errors import nearest
@@ -381,8 +350,8 @@ def plot(
     if name not in known:
         raise UserError(f"There is no plot `{name}`. {nearest(name, known)}")
     common.check_output(output, (".png", ".svg"))
-    plan = common.read_plan(project, configfiles, settings)
-    target, layout = common.resolve_target(plan, target), common.output_layout(plan, project, root)
+    plan = config.plan
+    target, layout = config.target(target), config.layout
     figures = known[name].draw(PlotInputs.of(collect(plan.report(target), layout.root)))
     if not figures:
         raise UserError(f"Cannot plot {name} for {target}: it needs {known[name].needs}.")

@@ -6,10 +6,10 @@ from typing import Annotated, Any
 import typer
 
 from pipeline_lib import __version__
-from pipeline_lib.cli import analysis, listing, maintenance, models, predict, workflow
+from pipeline_lib.cli import analysis, common, listing, maintenance, models, predict, workflow
 from pipeline_lib.utils.errors import UserError
 
-app = typer.Typer(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
+app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
     "Workflow": [workflow.fit, workflow.run, workflow.estimate, workflow.results, listing.app],

@@ -1,17 +1,21 @@
 """Options and helpers that several commands share."""
 
+import inspect
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, fields, is_dataclass
+from functools import cached_property, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from typer import Argument, Option
+from typer import Argument, Option, Typer
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
 
 if TYPE_CHECKING:
+    from pipeline_lib.fit.model import FusedPredictor
     from pipeline_lib.inference.predictor import Predictor
     from pipeline_lib.orchestration.plan import Plan
     from pipeline_lib.orchestration.run import Run
@@ -27,26 +31,156 @@ def _config_option(name: str, text: str, metavar: str) -> Any:
 
 
 Project = Annotated[Path | None, _config_option("--project", "Folder of config.yaml.", "FOLDER")]
-ConfigFiles = Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")]
-Settings = Annotated[list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")]
-ConfigRoot = Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")]
 
 Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `selected`.")]
 Experiment = Annotated[str, Option(help="Name of the experiment.")]
-RunSplit = Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")]
-RunSeed = Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")]
 Protocol = Annotated[str | None, Option(help="Evaluation protocol.", show_default="the experiment's")]
-RunOutput = Annotated[Path | None, output_option("Where to write, instead of the run's folder in the output root.")]
-NumWorkers = Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")]
 
 Root = Annotated[Path, Option(help="Output root.")]
-Split = Annotated[int, Option(help="Dataset split of the run.")]
-Seed = Annotated[int, Option(help="Seed of the run.")]
 Plugins = Annotated[list[Path] | None, Option("--plugin", help="Plug-in file that defines the model. Repeatable.")]
 Device = Annotated[Literal["auto", "cpu", "cuda"], Option(help="Device to run on.")]
 Threads = Annotated[int | None, Option(min=1, help="CPU threads.", show_default="all")]
 AsJson = Annotated[bool, Option("--json", help="Print JSON instead of text.")]
 DEFAULT_ROOT = Path("output")
+
+
+class App(Typer):
+    """A Typer app whose commands take a dataclass parameter as a group of options, one per field."""
+
+    def command(self, *args: Any, **kwargs: Any) -> Callable[[Callable[..., Any]], Any]:
+        """Register a command, with each of its dataclass parameters replaced by the fields."""
+        register = super().command(*args, **kwargs)
+        return lambda function: register(_flatten_groups(function))
+
+
+def _flatten_groups(function: Callable[..., Any]) -> Callable[..., Any]:
+    groups, parameters = {}, []
+    for name, parameter in inspect.signature(function).parameters.items():
+        if isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation):
+            groups[name] = parameter.annotation
+            parameters += inspect.signature(parameter.annotation).parameters.values()
+        else:
+            parameters.append(parameter.replace(kind=parameter.KEYWORD_ONLY))
+
+    @wraps(function)
+    def command(**options: Any) -> Any:
+        for name, group in groups.items():
+            options[name] = group(**{field.name: options.pop(field.name) for field in fields(group)})
+        return function(**options)
+
+    command.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    command.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
+    return command
+
+
+@dataclass(kw_only=True)
+class ConfigOptions:
+    """Options that select the configuration."""
+
+    project: Project = None
+    configfiles: Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")] = (
+        None
+    )
+    settings: Annotated[
+        list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")
+    ] = None
+
+    @cached_property
+    def plan(self) -> "Plan":
+        """The plan of this configuration."""
+        from pipeline_lib.orchestration.plan import load_plan
+
+        return load_plan(self.project, self.configfiles or (), settings=self.settings or ())
+
+    def target(self, name: str) -> str:
+        """Replace ``selected`` by the target that the config's ``select`` stands for."""
+        from pipeline_lib.config.root import SELECTED
+
+        return self.plan.selected if name == SELECTED else name
+
+
+@dataclass(kw_only=True)
+class ResultOptions(ConfigOptions):
+    """Options that select the configuration and its results."""
+
+    root: Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")] = (
+        None
+    )
+
+    @property
+    def layout(self) -> Layout:
+        """The layout of ``--root``, or else of the configured output root.
+
+        A relative configured root is in the folder where Snakemake ran: the project's, or this one (``--directory``).
+        """
+        from pipeline_lib.config.load import CONFIGURATION_FILE
+
+        configured = self.plan.layout.root
+        if self.project is not None and (not configured.is_dir() or CONFIGURATION_FILE.exists()):
+            configured = self.project / configured
+        return Layout(self.root or configured)
+
+
+@dataclass(kw_only=True)
+class RunOptions(ResultOptions):
+    """Options of a command that runs one stage for one run."""
+
+    experiment: Experiment
+    split: Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")] = None
+    seed: Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")] = None
+    output: Annotated[Path | None, output_option("Where to write, instead of the run's folder in the output root.")] = (
+        None
+    )
+    num_workers: Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")] = None
+
+    @property
+    def run(self) -> "Run":
+        """The selected run."""
+        return self.plan.run(self.experiment, self.split, self.seed)
+
+    def protocol(self, name: str | None, key: str = "protocols") -> str:
+        """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
+        from pipeline_lib.config.errors import nearest
+
+        default, valid = getattr(self.run.trained, key), self.plan.configuration.protocols
+        name = name or (default if isinstance(default, str) else next(iter(default or ()), None))
+        if name is None or name not in valid:
+            problem = f"There is no protocol `{name}`" if name else f"experiments.{self.experiment}.{key} is not set"
+            raise UserError(f"{problem}. Pass --protocol NAME. {nearest(name or '', valid)}")
+        return name
+
+
+@dataclass(kw_only=True)
+class WeightsOptions:
+    """Options that locate a trained experiment's weights."""
+
+    root: Root = DEFAULT_ROOT
+    split: Annotated[int, Option(help="Dataset split of the run.")] = 1
+    seed: Annotated[int, Option(help="Seed of the run.")] = 0
+
+
+@dataclass(kw_only=True)
+class ModelOptions(WeightsOptions):
+    """Options that load a model for inference."""
+
+    device: Device = "auto"
+    plugins: Plugins = None
+    threads: Threads = None
+
+    def load_any(self, name: str) -> "Predictor | FusedPredictor":
+        """Load a model; see ``pipeline_lib.load_model``."""
+        from pipeline_lib.inference.load import load_model
+
+        runtime = {"device": self.device, "num_threads": self.threads or cores(), "plugins": self.plugins or ()}
+        return load_model(name, self.root, split=self.split, seed=self.seed, **runtime)  # type: ignore[arg-type]
+
+    def load(self, name: str) -> "Predictor":
+        """Load a model that is not fused."""
+        from pipeline_lib.inference.predictor import Predictor
+
+        if not isinstance(predictor := self.load_any(name), Predictor):
+            raise UserError(f"{name} is a fused model, which only `predict {name} VIDEO` and `export {name}` take.")
+        return predictor
 
 
 def print_json(value: Any) -> None:
@@ -76,60 +210,6 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
         raise UserError(f"{output} is an input and would be overwritten. Choose another --output.")
     if suffixes and (output.suffix not in suffixes or output.is_dir()):
         raise UserError(f"--output {output}: expected a file, and its name must end in {' or '.join(suffixes)}.")
-
-
-def load_predictor(
-    name: str, root: Path, split: int, seed: int, device: Device, threads: int | None, plugins: Plugins
-) -> "Predictor":
-    """Load a model for inference; see ``pipeline_lib.load_model``."""
-    from pipeline_lib.inference.load import load_model
-    from pipeline_lib.inference.predictor import Predictor
-
-    predictor = load_model(
-        name, root, split=split, seed=seed, device=device, num_threads=threads or cores(), plugins=plugins or ()
-    )
-    if not isinstance(predictor, Predictor):
-        raise UserError(f"{name} is a fused model, which only `predict {name} VIDEO` and `export {name}` take.")
-    return predictor
-
-
-def read_plan(project: Path | None, configfiles: Sequence[Path] | None, settings: Sequence[str] | None) -> "Plan":
-    """Load the configuration that ``--project``, ``--configfile`` and ``--set`` describe."""
-    from pipeline_lib.orchestration.plan import load_plan
-
-    return load_plan(project, configfiles or (), settings=settings or ())
-
-
-def output_layout(plan: "Plan", project: Path | None, root: Path | None) -> Layout:
-    """Return the layout of ``--root``, or else of the configured output root.
-
-    A relative configured root is in the folder where Snakemake ran: the project's, or this one (``--directory``).
-    """
-    from pipeline_lib.config.load import CONFIGURATION_FILE
-
-    configured = plan.layout.root
-    if project is not None and (not configured.is_dir() or CONFIGURATION_FILE.exists()):
-        configured = project / configured
-    return Layout(root or configured)
-
-
-def resolve_target(plan: "Plan", target: str) -> str:
-    """Replace ``selected`` by the target that the config's ``select`` stands for."""
-    from pipeline_lib.config.root import SELECTED
-
-    return plan.selected if target == SELECTED else target
-
-
-def resolve_protocol(run: "Run", protocol: str | None, key: str = "protocols") -> str:
-    """Validate ``--protocol``, which defaults to the (first) value of the experiment's ``key``."""
-    from pipeline_lib.config.errors import nearest
-
-    default, valid = getattr(run.trained, key), run.configuration.protocols
-    protocol = protocol or (default if isinstance(default, str) else next(iter(default or ()), None))
-    if protocol is None or protocol not in valid:
-        problem = f"There is no protocol `{protocol}`" if protocol else f"experiments.{run.experiment}.{key} is not set"
-        raise UserError(f"{problem}. Pass --protocol NAME. {nearest(protocol or '', valid)}")
-    return protocol
 
 
 def split_settings(settings: Sequence[str], experiment: str) -> tuple[list[str], list[str]]:

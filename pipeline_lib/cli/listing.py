@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
-from typer import Argument, Option, Typer
+from typer import Argument, Option
 
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
 
 logger = logging.getLogger(__name__)
-app = Typer(name="list", help="List experiments, paper tables, models or plots.")
+app = common.App(name="list", help="List experiments, paper tables, models or plots.")
 
 _COLUMNS = ("experiment", "stage", "dataset", "model", "recipe", "depends on", "paper", "description")
 _KEYS = (
@@ -38,14 +38,13 @@ def experiments(
     stage: Annotated[str | None, Option(help="Only this stage, such as distill or finetune.")] = None,
     dataset: Annotated[str | None, Option(help="Only this dataset.")] = None,
     as_json: common.AsJson = False,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
+    *,
+    config: common.ConfigOptions,
 ) -> None:
     """List experiments with their dataset, model, recipe and published results."""
     from pipeline_lib.config.errors import nearest
 
-    plan = common.read_plan(project, configfiles, settings)
+    plan = config.plan
     valid = [*plan.configuration.experiments, *plan.targets]
     selected = [name for name in names or () if name in valid]
     entries = []
@@ -118,9 +117,8 @@ def tables(
     names: Annotated[list[str] | None, Argument(help="Tables to show row by row.")] = None,
     as_json: common.AsJson = False,
     write: Annotated[bool, Option("--write", help="Update the tables in docs/experiments.md.")] = False,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
+    *,
+    config: common.ConfigOptions,
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
     from pipeline_lib.artifacts.atomic import write_bytes
@@ -128,7 +126,7 @@ def tables(
     from pipeline_lib.report.paper_tables.summary import counted, lacking, metric_names, missing, with_tables
     from pipeline_lib.utils.text import text_table
 
-    plan = common.read_plan(project, configfiles, settings)
+    plan = config.plan
     known = plan.configuration.tables
     for name in names or ():
         if name not in known:
@@ -137,7 +135,7 @@ def tables(
     if write:
         if names or as_json:
             raise UserError("--write updates all tables, and takes neither names nor --json.")
-        path = Path(project or ".", "docs", "experiments.md")
+        path = Path(config.project or ".", "docs", "experiments.md")
         write_bytes(path, with_tables(path.read_text(encoding="utf-8"), plan).encode())
         print(f"Wrote {path}.")
     elif as_json:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-from typer import Argument, Option, Typer
+from typer import Argument, Option
 
 from pipeline_lib.artifacts import store
 from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
@@ -18,7 +18,7 @@ from pipeline_lib.utils.gpu import cores
 if TYPE_CHECKING:
     from pipeline_lib.orchestration.reruns import Reruns
 
-data = Typer(name="data", help="Download a dataset, or check which of its videos are usable.")
+data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
 
 # Folders that belong to one job, and that job's artifact.
 _FOLDERS = {
@@ -36,16 +36,15 @@ def download(
     name: Annotated[str, Argument(help="A key of `downloads` in the config.")],
     retry_failed: Annotated[bool, Option("--retry-failed", help="Retry the items that failed earlier.")] = False,
     output: Annotated[Path | None, common.output_option("Summary to write, instead of one in the output root.")] = None,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
+    *,
+    config: common.ConfigOptions,
 ) -> None:
     """Download a dataset's videos from mirrors, tar archives or YouTube."""
     from pipeline_lib.cli import stages
     from pipeline_lib.config.errors import nearest
     from pipeline_lib.config.job_specs import DownloadSpec
 
-    plan = common.read_plan(project, configfiles, settings)
+    plan = config.plan
     downloads = plan.configuration.downloads
     if name not in downloads:
         hint = nearest(name, downloads) if downloads else "See docs/download.md."
@@ -113,26 +112,25 @@ def gc(
     keep: Annotated[list[Path] | None, Option(help="Another config file with this output root. Repeatable.")] = None,
     intermediates: Annotated[bool, Option("--intermediates", help="Select frames and flow instead.")] = False,
     yes: Annotated[bool, Option("--yes", help="Remove what is listed.")] = False,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
+    *,
+    config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns
 
     common.reject_options("--intermediates", keep=intermediates and keep)
-    plan = common.read_plan(project, configfiles, settings)
+    plan = config.plan
     root = plan.layout.root
     if not (root / ".jobs").is_dir():
         raise UserError(f"{root} holds no results of the workflow. Run this where you ran Snakemake, with its config.")
     if intermediates:
         paths = sorted(path for folder in ("frames", "motion") for path in root.glob(f"{folder}/*"))
     else:
-        plans = [plan, *(load_plan(project, [path], {"output": str(root)}) for path in keep or ())]
+        plans = [plan, *(load_plan(config.project, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
         unknown = [path for path in paths if store.VERSIONS not in path.parts]
-        if unknown and not configfiles:
+        if unknown and not config.configfiles:
             # One forgotten option must not delete everything that the user's own config file describes.
             paths = [path for path in paths if path not in unknown]
             print(

@@ -4,27 +4,19 @@ import logging
 from pathlib import Path
 from typing import Annotated, Literal
 
-from typer import Argument, Option, Typer
+from typer import Argument, Option
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
-weights = Typer(name="weights", help="List or import pretrained weights.")
+weights = common.App(name="weights", help="List or import pretrained weights.")
 
 
 def train(
-    experiment: common.Experiment,
-    split: common.RunSplit = None,
-    seed: common.RunSeed = None,
+    options: common.RunOptions,
     overfit: Annotated[int | None, Option(min=1, help="Sanity check: train on the first N videos only.")] = None,
-    output: common.RunOutput = None,
-    num_workers: common.NumWorkers = None,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
 ) -> int:
     """Train one run of an experiment whose inputs exist.
 
@@ -33,31 +25,26 @@ def train(
     """
     from pipeline_lib.cli import stages
 
-    plan, name = common.plan_experiment(experiment, project, configfiles or (), settings or ())
-    run, layout = plan.run(name, split, seed), common.output_layout(plan, project, root)
-    output = output or (layout.trial if settings or overfit else layout.experiment)(experiment, *run.place[1:])
+    options.plan, name = common.plan_experiment(
+        options.experiment, options.project, options.configfiles or (), options.settings or ()
+    )
+    run, layout = options.plan.run(name, options.split, options.seed), options.layout
+    folder = layout.trial if options.settings or overfit else layout.experiment
+    output = options.output or folder(options.experiment, *run.place[1:])
     logger.info(f"{run} → {output}")
-    return stages.train(run.training, layout.root, output, num_workers, overfit)
+    return stages.train(run.training, layout.root, output, options.num_workers, overfit)
 
 
 def evaluate(
-    experiment: common.Experiment,
-    split: common.RunSplit = None,
-    seed: common.RunSeed = None,
+    options: common.RunOptions,
     protocol: common.Protocol = None,
-    output: common.RunOutput = None,
-    num_workers: common.NumWorkers = None,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
 ) -> None:
     """Evaluate one trained run: write scores.h5 and metrics.json."""
     from pipeline_lib.cli import stages
 
-    plan = common.read_plan(project, configfiles, settings)
-    run, layout = plan.run(experiment, split, seed), common.output_layout(plan, project, root)
-    stages.evaluate(run.evaluation(common.resolve_protocol(run, protocol)), layout.root, output, num_workers)
+    stages.evaluate(
+        options.run.evaluation(options.protocol(protocol)), options.layout.root, options.output, options.num_workers
+    )
 
 
 def export(
@@ -66,9 +53,8 @@ def export(
         Path | None, common.output_option("Folder to write, instead of RUN/export or ROOT/exports.")
     ] = None,
     onnx: Annotated[bool, Option(help="Also write ONNX, verified with onnxruntime.")] = True,
-    root: common.Root = common.DEFAULT_ROOT,
-    split: common.Split = 1,
-    seed: common.Seed = 0,
+    *,
+    options: common.WeightsOptions,
     plugins: common.Plugins = None,
 ) -> None:
     """Export a trained model as safetensors and ONNX, with a model card."""
@@ -83,12 +69,12 @@ def export(
 
     load_plugins(plugins or ())
     if (fused := find_model(Path(experiment))) is not None:
-        unused = {"no_onnx": not onnx, "root": root != common.DEFAULT_ROOT, "split": split != 1, "seed": seed != 0}
-        common.reject_options(experiment, **unused)
+        given = {name: value != getattr(common.WeightsOptions, name) for name, value in vars(options).items()}
+        common.reject_options(experiment, no_onnx=not onnx, **given)
         return _export_fused(
             fused, output or (Path(experiment) if Path(experiment).is_dir() else fused.parent) / "export"
         )
-    layout, run = Layout(root), (experiment, split, seed)
+    layout, run = Layout(options.root), (experiment, options.split, options.seed)
     path = find_weights(layout, *run)
     trained, metadata = load_trained(path, "cpu"), read_metadata(path)
     output = output or layout.export(*run)

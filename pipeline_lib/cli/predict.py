@@ -15,7 +15,6 @@ from typer import Argument, Option
 
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 
 if TYPE_CHECKING:
     from pipeline_lib.inference.predictor import Prediction, Predictor
@@ -99,12 +98,8 @@ def predict(
     top: Annotated[int | None, Option(min=1, help="Classes to show.", show_default="5; 3 per box")] = None,
     output: Annotated[Path | None, common.output_option("A .csv or .json file; with --boxes an .mp4.")] = None,
     as_json: common.AsJson = False,
-    root: common.Root = common.DEFAULT_ROOT,
-    split: common.Split = 1,
-    seed: common.Seed = 0,
-    device: common.Device = "auto",
-    plugins: common.Plugins = None,
-    threads: common.Threads = None,
+    *,
+    options: common.ModelOptions,
 ) -> int:
     """Classify videos or detect actions with trained or pretrained models."""
     models = [*(experiment or ()), *(weights or ())]
@@ -119,12 +114,9 @@ def predict(
             raise UserError(f"{run} is not an output folder of `fit`. Give one first, or --experiment or --weights.")
         if not videos or STDIN in videos:
             raise UserError(f"Give video files or folders after {run}. A fused model does not take a stream.")
-        unused = {"average": average != "scores", "root": root != common.DEFAULT_ROOT}
+        unused = {"average": average != "scores", "root": options.root != common.DEFAULT_ROOT}
         common.reject_options(run, clips=clips, crops=crops, every=every, window=window, boxes=boxes, **unused)
-        from pipeline_lib.inference.load import load_model
-
-        options = {"split": split, "seed": seed, "device": device, "num_threads": threads or cores()}
-        fused = load_model(run, plugins=plugins or (), **options)  # type: ignore[arg-type]
+        fused = options.load_any(run)
         return _report(_predict_files(fused.predict, videos), [run], top or 5, output, as_json, is_stream=False)
     if every is not None and not every > 0:
         raise UserError(f"--every {every:g}: expected a positive number.")
@@ -144,7 +136,7 @@ def predict(
     else:
         common.reject_options("video files", every=every, window=window)
 
-    predictors = [common.load_predictor(name, root, split, seed, device, threads, plugins) for name in models]
+    predictors = [options.load(name) for name in models]
     for name, predictor in zip(models, predictors, strict=True):
         if predictor.classes != predictors[0].classes:
             raise UserError(f"{name} and {models[0]} have different classes, so their scores cannot be averaged.")

@@ -128,9 +128,8 @@ def estimate(
     gpu_pairs: Annotated[float | None, Option(help="Flow throughput of one GPU, in 340×256 pairs per second.")] = None,
     core_gigaflops: Annotated[float, Option(help="Training throughput of one CPU core.")] = 20.0,
     as_json: common.AsJson = False,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
+    *,
+    config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
     from pipeline_lib.orchestration.estimate import Speeds, workload
@@ -142,9 +141,9 @@ def estimate(
         if value is not None and not value > 0:
             raise UserError(f"--{option} {value:g}: expected a positive number.")
     common.reject_options("--profile", cores=profile and cores)
-    plan = common.read_plan(project, configfiles, settings)
+    plan = config.plan
     hardware = plan.configuration.hardware
-    stages = workload(plan, common.resolve_target(plan, target), Speeds(gpu_teraflops, gpu_pairs, core_gigaflops))
+    stages = workload(plan, config.target(target), Speeds(gpu_teraflops, gpu_pairs, core_gigaflops))
     limits = Limits.of_profile(profile) if profile else Limits.of_machine(cores, hardware)
     for stage in stages:
         stage.days = limits.days(stage)
@@ -173,16 +172,14 @@ def _format_number(value: float | None) -> str:
 def results(
     target: common.Target,
     runs: Annotated[bool, Option("--runs", help="Print one JSON line per run: metrics, curves, errors.")] = False,
-    project: common.Project = None,
-    configfiles: common.ConfigFiles = None,
-    settings: common.Settings = None,
-    root: common.ConfigRoot = None,
+    *,
+    config: common.ResultOptions,
 ) -> None:
     """Print a target's results and the path of its report."""
     from pipeline_lib.report.collect import collect, run_records
 
-    plan = common.read_plan(project, configfiles, settings)
-    target, layout = common.resolve_target(plan, target), common.output_layout(plan, project, root)
+    plan = config.plan
+    target, layout = config.target(target), config.layout
     if runs:
         for record in run_records(collect(plan.report(target), layout.root)):
             print(json.dumps(record))
