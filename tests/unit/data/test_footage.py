@@ -123,6 +123,7 @@ def test_resampling_takes_the_nearest_frames_and_adds_none(tmp_path: Path, name:
 
 @pytest.mark.parametrize("decode", [True, False])
 @pytest.mark.parametrize(("claimed", "real"), [(25, 50), (50, 5)])
+@SLOW
 def test_the_rate_comes_from_the_timestamps(tmp_path: Path, claimed: int, real: int, decode: bool) -> None:
     path = write(tmp_path / "a.mkv", numbered(60), real, "-c:v ffv1")
     # Matroska's DefaultDuration, in nanoseconds.
@@ -134,6 +135,7 @@ def test_the_rate_comes_from_the_timestamps(tmp_path: Path, claimed: int, real: 
 
 
 @pytest.mark.parametrize("decode", [True, False])
+@SLOW
 def test_a_variable_rate_is_resampled_by_time_without_duplicates(tmp_path: Path, decode: bool) -> None:
     clock = "-vf settb=1/600,setpts='if(lt(N,60),N*10,600+(N-60)*40)' -fps_mode passthrough -enc_time_base 1/600"
     video = stored(write(tmp_path / "a.mp4", numbered(90), 60, f"{clock} {H264}"), decode, fps=25.0)
@@ -240,6 +242,7 @@ def test_rates_that_the_training_had_are_kept() -> None:
 
 @pytest.mark.parametrize(("size", "aspect"), [("90:72", "64/45"), ("128:36", "1/2")])
 @pytest.mark.parametrize("is_rotated", [False, True])
+@SLOW
 def test_non_square_pixels_are_stretched(tmp_path: Path, size: str, aspect: str, is_rotated: bool) -> None:
     frames = np.stack([cv2.circle(np.zeros((72, 128), np.uint8), (64, 36), 24, 255, -1)] * 2)
     path = write(tmp_path / "a.mp4", frames, options=f"-vf scale={size},setsar={aspect} {H264}")
@@ -275,6 +278,7 @@ def test_hdr_has_the_colors_of_the_same_scene_in_sdr(tmp_path: Path, transfer: s
     ("bits", "name", "pixels"),
     [(10, "a.avi", "gray16le"), (12, "a.mkv", "rgb48le"), (16, "a.avi", "gray16le"), (14, "%05d.png", "gray16le")],
 )
+@SLOW
 def test_fewer_bits_in_sixteen_look_as_eight_bits_do(tmp_path: Path, bits: int, name: str, pixels: str) -> None:
     # The first frame does not tell the depth.
     frames = panning(4) // np.array([8, 1, 1, 1], np.uint8)[:, None, None]
@@ -302,6 +306,7 @@ def test_interlaced_video_has_no_combs(tmp_path: Path) -> None:
     assert np.abs(shown - panning(8, 6)[::2]).mean() < 6
 
 
+@SLOW
 def test_the_data_checks_name_unusual_footage(tmp_path: Path) -> None:
     (folder := tmp_path / "videos" / "a").mkdir(parents=True)
     write(folder / "plain.mp4", panning(9))
@@ -328,6 +333,7 @@ def test_the_data_checks_name_unusual_footage(tmp_path: Path) -> None:
 # One reader
 
 
+@SLOW
 def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predictor, tmp_path: Path) -> None:
     """The main stream is the second, has non-square pixels, and is faster than the model."""
     first = "-f lavfi -i color=red:size=32x32:duration=1 -map 1:v -map 0:v -disposition:v 0 -filter:v:1 setsar=2"
@@ -348,6 +354,7 @@ def test_files_pipes_and_the_flow_command_read_the_same_frames(predictor: Predic
     os.close(stdin)
 
 
+@SLOW
 def test_the_flow_command_reads_all_frames_or_says_so(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
