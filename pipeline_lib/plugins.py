@@ -158,7 +158,7 @@ def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[
     def register(function: Function) -> Function:
         _add("dataset", name, FORMATS, Plugin(module, function))
         required = dict.fromkeys(annotations, f"a file that the format `{name}` reads")
-        FORMATS[name] = Format("pipeline_lib.data.datasets.custom:read_plugin", required)
+        FORMATS[name] = Format("pipeline_lib.data.datasets.custom:read_plugin", required, is_custom=True)
         return function
 
     return register

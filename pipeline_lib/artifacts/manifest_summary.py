@@ -29,6 +29,8 @@ class ManifestSummary:
     """Split (``subset_1`` …) → subset → status → number of videos."""
     findings: Sequence[Mapping[str, Any]] = ()
     """Results of the data checks (``data.manifest.findings.read_findings``)."""
+    is_flip_safe: bool = False
+    """Whether the data check found that a horizontal flip preserves the labels."""
     keyframes: Mapping[str, int] = field(default_factory=dict)
     """Status → number of keyframes, for detection datasets."""
     num_boxes: int = 0

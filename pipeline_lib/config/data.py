@@ -111,15 +111,19 @@ class DatasetConfig(Section):
     cross_validation: int | None = Field(default=None, ge=2)
     """Number of folds K for a fusion, in place of ``num_splits``. Splits 1 to K are folds of the training videos. Split
     K + 1 is the given split into train and validation. Split K + 2 trains on both, and holds out the test set."""
-    horizontal_flip: Literal["allowed", "forbidden", "by_label"] = "allowed"
-    """Whether a horizontal flip preserves the label. ``by_label``: only if the class name does not mention left or
-    right (Something-Something)."""
+    horizontal_flip: Literal["auto", "allowed", "forbidden", "by_label"] = "auto"
+    """Whether a horizontal flip preserves the label. ``auto``: in your own data, only if the data checks find that no
+    class looks like the mirror image of another; in a published dataset, always. ``by_label``: only if the class name
+    does not mention left or right (Something-Something)."""
     num_shards: int | None = Field(default=None, ge=1)
     """Number of shards, i.e. jobs per preprocessing stage. If null, it is derived from the number of annotated videos
     (pipeline_lib/orchestration/plan.py) and fixed once the manifest exists."""
     group_pattern: str | None = None
     """Regular expression searched in each video ID. Videos with identical capture groups have the same source and are
     assigned to the same subset. Applies to the format ``folder``, and to ``table`` if the CSV gives no group."""
+    infer_groups: bool | None = None
+    """Whether file names, near-identical videos and shared scenes also form groups, besides given groups and identical
+    files. If null, they do in your own data, and not in a published dataset."""
     probe: Literal["decode", "headers", "none"] = "decode"
     """How videos are validated: ``decode`` decodes all frames, ``headers`` only opens the file, ``none`` skips it."""
     on_decode_error: Literal["reject", "keep"] = "reject"
@@ -196,6 +200,18 @@ class DatasetConfig(Section):
     def has_boxes(self) -> bool:
         """Whether the dataset has keyframes annotated with boxes."""
         return FORMATS[self.format].has_boxes or (self.synthetic is not None and self.synthetic.num_objects > 1)
+
+    @property
+    def infers_groups(self) -> bool:
+        """``infer_groups``, or its default for the format."""
+        return FORMATS[self.format].is_custom if self.infer_groups is None else self.infer_groups
+
+    @property
+    def flip_mode(self) -> str:
+        """``horizontal_flip``, which stays ``auto`` only where the manifest decides."""
+        return (
+            "allowed" if self.horizontal_flip == "auto" and not FORMATS[self.format].is_custom else self.horizontal_flip
+        )
 
     def inherit_from(self, whole: "DatasetConfig") -> "DatasetConfig":
         """Return this dataset with the settings it inherits from its parent ``whole`` filled in."""

@@ -151,7 +151,7 @@ class EvalConfig(Section):
     """For detection: which implementation's conventions to follow for frame-mAP (docs/detection.md)."""
     eval_classes: list[str] | None = None
     """For detection: classes to evaluate, or null for all. AVA evaluates 60 of its 80 classes."""
-    subset: Literal["validation", "train", "unlabeled"] = "validation"
+    subset: Literal["validation", "test", "train", "unlabeled"] = "validation"
     """Subset to evaluate. ``train`` helps diagnose overfitting; ``unlabeled`` gives predictions but no metrics."""
 
     @model_validator(mode="after")

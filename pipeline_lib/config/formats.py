@@ -32,6 +32,8 @@ class Format(NamedTuple):
     """Average video duration, used for cost estimates."""
     fps: float | None = None
     """Documented frame rate of the image directories, if any. A dataset's ``fps`` overrides it."""
+    is_custom: bool = False
+    """Whether it is for the user's own videos. Published datasets have official splits and allow flips."""
 
     @property
     def module(self) -> str:
@@ -43,7 +45,7 @@ class Format(NamedTuple):
 _KINETICS = "the official CSV (label,youtube_id,time_start,time_end,split[,is_cc]) or the crawler's JSON"
 
 FORMATS: dict[str, Format] = {
-    "synthetic": Format(None),
+    "synthetic": Format(None, is_custom=True),
     "kinetics": Format(
         "pipeline_lib.data.datasets.official:read_kinetics", {"train": _KINETICS, "validation": _KINETICS}
     ),
@@ -57,9 +59,11 @@ FORMATS: dict[str, Format] = {
         {"splits": "the folder with the {class}_test_split{1,2,3}.txt files"},
         seconds_per_video=3.0,
     ),
-    "folder": Format("pipeline_lib.data.datasets.custom:read_folder"),
+    "folder": Format("pipeline_lib.data.datasets.custom:read_folder", is_custom=True),
     "table": Format(
-        "pipeline_lib.data.datasets.custom:read_table", any_list={"train": "a CSV with path,label[,subset]"}
+        "pipeline_lib.data.datasets.custom:read_table",
+        any_list={"train": "a CSV with path,label[,subset]"},
+        is_custom=True,
     ),
     "something_v1": Format(
         "pipeline_lib.data.datasets.official:read_something_v1",
@@ -68,7 +72,7 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=4.0,
         fps=12.0,
     ),
-    "rawframes": Format("pipeline_lib.data.datasets.custom:read_rawframes", folders_of_frames=True),
+    "rawframes": Format("pipeline_lib.data.datasets.custom:read_rawframes", folders_of_frames=True, is_custom=True),
     "something_v2": Format(
         "pipeline_lib.data.datasets.official:read_something_v2",
         {"train": "something-something-v2-train.json", "validation": "something-something-v2-validation.json"},
@@ -88,6 +92,7 @@ FORMATS: dict[str, Format] = {
     "boxes": Format(
         "pipeline_lib.tasks.detection.box_tables:read_boxes_table",
         any_list={"train": "a CSV with path,time,x1,y1,x2,y2,label[,person][,subset]"},
+        is_custom=True,
         has_boxes=True,
     ),
     "jhmdb": Format(

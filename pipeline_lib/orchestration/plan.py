@@ -330,12 +330,14 @@ class Plan:
                 "annotations": {subset: str(self.layout.media_list(name, subset)) for subset in SUBSETS},
                 "videos": [str(self.layout.media_folder(name))],
                 "synthetic": None,
+                # Rendered videos are independent, however alike their textures are.
+                "infer_groups": bool(dataset.infer_groups),
             }
         )
 
     def manifest(self, name: str) -> ManifestSpec:
         """Return the spec of a manifest job, without the flip settings that only training uses."""
-        dataset = self.dataset(name).model_copy(update={"horizontal_flip": "allowed"})
+        dataset = self.dataset(name).model_copy(update={"horizontal_flip": "auto"})
         return ManifestSpec(name=name, dataset=dataset)
 
     def annotation_files(self, name: str) -> list[str]:

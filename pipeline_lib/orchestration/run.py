@@ -355,7 +355,7 @@ class Run:
             split=self.split,
             seed=self.seed,
             dataset=experiment.dataset,
-            horizontal_flip=dataset.horizontal_flip,
+            horizontal_flip=dataset.flip_mode,
             num_shards=dataset.shards,
             train_fraction=experiment.train_fraction,
             frame_format=experiment.frame_format,

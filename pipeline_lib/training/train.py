@@ -12,6 +12,7 @@ from torch import nn
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.store import claim
@@ -98,7 +99,10 @@ def train(
         objective = build_objective(specification)
         index = ranks.once_per_node(lambda: open_train_index(specification, layout, objective, overfit))
         recipe = specification.recipe.in_steps(len(index))
-        specification = specification.model_copy(update={"recipe": recipe})
+        flip_mode = specification.horizontal_flip
+        if flip_mode == "auto":
+            flip_mode = "allowed" if read_summary(layout.summary(specification.dataset)).is_flip_safe else "forbidden"
+        specification = specification.model_copy(update={"recipe": recipe, "horizontal_flip": flip_mode})
         validation_index = ranks.once_per_node(lambda: open_val_index(specification, layout))
         # A list that only draws a curve shapes no weights: one more video in it must not train again.
         lists = {"clips": index}

@@ -15,7 +15,8 @@ from typing import Any
 from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.formats import FORMATS
-from pipeline_lib.data.manifest.schema import Listing
+from pipeline_lib.data.manifest.schema import TEST, Listing
+from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
 
 # Order matters: the UTF-32 LE mark starts with the UTF-16 LE mark.
@@ -196,10 +197,31 @@ def read_listing(dataset: DatasetConfig) -> Listing:
     read = getattr(importlib.import_module(module), function)
     try:
         listing: Listing = read(dataset)
-        return listing
     except (OSError, UnicodeDecodeError, csv.Error) as error:
         files = ", ".join(str(path) for path in dataset.annotations.values() if path)
         raise UserError(
             f"{files or ', '.join(dataset.videos)} cannot be read as {dataset.format} ({error}); {DOCUMENT} shows the "
             "format."
         ) from error
+    return _with_subsets(listing, dataset) if format.is_custom else listing
+
+
+def _with_subsets(listing: Listing, dataset: DatasetConfig) -> Listing:
+    """Split the videos without a subset, and the training videos if only a test set is held out."""
+    videos, given = listing.videos, {video.subsets for video in listing.videos}
+    if any(TEST in subsets for subsets in given) and not any("validation" in subsets for subsets in given):
+        if any({"train", TEST} <= set(subsets) for subsets in given):
+            # Test sets that another split trains on are the folds of a cross-validation.
+            renamed = {old: tuple("validation" if name == TEST else name for name in old) for old in given}
+        else:
+            renamed = {old: () if set(old) == {"train"} else old for old in given}
+        videos = [video._replace(subsets=renamed[video.subsets]) for video in videos]
+    folds = assign_folds(
+        [video for video in videos if not video.subsets], dataset.num_splits, dataset.validation_fraction
+    )
+    listing.drawn = set(folds)
+    listing.videos = [
+        video if video.subsets else video._replace(subsets=fold_subsets(folds[video.id], dataset.num_splits))
+        for video in videos
+    ]
+    return listing

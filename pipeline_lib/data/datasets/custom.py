@@ -22,21 +22,20 @@ from pipeline_lib.data.datasets.annotation_files import (
 )
 from pipeline_lib.data.manifest.content import printable
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
-from pipeline_lib.data.manifest.schema import UNLABELED, ListedVideo, Listing, subset_columns
-from pipeline_lib.data.manifest.split import divide
+from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo, Listing, subset_columns
+from pipeline_lib.data.manifest.source_groups import group_of
 from pipeline_lib.utils.errors import UserError
 
-SUBSET_ALIASES = SUBSET_NAMES | dict.fromkeys(("test", "testing", "eval", "evaluation", "dev"), "validation")
-SUBSET_ALIASES |= {UNLABELED: UNLABELED, "": ""}
+SUBSET_ALIASES = SUBSET_NAMES | dict.fromkeys(("eval", "evaluation", "dev"), "validation")
+SUBSET_ALIASES |= {TEST: TEST, "testing": TEST, UNLABELED: UNLABELED, "": ""}
 """Maps the subset names accepted in keys, columns and directories to their canonical names."""
 _CLOCK = re.compile(r"(?:(\d{1,3}):)?(\d{1,3}):([0-5]?\d(?:\.\d+)?)", re.ASCII)
 """Matches ``1:02:03.5`` or ``62:03.5``."""
 
 
-def group_of(id: str, pattern: str | None) -> str:
-    """Return the capture groups of ``pattern`` in a video ID, joined by ``/``, or "" if it does not match."""
-    match = re.search(pattern, id) if pattern is not None else None
-    return "/".join(part for part in match.groups() if part) if match is not None else ""
+def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
+    """Return the ``subsets`` of a video with this subset in every split. Without one, it is split automatically."""
+    return (subset,) * dataset.num_splits if subset else ()
 
 
 def subset_for_key(key: str, keys: Collection[str]) -> str:
@@ -59,7 +58,7 @@ def _subset(text: str, path: Path, line: int, column: str) -> str:
         return SUBSET_ALIASES[text.lower()]
     except KeyError:
         raise UserError(
-            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val, test), unlabeled or "
+            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val), test, unlabeled or "
             "empty."
         ) from None
 
@@ -90,14 +89,13 @@ def read_table(dataset: DatasetConfig) -> Listing:
 
     Optional columns are ``subset`` (or ``split``) for a single split, ``subset_1``, … for several, ``group`` (the
     source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
-    the subset is the CSV's key in ``annotations`` (``train``, ``validation`` or ``unlabeled``). If neither gives one, a
-    fraction of each class is held out. If ``annotations.labels`` points to a class list, other labels are unknown.
+    the subset is the CSV's key in ``annotations`` (``train``, ``validation``, ``test`` or ``unlabeled``). Without
+    either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
 
     Raises:
         UserError: If a column is missing or a value is invalid.
     """
     videos: list[ListedVideo] = []
-    unassigned: list[ListedVideo] = []
     columns = subset_columns(dataset.num_splits)
     csv_paths = annotation_paths(dataset)
     for key, path in csv_paths.items():
@@ -127,56 +125,57 @@ def read_table(dataset: DatasetConfig) -> Listing:
                 # Keep all segments of a file in one group with the whole file, whose source is its ID.
                 group = group or id
                 id = f"{id}_{start:.2f}_{end:.2f}"
-            membership = subsets or ("",) * dataset.num_splits
-            video = ListedVideo(id, labels, membership, names, start, end, group, trim=trim)
-            (videos if subsets else unassigned).append(video)
-    videos += divide(unassigned, dataset.validation_fraction)
+            videos.append(ListedVideo(id, labels, subsets, names, start, end, group, trim=trim))
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
 def read_plugin(dataset: DatasetConfig) -> Listing:
     """List the videos that a ``register_dataset`` reader yields, and split those without a subset."""
     videos: list[ListedVideo] = []
-    unassigned: list[ListedVideo] = []
     for video in PLUGINS["dataset"][dataset.format].function(dataset):
         subset = SUBSET_ALIASES.get(video.subset)
         if subset is None or isinstance(video.labels, str):
             raise UserError(
                 f"the format `{dataset.format}` yielded {video}: labels must be a list, and subset must be train, "
-                "validation, unlabeled or empty."
+                "validation, test, unlabeled or empty."
             )
         id, labels = video.id or split_suffix(str(video.path))[0], tuple(map(str, video.labels))
         group = video.group or group_of(id, dataset.group_pattern)
-        listed = ListedVideo(id, labels, (subset,) * dataset.num_splits, (str(video.path),), group=group)
-        (videos if subset else unassigned).append(listed)
-    return Listing(videos + divide(unassigned, dataset.validation_fraction), all_sources(dataset), class_list(dataset))
+        videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (str(video.path),), group=group))
+    return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
 def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
-    """Yield each class directory under ``root`` with its subset, or with "" if there are no subset directories.
+    """Yield each class directory under ``root`` with its subset, or with "" to split its videos automatically.
 
-    Subset directories are named ``train`` and ``validation`` (or ``val``, ``test``) and contain the class directories.
+    The directories ``train``, ``validation`` (or ``val``) and ``test`` contain class directories. Without ``train``,
+    these may also lie in ``root``. Videos directly in ``unlabeled`` or ``test`` have no class.
     """
-    children = sorted(child for child in root.iterdir() if child.is_dir() and not is_hidden(child.name))
-    subset_dirs = [
-        child for child in children if child.name.lower() in SUBSET_ALIASES and any(c.is_dir() for c in child.iterdir())
-    ]
-    for parent, subset in [(child, SUBSET_ALIASES[child.name.lower()]) for child in subset_dirs] or [(root, "")]:
-        for folder in sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name)):
-            yield folder, subset
+
+    def children(parent: Path) -> list[Path]:
+        return sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name))
+
+    subsets = {child: SUBSET_ALIASES.get(child.name.lower(), "") for child in children(root)}
+    nested = {subset for child, subset in subsets.items() if subset and children(child)}
+    for child, subset in subsets.items():
+        if subset and children(child):
+            yield from ((folder, subset) for folder in children(child))
+        elif child.name.lower() in (UNLABELED, TEST):
+            yield child, UNLABELED
+        elif "train" not in nested:
+            yield child, "train" if "validation" in nested else ""
 
 
 def read_folder(dataset: DatasetConfig) -> Listing:
     """List the ``class/video.ext`` files under each video root.
 
-    If a root has ``train`` and ``validation`` (or ``val``, ``test``) directories, they define the subsets. Otherwise a
-    fraction of each class is held out. Files at other depths or with unknown suffixes are counted as skipped.
+    Subset directories (see :func:`class_folders`) define the subsets. Otherwise a fraction of each class is held out.
+    Files at other depths or with unknown suffixes are counted as skipped.
 
     Raises:
         UserError: If no class directory contains a video.
     """
     videos: list[ListedVideo] = []
-    unassigned: list[ListedVideo] = []
     names: dict[str, str] = {}
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
@@ -185,21 +184,20 @@ def read_folder(dataset: DatasetConfig) -> Listing:
                     continue
                 name = str(file.relative_to(root))
                 id = stem = split_suffix(name)[0]
-                membership = (subset,) * dataset.num_splits
                 group = group_of(id, dataset.group_pattern)
                 if names.setdefault(stem, name) != name:
                     # Same stem (IMG_0001.MOV, IMG_0001.mp4): group them in case they are the same video.
                     id, group = name, group or stem
-                video = ListedVideo(id, (folder.name,), membership, (name,), group=group)
-                (videos if subset else unassigned).append(video)
-    if not videos and not unassigned:
+                labels = () if folder.parent == root and subset == UNLABELED else (folder.name,)
+                videos.append(ListedVideo(id, labels, in_all_splits(subset, dataset), (name,), group=group))
+    if not any(video.labels for video in videos):
         raise UserError(
             f"no class folder with videos was found in {', '.join(dataset.videos)}; looked for class/video with the "
             f"extensions {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
         )
-    included = {name for video in (*videos, *unassigned) for name in video.names}
+    included = {name for video in videos for name in video.names}
     skipped = _skipped(dataset.videos, included)
-    return Listing(videos + divide(unassigned, dataset.validation_fraction), {}, skipped=skipped)
+    return Listing(videos, {}, skipped=skipped)
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
@@ -229,7 +227,7 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
 
     Each line is ``folder total_frames label``, with one or more 0-based labels. ``annotations.labels`` may point to a
     class list in index order; otherwise the indices are the class names. The keys ``train``, ``validation`` (or
-    ``val``, ``test``) and ``unlabeled`` give the subset, and a lone ``train`` file is split automatically. Class
+    ``val``), ``test`` and ``unlabeled`` give the subset, and a lone ``train`` file is split automatically. Class
     directories may be nested in ``train`` and ``validation``.
 
     Raises:
@@ -244,7 +242,6 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
     if not paths:
         return Listing(_class_folders(dataset), {})
     videos: list[ListedVideo] = []
-    unassigned: list[ListedVideo] = []
     for key, path in paths.items():
         subset = subset_for_key(key, paths)
         for line, text in enumerate(read_lines(path), 1):
@@ -254,9 +251,7 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
                     f"{path}: entry {line}, {text!r:.200}, is not 'folder total_frames label'. {DOCUMENT} shows the "
                     "format."
                 )
-            video = _listed(match, classes, (subset,) * dataset.num_splits)
-            (videos if subset else unassigned).append(video)
-    videos += divide(unassigned, dataset.validation_fraction)
+            videos.append(_listed(match, classes, in_all_splits(subset, dataset)))
     return Listing(videos, all_sources(dataset), classes)
 
 
@@ -275,18 +270,16 @@ def _listed(match: re.Match[str], classes: list[str] | None, subsets: tuple[str,
 def _class_folders(dataset: DatasetConfig) -> list[ListedVideo]:
     """List the ``class/video`` directories under each video root."""
     videos: list[ListedVideo] = []
-    unassigned: list[ListedVideo] = []
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
             for video_dir in sorted(
                 child for child in folder.iterdir() if child.is_dir() and not child.name.startswith(".")
             ):
                 name = str(video_dir.relative_to(root))
-                video = ListedVideo(name, (folder.name,), (subset,) * dataset.num_splits, (name,))
-                (videos if subset else unassigned).append(video)
-    if not videos and not unassigned:
+                videos.append(ListedVideo(name, (folder.name,), in_all_splits(subset, dataset), (name,)))
+    if not videos:
         raise UserError(
             f"no class folder with frame folders was found in {', '.join(dataset.videos)}; looked for "
             f"class/video/img_00001.jpg. {DOCUMENT} shows the layout."
         )
-    return videos + divide(unassigned, dataset.validation_fraction)
+    return videos

@@ -65,7 +65,7 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
     def __init__(
         self,
         name: str,
-        subset: Literal["train", "validation"] = "train",
+        subset: Literal["train", "validation", "test"] = "train",
         root: str | Path = "output",
         *,
         modality: Literal["rgb", "flow", "rgb+flow"] = "rgb",

@@ -15,13 +15,13 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY, SYNTHETIC, Layout, shard_names
+from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SPLIT, SUMMARY, SYNTHETIC, Layout, shard_names
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.path_checks import check_data
@@ -32,9 +32,11 @@ from pipeline_lib.data.manifest.checks import footage_findings, manifest_finding
 from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
 from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
-from pipeline_lib.data.manifest.findings import findings_text
+from pipeline_lib.data.manifest.findings import Finding, findings_text, first_few
+from pipeline_lib.data.manifest.groups import Grouping, group_videos
 from pipeline_lib.data.manifest.keyframes import write_keyframes
 from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.mirror import check_flips
 from pipeline_lib.data.manifest.parameters import listed_inputs, manifest_parameters
 from pipeline_lib.data.manifest.probe import Probe, unreadable
 from pipeline_lib.data.manifest.probe_pool import probe_each
@@ -42,6 +44,8 @@ from pipeline_lib.data.manifest.schema import (
     ACCEPTED,
     MISSING,
     REJECTED,
+    TEST,
+    UNLABELED,
     ListedVideo,
     Listing,
     manifest_schema,
@@ -49,7 +53,7 @@ from pipeline_lib.data.manifest.schema import (
     subset_columns,
 )
 from pipeline_lib.data.manifest.shard_lists import write_shard_list
-from pipeline_lib.data.manifest.split import cross_validation_splits
+from pipeline_lib.data.manifest.split import pool_ids, split_videos
 from pipeline_lib.data.video.formats import SOURCE_KEYS
 from pipeline_lib.utils.errors import UserError
 
@@ -342,17 +346,57 @@ def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[Listed
     """
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_synthetic(dataset)
-    if num_folds := dataset.cross_validation:
-        given = dataset.model_copy(update={"cross_validation": None, "num_splits": 1, "validation_fraction": 0.0})
-        listing, videos = list_videos(name, given)
-        return listing, cross_validation_splits(videos, num_folds)
+    if dataset.cross_validation:
+        # ``split_videos`` derives the splits from the given subsets.
+        dataset = dataset.model_copy(update={"num_splits": 1, "validation_fraction": 0.0})
     listing = read_listing(dataset)
     if not listing.videos:
         raise UserError(f"{name}: the annotations list no video ({', '.join(listing.sources) or 'no file'}).")
     listed = [_with_printable_names(video) for video in listing.videos]
     has_keyframes = bool(listing.boxes or listing.keyframes)
     videos = reject_unusable(listed, dataset.num_splits, listing.classes, needs_label=not has_keyframes)
-    return listing, sorted(apply_filter(videos, dataset.filter), key=lambda video: video.id)
+    settings = dataset.filter
+    if listing.drawn and not dataset.cross_validation:
+        # These count by subset, so they wait for the final split.
+        settings = settings.model_copy(update={"per_class": {}, "total": {}})
+    return listing, sorted(apply_filter(videos, settings), key=lambda video: video.id)
+
+
+def _group_and_split(
+    listing: Listing, videos: list[ListedVideo], usable: Mapping[str, Probe], dataset: DatasetConfig, output: Path
+) -> tuple[list[ListedVideo], Grouping, str]:
+    """Set the final groups and subsets, given the usable videos' probes by id. Also say how the split was made."""
+    pool = pool_ids(videos, listing.drawn, dataset)
+    labeled = [video for video in videos if video.id in usable and UNLABELED not in video.subsets]
+    grouping = Grouping([], [], "", [])
+    if labeled and (dataset.probe != "none" or dataset.infers_groups):
+        in_pool = [video.id in pool for video in labeled]
+        grouping = group_videos(labeled, [usable[video.id] for video in labeled], in_pool, dataset)
+        groups = {
+            video.id: group for video, group in zip(labeled, grouping.groups, strict=True) if group != video.group
+        }
+        videos = [video._replace(group=groups[video.id]) if video.id in groups else video for video in videos]
+    subsets = {subset for video in labeled for subset in video.subsets}
+    is_given = not pool or (dataset.cross_validation and "validation" in subsets)
+    origin = ["The split is as listed."] if is_given else []
+    if pool or dataset.cross_validation:
+        videos = split_videos(videos, pool, {video.id: video.group for video in labeled}, dataset, output)
+        num_folds = dataset.cross_validation or dataset.num_splits
+        how = f"into {num_folds} folds" if num_folds > 1 else f"with about {dataset.validation_fraction:.0%} held out"
+        drawn = [video for video in videos if video.id in pool and video.id in usable]
+        num_groups = len({video.group or video.id for video in drawn})
+        origin.append(f"{len(drawn)} videos in {num_groups} groups are split {how}, by class and keeping groups whole.")
+        if num_groups < max(num_folds, 2) and (num_folds > 1 or dataset.validation_fraction):
+            grouping.doubt = "It is incomplete: there are too few groups to fill every validation subset."
+        if left_out := [video.id for video in drawn if not video.subsets[0]]:
+            found = "New videos belong to a group whose earlier videos lie on both sides of the split."
+            done, advice = "They are in no fold, so that no video moves.", f"Delete {SPLIT} beside the manifest."
+            grouping.findings.append(
+                Finding("left_out", "warning", found, len(left_out), done, advice, first_few(left_out))
+            )
+    origin += ["The test set is kept apart."] * (TEST in subsets)
+    origin += [f"Groups come from {', '.join(grouping.evidence)}."] * bool(grouping.evidence)
+    return videos, grouping, " ".join(origin)
 
 
 def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
@@ -391,6 +435,23 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         videos = _reject_same_files(
             [_part_of_source(*row) for row in zip(videos, paths, video_probes, strict=True)], paths
         )
+        unprobed = Probe()
+        usable = {
+            video.id: probe or unprobed
+            for video, path, probe in zip(videos, paths, video_probes, strict=True)
+            if _status_and_reason(video, path, probe, dataset)[0] == ACCEPTED
+        }
+        videos, grouping, origin = _group_and_split(listing, videos, usable, dataset, output)
+        if listing.drawn and not dataset.cross_validation:
+            path_by_id = {video.id: path for video, path in zip(videos, paths, strict=True)}
+            videos = apply_filter(videos, Filter(**dataset.filter.model_dump(include={"per_class", "total", "seed"})))
+            paths = [path_by_id[video.id] for video in videos]
+            video_probes = [probes.get(path) for path in paths]
+        is_flip_safe = False
+        if FORMATS[dataset.format].is_custom:
+            trained = [video for video in videos if video.id in usable and "train" in video.subsets]
+            is_flip_safe, flips = check_flips([(v.labels, "" if v.trim else usable[v.id].signature) for v in trained])
+            grouping.findings.append(flips)
         if dataset.max_seconds is not None:
             videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, video_probes, strict=True)]
         columns = _columns(videos, paths, probes, dataset)
@@ -415,8 +476,10 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
-        findings = manifest_findings(columns, dataset.num_splits, "The split is as listed.", listing.skipped)
-        findings += footage_findings(columns, probes)
+        findings = manifest_findings(
+            columns, dataset.num_splits, dataset.has_boxes, origin, grouping.doubt, listing.skipped
+        )
+        findings += grouping.findings + footage_findings(columns, probes)
         logger.info(findings_text(findings, f"Data checks of {name}"))
         summary = {
             "dataset": name,
@@ -431,12 +494,13 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
             "filter": identity,
             "annotations": inputs if listing.sources else {},
             "findings": [asdict(finding) for finding in findings],
+            "is_flip_safe": is_flip_safe,
             "keyframes": keyframe_counts,
             "num_boxes": len(listing.boxes),
             "mean_seconds": _mean_seconds(videos, columns, probes),
             "provenance": record | {"content": content, "counts": status},
         }
-        made = [output / MANIFEST, *annotated]
+        made = [output / MANIFEST, *annotated, *[output / SPLIT] * (output / SPLIT).is_file()]
         for shard, shard_videos in _shard_lists(columns, videos, probes, dataset):
             made.append(output / SHARD_LISTS / f"{shard}.json")
             write_shard_list(made[-1], name, shard, shard_videos)

@@ -10,7 +10,7 @@ from pipeline_lib.data.datasets.annotation_files import composed
 from pipeline_lib.data.manifest.counts import counted_reasons
 from pipeline_lib.data.manifest.findings import SPLIT, Finding, first_few
 from pipeline_lib.data.manifest.probe import Probe
-from pipeline_lib.data.manifest.schema import ACCEPTED, subset_columns
+from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, subset_columns
 
 Columns = Mapping[str, Sequence[Any]]
 _LISTS = ("train", "validation")
@@ -81,28 +81,31 @@ def _class_findings(columns: Columns, num_splits: int) -> Iterator[Finding]:
             )
 
 
-def _split_finding(columns: Columns, num_splits: int, origin: str) -> Finding:
+def _split_finding(columns: Columns, num_splits: int, origin: str, doubt: str) -> Finding:
     """Say how the split was made, and name the groups that have videos on both sides of it."""
     groups: set[str] = set()
     leaked: set[str] = set()
     for name in subset_columns(num_splits):
-        trained = {group for group, subset in _accepted(columns, "group", name) if group and subset == "train"}
+        used = {row for row in _accepted(columns, "group", name) if row[0]}
         for id, group, subset in _accepted(columns, "id", "group", name):
-            if subset == "validation" and group in trained:
+            # Validation videos guide the choice of a model, so they can leak into the test set too.
+            if subset in ("validation", TEST) and any((group, other) in used for other in _LISTS if other != subset):
                 groups.add(group)
                 leaked.add(id)
-    if not leaked:
-        return Finding(SPLIT, "info", f"{origin} No leakage was found.", columns["status"].count(ACCEPTED), "")
-    return Finding(
-        SPLIT,
-        "warning",
-        f"{origin} It cannot be trusted: {len(groups)} group(s) have videos in both the training and a held-out "
-        "subset, which inflates the metrics.",
-        len(leaked),
-        "The split is used as it is.",
-        "Move each group to one side.",
-        first_few(sorted(groups), 10),
-    )
+    if leaked:
+        return Finding(
+            SPLIT,
+            "warning",
+            f"{origin} It cannot be trusted: {len(leaked)} held-out video(s) of {len(groups)} group(s) share their "
+            "group with the other side, which inflates the metrics.",
+            len(leaked),
+            "No video is moved.",
+            "Move each group (the manifest's column `group`) to one side, or give no subsets. If added videos have "
+            "joined groups of an automatic split, delete split.json beside the manifest to split anew.",
+            first_few(sorted(groups), 10),
+        )
+    verdict = doubt or "No leakage was found."
+    return Finding(SPLIT, "warning" if doubt else "info", f"{origin} {verdict}", columns["status"].count(ACCEPTED), "")
 
 
 def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Finding]:
@@ -191,17 +194,29 @@ def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Find
 
 
 def manifest_findings(
-    columns: Columns, num_splits: int, origin: str, skipped: Mapping[str, int] | None = None
+    columns: Columns,
+    num_splits: int,
+    has_boxes: bool,
+    origin: str,
+    doubt: str = "",
+    skipped: Mapping[str, int] | None = None,
 ) -> list[Finding]:
     """Run the checks that need only the manifest's columns.
 
     Args:
         columns: Manifest columns.
         num_splits: Number of subset columns.
-        origin: A sentence that says how the split was made.
+        has_boxes: Whether the labels belong to boxes.
+        origin: Sentences that say how the split was made.
+        doubt: A sentence that says why it may leak even if no group is divided, or empty.
         skipped: Number of ignored files in the video folders, by reason.
     """
-    findings = [_split_finding(columns, num_splits, origin), *_class_findings(columns, num_splits)]
+    findings = [_split_finding(columns, num_splits, origin, doubt), *_class_findings(columns, num_splits)]
+    if several := [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1 and not has_boxes]:
+        found = "Some videos have several labels."
+        done = "Classification trains one softmax over all classes, and counts any of a video's labels as correct."
+        advice = "For a probability per label, train one model per group of mutually exclusive labels."
+        findings.append(Finding("several_labels", "warning", found, len(several), done, advice, first_few(several)))
     if reasons := counted_reasons(columns):
         advice = "`flowdistill data check MANIFEST --reason REASON` lists them."
         examples = first_few((f"{count} × {reason}" for reason, count in Counter(reasons).most_common()), 10)

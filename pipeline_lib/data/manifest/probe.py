@@ -35,6 +35,7 @@ from pipeline_lib.data.manifest.corruption import (
     mp4_boxes,
 )
 from pipeline_lib.data.manifest.frame_folders import read_frame_folder
+from pipeline_lib.data.manifest.signatures import SignatureBuilder
 from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, measure_timing, new_pictures, picture_change
 from pipeline_lib.utils.errors import NO_ANSWER
@@ -100,6 +101,7 @@ class Probe:
         unused_bits: High bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
         contrast: Range of the gray levels over all frames, out of 255. None if the video was not fully decoded.
         num_repeats: Number of frames that repeat the picture before them.
+        signature: What the video shows (``SignatureBuilder.encode``). Empty if it was not fully decoded.
     """
 
     num_frames: int | None = None
@@ -124,6 +126,7 @@ class Probe:
     unused_bits: int = 0
     contrast: float | None = None
     num_repeats: int = 0
+    signature: str = ""
 
     @property
     def is_flat(self) -> bool:
@@ -140,6 +143,7 @@ class _Pictures:
 
     def __init__(self) -> None:
         self._reformatter = VideoReformatter()
+        self._signature = SignatureBuilder()
         self._previous: np.ndarray | None = None
         self._changes: list[float] = []
         self._darkest, self._brightest, self._largest_sample = 255.0, 0.0, 0
@@ -166,6 +170,7 @@ class _Pictures:
         if self._previous is not None:
             self._changes.append(picture_change(gray, self._previous))
         self._previous = gray
+        self._signature.add(np.rot90(gray, round(frame.rotation / 90)))
 
     def summary(self) -> dict[str, Any]:
         """Return the fields of ``Probe`` that need all frames."""
@@ -176,6 +181,7 @@ class _Pictures:
             "unused_bits": unused,
             "contrast": round(float(self._brightest - self._darkest) * 2**unused, 1) if changes else None,
             "num_repeats": len(changes) + 1 - len(new_pictures(changes)),
+            "signature": self._signature.encode(),
         }
 
 

@@ -15,7 +15,9 @@ REJECTED = "rejected"
 MISSING = "missing"
 UNLABELED = "unlabeled"
 """Subset without public labels, such as a test set. It gets predictions but no metrics."""
-SUBSETS = ("train", "validation", UNLABELED, "")
+TEST = "test"
+"""Subset that no training, validation or automatic split touches."""
+SUBSETS = ("train", "validation", TEST, UNLABELED, "")
 
 
 class ListedVideo(NamedTuple):
@@ -24,7 +26,8 @@ class ListedVideo(NamedTuple):
     Attributes:
         id: Video ID.
         labels: Class names.
-        subsets: Subset in each split: ``train``, ``validation``, ``unlabeled`` or empty.
+        subsets: Subset in each split: ``train``, ``validation``, ``test``, ``unlabeled`` or empty. An importer gives
+            no subsets at all to have the video split automatically.
         names: Candidate file names in order of preference: paths relative to a video root, or bare stems.
         start: Start time in the source video, in seconds.
         end: End time in the source video, in seconds.
@@ -85,6 +88,7 @@ class Listing:
         keyframes: Keyframes in addition to those implied by ``boxes``.
         counts_frames: Whether ``time`` is a frame index instead of seconds.
         skipped: Number of ignored files in the video directories, by reason.
+        drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
     """
 
     videos: list[ListedVideo]
@@ -94,6 +98,7 @@ class Listing:
     keyframes: list[Keyframe] = field(default_factory=list)
     counts_frames: bool = False
     skipped: dict[str, int] = field(default_factory=dict)
+    drawn: set[str] = field(default_factory=set)
 
 
 def subset_columns(num_splits: int) -> list[str]:

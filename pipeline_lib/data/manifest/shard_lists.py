@@ -48,7 +48,9 @@ def manifest_digests(folder: Path) -> dict[str, str]:
         for subset in subsets:
             # Boxes lie in tables of their own, which only the digest of the whole manifest covers.
             content = summary.digest if summary.keyframes else [row for row in rows if row[-1] == subset]
-            digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest([summary.classes, content])
+            digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
+                [summary.classes, content, summary.is_flip_safe]
+            )
     return digests
 
 

@@ -2,45 +2,17 @@
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
 
-from pipeline_lib.data.manifest.schema import ListedVideo
+from pipeline_lib.artifacts.layout import SPLIT
+from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.manifest.schema import TEST, ListedVideo
 
-
-def divide(videos: Sequence[ListedVideo], share: float) -> list[ListedVideo]:
-    """Assign videos to train and validation, stratified by class and keeping each group in one subset.
-
-    Groups stay together because videos from the same source are correlated. The result is deterministic and independent
-    of the input order.
-
-    Args:
-        videos: Videos whose ``subsets`` are replaced. Its length gives the number of splits; more than one means k-fold
-            cross-validation.
-        share: Fraction of each class to hold out, in [0, 1). Used only with a single split.
-    """
-    num_splits = max((len(video.subsets) for video in videos), default=1)
-    held_out = [_stratified_holdout(videos, share)] if num_splits == 1 else _folds(videos, num_splits)
-    return [
-        video._replace(subsets=tuple("validation" if _source(video) in sources else "train" for sources in held_out))
-        for video in videos
-    ]
-
-
-def cross_validation_splits(videos: Sequence[ListedVideo], num_folds: int) -> list[ListedVideo]:
-    """Replace each video's given subset with its subsets in the splits of ``DatasetConfig.cross_validation``."""
-    # Beside a test set, the validation videos are not needed for the evaluation.
-    pool = ("train", "validation") if any(video.subsets[0] == "test" for video in videos) else ("train",)
-    folds = _folds([video for video in videos if video.subsets[0] in pool], num_folds)
-
-    def subsets(video: ListedVideo) -> tuple[str, ...]:
-        given = video.subsets[0]
-        if given in pool:
-            return *("validation" if _source(video) in fold else "train" for fold in folds), given, "train"
-        if given in ("validation", "test"):
-            return *[""] * num_folds, given, "train" if given == "validation" else "validation"
-        return (given,) * (num_folds + 2)
-
-    return [video._replace(subsets=subsets(video)) for video in videos]
+Counts = Counter[tuple[str, ...]]
+LEFT_OUT = -1
 
 
 def _source(video: ListedVideo) -> str:
@@ -52,51 +24,125 @@ def _rank(source: str) -> bytes:
     return hashlib.sha256(source.encode("utf-8", "backslashreplace")).digest()
 
 
-def _stratified_holdout(videos: Sequence[ListedVideo], share: float) -> set[str]:
-    """Hold out a fraction of each class's sources, in hash order, and at least one if it has two or more.
+def assign_folds(
+    videos: Sequence[ListedVideo], num_folds: int, fraction: float, previous: Mapping[str, int] | None = None
+) -> dict[str, int]:
+    """Assign videos to folds, stratified by class and keeping each group in one. The input order does not matter.
 
-    Every class keeps a training source, so with multi-class sources some classes may get no validation source. Classes
-    with the fewest sources go first.
+    Args:
+        videos: The videos.
+        num_folds: Number of folds. With 1, fold 0 is held out, and the training videos get fold 1.
+        fraction: Fraction of each class to hold out if there is one fold, in [0, 1).
+        previous: Video id → fold, for the videos that must not move. A new video follows its group, and is
+            ``LEFT_OUT`` if that group lies in several folds.
+
+    Returns:
+        Video id → fold.
     """
-    sources_of_class: dict[tuple[str, ...], set[str]] = defaultdict(set)
+    previous = previous or {}
+    counts: dict[str, Counts] = defaultdict(Counter)
+    fold_counts: list[Counts] = [Counter() for _ in range(max(num_folds, 2))]
+    folds: dict[str, int] = {}
     for video in videos:
-        sources_of_class[video.labels].add(_source(video))
-    classes_of_source: dict[str, list[tuple[str, ...]]] = defaultdict(list)
-    for labels, sources in sources_of_class.items():
-        for source in sources:
-            classes_of_source[source].append(labels)
-    num_remaining = {labels: len(sources) for labels, sources in sources_of_class.items()}
-    validation: set[str] = set()
-    training: set[str] = set()
-    for labels in sorted(sources_of_class, key=lambda labels: (num_remaining[labels], labels)):
-        ranked = sorted(sources_of_class[labels], key=_rank)
-        quota = round(len(ranked) * share) or (1 if share > 0 and len(ranked) > 1 else 0)
-        # Multi-class groups may already have been assigned by an earlier class.
-        quota -= sum(source in validation for source in ranked)
-        for source in ranked:
-            if source in validation or source in training:
-                continue
-            if quota > 0 and all(num_remaining[key] > 1 for key in classes_of_source[source]):
-                validation.add(source)
-                quota -= 1
-                for key in classes_of_source[source]:
-                    num_remaining[key] -= 1
-            else:
-                training.add(source)
-    return validation
+        if video.id in previous:
+            fold = previous[video.id]
+            folds[_source(video)] = fold if folds.get(_source(video), fold) == fold else LEFT_OUT
+    for video in videos:
+        fold = previous.get(video.id, folds.get(_source(video)))
+        if fold is None:
+            counts[_source(video)][video.labels] += 1
+        elif fold != LEFT_OUT:
+            fold_counts[fold][video.labels] += 1
+    folds |= _holdout(counts, fold_counts, fraction) if num_folds == 1 else _balanced(counts, fold_counts)
+    return {video.id: previous.get(video.id, folds[_source(video)]) for video in videos}
 
 
-def _folds(videos: Sequence[ListedVideo], num_folds: int) -> list[set[str]]:
+def _holdout(counts: Mapping[str, Counts], fold_counts: Sequence[Counts], fraction: float) -> dict[str, int]:
+    """Hold out sources, in hash order, while that brings their classes closer to ``fraction``.
+
+    Every class keeps a training video. A class that is then still missing gives its smallest source.
+    """
+    held, totals = fold_counts[0], fold_counts[0] + fold_counts[1]
+    for source_counts in counts.values():
+        totals.update(source_counts)
+    ranked = sorted(counts, key=_rank)
+    folds = dict.fromkeys(ranked, 1)
+
+    def hold_out(source: str) -> None:
+        if all(held[labels] + count < totals[labels] for labels, count in counts[source].items()):
+            folds[source] = 0
+            held.update(counts[source])
+
+    for source in ranked:
+        # The change in the squared error, relative to each class's size.
+        if sum(n * ((2 * held[key] + n) / totals[key] - 2 * fraction) for key, n in counts[source].items()) < 0:
+            hold_out(source)
+    for source in sorted(ranked, key=lambda source: counts[source].total()):
+        if fraction and not all(held[labels] for labels in counts[source]):
+            hold_out(source)
+    return folds
+
+
+def _balanced(counts: Mapping[str, Counts], fold_counts: list[Counts]) -> dict[str, int]:
     """Assign sources greedily, largest first, to the fold with the fewest videos of their classes."""
-    counts: dict[str, Counter[tuple[str, ...]]] = defaultdict(Counter)
-    for video in videos:
-        counts[_source(video)][video.labels] += 1
-    fold_counts: list[Counter[tuple[str, ...]]] = [Counter() for _ in range(num_folds)]
-    folds: list[set[str]] = [set() for _ in range(num_folds)]
+    folds = {}
     for source in sorted(counts, key=lambda source: (-counts[source].total(), source)):
         # Minimizing this cost minimizes the increase in the sum of squared counts over folds and classes.
         costs = [sum(fold[labels] * count for labels, count in counts[source].items()) for fold in fold_counts]
-        best = min(range(num_folds), key=lambda fold: (costs[fold], fold_counts[fold].total()))
-        folds[best].add(source)
-        fold_counts[best] += counts[source]
+        folds[source] = min(range(len(costs)), key=lambda fold: (costs[fold], fold_counts[fold].total()))
+        fold_counts[folds[source]].update(counts[source])
     return folds
+
+
+def fold_subsets(fold: int, num_folds: int) -> tuple[str, ...]:
+    """Return a video's subset in each split, given its fold."""
+    return tuple("" if fold == LEFT_OUT else "validation" if fold == split else "train" for split in range(num_folds))
+
+
+def pool_ids(videos: Sequence[ListedVideo], drawn: set[str], dataset: DatasetConfig) -> set[str]:
+    """Return the ids of the videos to divide into folds. ``drawn`` are those without a given subset."""
+    if dataset.cross_validation is None:
+        return drawn
+    # Beside a test set, the validation videos are not needed for the evaluation.
+    pool = ("train", "validation") if any(video.subsets[0] == TEST for video in videos) else ("train",)
+    return {video.id for video in videos if video.subsets[0] in pool}
+
+
+def split_videos(
+    videos: Sequence[ListedVideo], pool: set[str], given_groups: Mapping[str, str], dataset: DatasetConfig, folder: Path
+) -> list[ListedVideo]:
+    """Set the final subsets, and record them in ``split.json`` so that no later build moves a video.
+
+    The record is dropped if the split's settings change, and a video's entry if the user changes its group.
+
+    Args:
+        videos: The videos, with their final groups.
+        pool: The result of :func:`pool_ids`.
+        given_groups: Id → group in the annotations, for the usable videos. The others take no part in the balance.
+        dataset: The dataset.
+        folder: The manifest's folder.
+    """
+    num_folds = dataset.cross_validation or dataset.num_splits
+    settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]
+    entries: dict[str, list[Any]] = {}
+    if (folder / SPLIT).is_file():
+        record = read_sealed_json(folder / SPLIT)
+        entries = record["videos"] if record["settings"] == settings else {}
+    previous = {id: fold for id, (fold, group) in entries.items() if given_groups.get(id) == group}
+    usable = [video for video in videos if video.id in pool and video.id in given_groups]
+    folds = assign_folds(usable, num_folds, dataset.validation_fraction, previous)
+    if pool:
+        # Entries of absent videos stay, because they may come back.
+        entries |= {id: [fold, given_groups[id]] for id, fold in folds.items() if fold != LEFT_OUT}
+        write_sealed_json(folder / SPLIT, {"settings": settings, "videos": entries})
+
+    def subsets(video: ListedVideo) -> tuple[str, ...]:
+        drawn = fold_subsets(folds.get(video.id, num_folds), num_folds) if video.id in pool else None
+        if dataset.cross_validation is None:
+            return drawn or video.subsets
+        given = video.subsets[0]
+        if drawn or given in ("validation", TEST):
+            return *(drawn or [""] * num_folds), given, "validation" if given == TEST else "train"
+        return (given,) * (num_folds + 2)
+
+    return [video._replace(subsets=subsets(video)) for video in videos]

@@ -20,6 +20,7 @@ from pipeline_lib.data.manifest.build import rows_digest
 from pipeline_lib.data.manifest.checks import manifest_findings
 from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
 from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
+from pipeline_lib.data.manifest.findings import read_findings
 from pipeline_lib.data.manifest.parameters import manifest_parameters
 from pipeline_lib.data.manifest.schema import ACCEPTED, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
@@ -73,7 +74,10 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             annotated = {path: write_table(path, one) for path, one in tables.items()}
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
-        findings = manifest_findings(columns, dataset.num_splits, f"The split is that of {dataset.subset_of}.")
+        findings = manifest_findings(
+            columns, dataset.num_splits, bool(keyframes), f"The split is that of {dataset.subset_of}."
+        )
+        findings += [finding for finding in read_findings(whole) if finding.check in ("flips", "one_scene")]
         summary = {
             "dataset": name,
             "format": parent_summary.format,
@@ -88,6 +92,7 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
             "classes": sorted({label for labels in columns["labels"] for label in labels}),
             "filter": identity,
             "findings": [asdict(finding) for finding in findings],
+            "is_flip_safe": parent_summary.is_flip_safe,
             "keyframes": {status: keyframes[status] for status in parent_summary.keyframes},
             "num_boxes": num_boxes,
             "mean_seconds": parent_summary.mean_seconds,

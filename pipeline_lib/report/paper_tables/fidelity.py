@@ -29,6 +29,7 @@ _LOCATION_KEYS = (
         "subset_of",
         "own_shards",
         "group_pattern",
+        "infer_groups",
         "probe",
         "on_decode_error",
         "probe_timeout_seconds",

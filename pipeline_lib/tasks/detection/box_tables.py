@@ -22,10 +22,10 @@ from pipeline_lib.data.datasets.annotation_files import (
     read_text,
     sniff_rows,
 )
-from pipeline_lib.data.datasets.custom import SUBSET_ALIASES, group_of, subset_for_key
+from pipeline_lib.data.datasets.custom import SUBSET_ALIASES, subset_for_key
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.data.manifest.split import divide
+from pipeline_lib.data.manifest.source_groups import group_of
 from pipeline_lib.utils.errors import UserError
 
 # Minutes 15 to 30 of each video are annotated (AVA, section 3). Keyframes are seconds 902 to 1798, and the margin
@@ -198,18 +198,17 @@ def read_boxes_table(dataset: DatasetConfig) -> Listing:
         )
         for id, entry in videos_by_id.items()
     ]
-    assigned = [video for video in videos if any(video.subsets)]
-    unassigned = [video for video in videos if not any(video.subsets)]
-    if not assigned:
-        unassigned = divide(unassigned, dataset.validation_fraction)
-    videos = [*assigned, *unassigned]
+    if not any(any(video.subsets) for video in videos):
+        videos = [video._replace(subsets=()) for video in videos]
     return Listing(videos, all_sources(dataset), class_list(dataset), boxes, keyframes, "frame" in units)
 
 
 def _video(row: Mapping[str, str], default: str, pattern: str | None, path: Path, line: int) -> _Video:
     name = (row.get("subset") or row.get("split") or default).lower()
     if name not in SUBSET_ALIASES:
-        raise UserError(f"{path}:{line}: subset is {name!r:.200}; it must be train, validation, unlabeled or empty.")
+        raise UserError(
+            f"{path}:{line}: subset is {name!r:.200}; it must be train, validation, test, unlabeled or empty."
+        )
     group = row.get("group") or group_of(split_suffix(row["path"])[0], pattern)
     return _Video(row["path"], SUBSET_ALIASES[name], group, set())
 

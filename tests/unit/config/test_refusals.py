@@ -51,7 +51,7 @@ MISTAKES: list[tuple[dict[str, Any], str, tuple[str, ...]]] = [
     (
         {"datasets": {"synthetic": {"horizontal_flip": "never"}}},
         "horizontal_flip",
-        ("'never'", "allowed, by_label, forbidden"),
+        ("'never'", "allowed, auto, by_label, forbidden"),
     ),
     ({"datasets": {"my set": {"format": "folder"}}}, "datasets.my set", ()),
     (demo(objective={"name": "distilation"}), "objective.name", ("'distilation'", "`distillation`")),

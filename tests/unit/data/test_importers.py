@@ -12,7 +12,7 @@ from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.schema import ListedVideo, reject_unusable
-from pipeline_lib.data.manifest.split import divide
+from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
 
 
@@ -122,7 +122,7 @@ def test_table_with_subsets_groups_and_several_labels(tmp_path: Path) -> None:
     path.write_text("path,label,subset,group\na/1.mp4,run|jump,train,g1\nb/2.mp4,run,test,g2\n")
     listing = read_listing(DatasetConfig(format="table", annotations={"all": str(path)}))
     assert listing.videos[0] == ListedVideo("a/1", ("run", "jump"), ("train",), ("a/1.mp4",), group="g1")
-    assert listing.videos[1].subsets == ("validation",)
+    assert listing.videos[1].subsets == ("test",)
     path.write_text("path,label,subset\na/1.mp4,run,later\n")
     with pytest.raises(UserError, match=r"list\.csv:2: subset.*'later'"):
         read_listing(DatasetConfig(format="table", annotations={"all": str(path)}))
@@ -193,6 +193,12 @@ def test_folder_with_and_without_lists(tmp_path: Path) -> None:
         ("train/run/1", ("train",)),
         ("val/run/2", ("validation",)),
     }
+
+
+def divide(videos: list[ListedVideo], fraction: float) -> list[ListedVideo]:
+    num_folds = len(videos[0].subsets)
+    folds = assign_folds(videos, num_folds, fraction)
+    return [video._replace(subsets=fold_subsets(folds[video.id], num_folds)) for video in videos]
 
 
 def test_drawn_validation_keeps_groups_together_and_ignores_the_order() -> None:

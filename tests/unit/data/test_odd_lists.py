@@ -183,7 +183,7 @@ def test_two_spellings_and_skipped_files_are_said_by_the_manifest_and_its_check(
     findings = {finding.check: finding for finding in read_findings(output)}
     assert findings["classes_without_train"].examples == "Abseiling (there is abseiling)"
     assert findings["classes_without_validation"].examples == "abseiling (there is Abseiling)"
-    assert [part[0] for part in findings["skipped_files"].examples.split("; ")] == ["1", "1", "1", "2"]
+    assert sorted(part[0] for part in findings["skipped_files"].examples.split("; ")) == ["1", "1", "1", "2"]
     for text in (capsys.readouterr().err, check_table(output)):
         assert "Abseiling (there is abseiling)" in text and "1 × suffix .dat" in text
 

@@ -2,14 +2,19 @@
 
 from pathlib import Path
 
+import av
 import numpy as np
 import pytest
 import simplejpeg
+import torch
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.data.video.motion_crop import crop_to_motion
 from pipeline_lib.fit.scan import look, measure
 from pipeline_lib.fit.setup import config_text, has_small_subject
+from pipeline_lib.inference.video import JpegFlow, decode_file
+from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.quantize import decode_image
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.utils.errors import UserError
 
@@ -120,6 +125,34 @@ def test_the_config_is_valid_and_the_baseline_gets_equal_steps(
 @pytest.mark.parametrize(("folder", "expected"), [("rodents", True), ("jhmdb/videos", False), ("egogestar", False)])
 def test_the_crop_is_offered_for_a_fixed_camera_only(folder: str, expected: bool, media: Path) -> None:
     assert has_small_subject(measure(look(media / folder), 1)) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("large", [False, True])
+def test_the_flow_range_fits_a_small_fast_subject(large: bool, repository: Path, tmp_path: Path) -> None:
+    """A 16 px animal crosses a still 340 × 256 arena at 7 px per frame."""
+    for seed, (label, step) in enumerate([("rise", -7), ("fall", 7)] * 3):
+        texture = np.kron(np.random.default_rng(seed).random((64, 85)), np.ones((4, 4)))
+        path = tmp_path / "arena" / label / f"{seed}.mp4"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with av.open(str(path), "w") as container:
+            stream = container.add_stream("mpeg4", 25, width=340, height=256, bit_rate=8_000_000)
+            for top in 120 + step * np.arange(16):
+                frame = 20 + 60 * texture
+                frame[top : top + 16, 100:116] = 120 + 135 * texture[:16, :16]
+                container.mux(stream.encode(av.VideoFrame.from_ndarray(frame.astype(np.uint8), "gray")))
+            container.mux(stream.encode())
+    (tmp_path / "config.yaml").write_text(config_text(tmp_path / "arena", None, None, False, large))
+    config = load_plan(repository, [tmp_path / "config.yaml"]).configuration
+    video, motion = decode_file(path, config.frame_formats["for_motion"], 1), config.motions["pair_flow"]
+    method = create_method(motion, torch.device("cpu"), 1)
+    jpegs = JpegFlow(video, motion, method).read_frames(range(12))
+    stored = np.stack([decode_image(jpeg, video.height) for jpeg in jpegs])
+    flow, expected = method.quantization.dequantize(stored), 7 * motion.frame_offset * video.height / 256
+    print(expected, flow[:, 1].max(axis=(1, 2)).round(1), flow[:, 1].min(axis=(1, 2)).round(1))
+    assert expected < motion.bound and stored.max() < 255
+    assert np.median(flow[:, 1].max(axis=(1, 2))) == pytest.approx(expected, rel=0.25)
+    assert np.median(np.abs(flow)) < 0.05
 
 
 @pytest.mark.parametrize(("center", "left"), [(100, 72), (155, 104), (None, 52)])

@@ -1,0 +1,277 @@
+"""Groups, splits and flips follow from the videos, and the data checks say what was found."""
+
+import csv
+import itertools
+import shutil
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import av
+import cv2
+import numpy as np
+import pyarrow.parquet as pq
+import pytest
+from scipy.sparse import coo_array
+from scipy.sparse.csgraph import connected_components
+
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.config.job_specs import ManifestSpec
+from pipeline_lib.data.manifest import signatures
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.findings import Finding, read_findings
+from pipeline_lib.data.manifest.groups import group_videos
+from pipeline_lib.data.manifest.mirror import check_flips
+from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.schema import ListedVideo
+from pipeline_lib.data.manifest.split import LEFT_OUT, assign_folds
+from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+
+SPEEDS = {"rise": -2, "fall": 2}
+
+
+def texture(seed: int, side: int) -> np.ndarray:
+    return np.kron(np.random.default_rng(seed).random((side // 4, side // 4)), np.ones((4, 4)))
+
+
+def square(
+    seed: int, path: Callable[[int], tuple[float, float]], scene: int | None = None, spin: int = 0
+) -> np.ndarray:
+    """Sixteen gray frames of a bright square that follows ``path`` over a still background."""
+    frames = np.repeat([20 + 60 * texture(seed if scene is None else scene, 64)], 16, axis=0)
+    subject, start = 120 + 135 * texture(seed + 9999, 24), np.random.default_rng(seed).integers(0, 40, 2)
+    for t, frame in enumerate(frames):
+        rotation = cv2.getRotationMatrix2D((12, 12), spin * t, 1)
+        columns, rows = ((np.arange(24) + round(position)) % 64 for position in start + path(t))
+        frame[np.ix_(rows, columns)] = cv2.warpAffine(subject, rotation, (24, 24), borderMode=cv2.BORDER_REFLECT)
+    return frames.astype(np.uint8)
+
+
+def write(path: Path, seed: int, scene: int | None = None) -> Path:
+    """Write a video of the class that its folder names."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("mpeg4", 25, width=64, height=64, bit_rate=2_000_000)
+        for frame in square(seed, lambda t: (0, SPEEDS.get(path.parent.name, 0) * t), scene):
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "gray")))
+        container.mux(stream.encode())
+    return path
+
+
+def word(seed: int) -> str:
+    return "".join(np.random.default_rng(seed).choice(list("bdfgklmnprstaeiou"), 7))
+
+
+def fill(folder: Path, seeds: Iterable[int], scene: Callable[[int], int | None] = lambda _: None) -> list[Path]:
+    """Write videos of alternating classes whose names tell nothing."""
+    return [write(folder / [*SPEEDS][seed % 2] / f"{word(seed)}.mp4", seed, scene(seed)) for seed in seeds]
+
+
+def build(videos: Path, output: Path, **keys: Any) -> tuple[dict[str, dict[str, Any]], dict[str, Finding]]:
+    dataset = DatasetConfig(**{"format": "folder", "videos": [str(videos)], "num_shards": 1} | keys)
+    build_manifest(ManifestSpec(name="own", dataset=dataset), output, 1)
+    rows = {row["id"]: row for row in pq.read_table(output / "manifest.parquet").to_pylist()}
+    return rows, {finding.check: finding for finding in read_findings(output)}
+
+
+def subsets(row: dict[str, Any]) -> tuple[str, ...]:
+    return tuple(value for key, value in row.items() if key.startswith("subset_"))
+
+
+def test_identical_files_stay_on_one_side_and_contradicting_labels_are_named(tmp_path: Path) -> None:
+    paths = fill(tmp_path / "videos", range(10))
+    for path in paths:
+        shutil.copy(path, path.with_stem(f"{path.stem} - Copy"))
+    shutil.copy(paths[0], tmp_path / "videos/fall/misfiled.mp4")
+    rows, findings = build(tmp_path / "videos", tmp_path / "out")
+    sides = {(Path(row["path"]).read_bytes(), row["subset_1"]) for row in rows.values()}
+    assert len(sides) == 10 and {side for _, side in sides} == {"train", "validation"}
+    assert findings["split"].level == "info" and findings["duplicates"].num_videos == 21
+    contradiction = findings["contradicting_labels"]
+    assert contradiction.num_videos == 3 and "misfiled" in contradiction.examples and word(0) in contradiction.examples
+    assert read_summary(tmp_path / "out/summary.json").is_flip_safe
+
+
+@pytest.mark.slow
+@pytest.mark.media
+def test_edited_copies_join_their_original(media: Path, tmp_path: Path) -> None:
+    copies = ["scale=160:120", "hflip", "fps=15", "eq=brightness=0.1:contrast=0.8", "format=gray"]
+    excerpts = ["trim=start_frame=8,setpts=PTS-STARTPTS", "pad=iw:ih+80:0:40", "crop=iw*0.95:ih*0.95"]
+    sources = [sorted(folder.glob("*.mp4"))[0] for folder in sorted((media / "jhmdb/videos").iterdir())]
+    for index, (source, edit) in enumerate(zip(sources[::2], copies + excerpts, strict=False)):
+        folder = tmp_path / "videos" / "ab"[index % 2]
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source, folder / f"{word(index)}.mp4")
+        command = ["-v", "error", "-i", source, "-vf", edit, "-crf", "30", folder / f"{word(100 + index)}.mkv"]
+        subprocess.run([ffmpeg_executable(), *command], check=True)
+    rows, findings = build(tmp_path / "videos", tmp_path / "out")
+    groups = {id[2:]: row["group"] or id for id, row in rows.items()}
+    assert [groups[word(index)] for index in range(8)] == [groups[word(100 + index)] for index in range(8)]
+    assert len(set(groups.values())) == 8 and findings["duplicates"].num_videos >= 2 * len(copies)
+
+
+@pytest.mark.parametrize("evidence", ["names", pytest.param("scenes", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("held_out", ["val", pytest.param("test", marks=pytest.mark.slow)])
+def test_a_given_split_is_checked_and_kept(tmp_path: Path, evidence: str, held_out: str) -> None:
+    for seed, (label, source, clip) in enumerate(itertools.product(SPEEDS, range(4), range(3))):
+        name = f"v_{label}_g{source:02d}_c{clip:02d}" if evidence == "names" else word(seed)
+        path = tmp_path / "videos" / ("train" if clip else held_out) / label / f"{name}.mp4"
+        write(path, seed, None if evidence == "names" else 100 + seed // 3)
+    rows, findings = build(tmp_path / "videos", tmp_path / "out")
+    assert (findings["split"].level, findings["split"].num_videos) == ("warning", 8)
+    assert set(Counter(row["group"] for row in rows.values()).values()) == {3}
+    assert all(row["subset_1"].startswith(held_out) for id, row in rows.items() if id.startswith(held_out))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keys", [{}, {"num_splits": 3}, {"cross_validation": 3}], ids=str)
+def test_recordings_are_found_by_their_scene_and_added_videos_move_none(tmp_path: Path, keys: dict[str, Any]) -> None:
+    def scene(seed: int) -> int:
+        return 1000 + seed // 4 % 9
+
+    fill(tmp_path / "videos", range(24), scene)
+    before, _ = build(tmp_path / "videos", tmp_path / "out", **keys)
+    fill(tmp_path / "videos", range(24, 44), scene)
+    after, findings = build(tmp_path / "videos", tmp_path / "out", **keys)
+    assert all(subsets(after[id]) == subsets(row) for id, row in before.items())
+    by_name = {Path(id).name: row for id, row in after.items()}
+    assert len({(scene(seed), by_name[word(seed)]["group"], subsets(by_name[word(seed)])) for seed in range(44)}) == 9
+    assert len({row["group"] for row in after.values()}) == 9 and findings["split"].level == "info"
+    assert build(tmp_path / "videos", tmp_path / "out", **keys)[0] == after
+
+
+def test_one_fixed_camera_can_be_split_and_is_named(tmp_path: Path) -> None:
+    fill(tmp_path / "videos", range(18), lambda _: 1000)
+    rows, findings = build(tmp_path / "videos", tmp_path / "out", cross_validation=3)
+    for fold in range(3):
+        assert {row["labels"][0] for row in rows.values() if subsets(row)[fold] == "validation"} == set(SPEEDS)
+    assert findings["split"].level == findings["one_scene"].level == "warning"
+    assert findings["one_scene"].num_videos == 18
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("train", ["train", "."])
+def test_a_test_folder_is_never_trained_or_validated_on(tmp_path: Path, train: str) -> None:
+    fill(tmp_path / "videos" / train, range(10))
+    fill(tmp_path / "videos/test", range(10, 14))
+    write(tmp_path / "videos/unlabeled/new.mp4", 20)
+    rows, findings = build(tmp_path / "videos", tmp_path / "out")
+    assert Counter(row["subset_1"] for row in rows.values()) == {"train": 8, "validation": 2, "test": 4, "unlabeled": 1}
+    assert all((row["subset_1"] == "test") == id.startswith("test/") for id, row in rows.items())
+    assert findings["split"].level == "info" and rows["unlabeled/new"]["labels"] == []
+    rows, _ = build(tmp_path / "videos", tmp_path / "folds", cross_validation=2)
+    assert {subsets(row) for id, row in rows.items() if id.startswith("test/")} == {("", "", "test", "validation")}
+    rows, _ = build(tmp_path / "videos", tmp_path / "few", filter={"per_class": {"train": 2}})
+    assert Counter(row["subset_1"] for row in rows.values())["train"] == 4
+
+
+@pytest.mark.parametrize(
+    ("names", "num_groups"),
+    [
+        (["a/person01_run_d1", "a/person01_run_d2", "a/person12_run_d1"], 2),
+        (["a/S001C001P003R001A001", "a/S001C002P003R001A001", "a/S001C001P008R001A001"], 2),
+        (["a/aBsEiLiNg01_000000_000010", "a/aBsEiLiNg01_000010_000020", "a/pAnCaKe_-03_000000_000010"], 2),
+        (["a/lobby_part1", "a/lobby_part2", "a/yard_part1", "a/yard_part2"], 2),
+        (["a/cage1_6_20_77", "b/cage1_6_20_905", "a/cage1_6_22_41", "b/cage1_6_22_3", "a/11232", "b/unnamed"], 4),
+        (["up/up_01", "up/up_02", "up/up_03", "down/down_01", "down/down_02", "down/down_03"], 3),
+        # Counters say nothing of sources.
+        (["a/a_01", "a/a_02", "a/a_03"], 3),
+        (["a/IMG_0001", "a/IMG_0002", "a/MVI_7", "b/IMG_0003", "b/IMG_0004", "b/MVI_8"], 6),
+    ],
+)
+def test_names_tell_their_sources(names: list[str], num_groups: int) -> None:
+    videos = [ListedVideo(name, (name.split("/")[0],), ("train",), (f"{name}.mp4",)) for name in names]
+    grouping = group_videos(videos, [Probe()] * len(names), [True] * len(names), DatasetConfig(format="folder"))
+    assert len({group or name for group, name in zip(grouping.groups, names, strict=True)}) == num_groups
+
+
+@pytest.mark.parametrize("num_folds", [1, 4])
+def test_assigned_videos_stay_and_new_ones_restore_the_balance(num_folds: int) -> None:
+    videos = [ListedVideo(word(seed), ("ab"[seed % 2],), (), ()) for seed in range(80)]
+    folds: dict[str, int] = {}
+    for count in range(8, 81, 8):
+        previous, folds = folds, assign_folds(videos[:count], num_folds, 0.25, folds)
+        assert previous.items() <= folds.items()
+        assert Counter(video.labels for video in videos[:count] if folds[video.id] == 0) == {
+            ("a",): count // 8,
+            ("b",): count // 8,
+        }
+    joined = [video._replace(group="one") for video in (*videos, ListedVideo("bridge", ("a",), (), ()))]
+    assert assign_folds(joined, num_folds, 0.25, folds) == folds | {"bridge": LEFT_OUT}
+
+
+def test_similar_pairs_give_the_components_of_all_pairs(monkeypatch: pytest.MonkeyPatch) -> None:
+    generator = np.random.default_rng(0)
+    vectors = np.repeat(generator.normal(size=(100, 64)), 3, axis=0) + generator.normal(0, 0.1, (300, 64))
+    unit = vectors / np.linalg.norm(vectors, axis=1, keepdims=True)
+
+    def components(threshold: float) -> list[int]:
+        pairs = signatures.similar_pairs([vectors], threshold)[0]
+        return list(connected_components(coo_array((np.ones(len(pairs)), pairs.T), (300, 300)), directed=False)[1])
+
+    for threshold in (0.35, 0.9, 0.99):
+        assert components(threshold) == list(connected_components(unit @ unit.T >= threshold, directed=False)[1])
+    monkeypatch.setattr(signatures, "_BUCKET_SIZE", 32)
+    assert components(0.9) == list(np.arange(300) // 3)
+
+
+MOTIONS: dict[str, tuple[bool, Callable[[int, int], np.ndarray]]] = {
+    "leftward and rightward": (False, lambda seed, sign: square(seed, lambda t: (2 * sign * t, 0))),
+    "diagonals": (False, lambda seed, sign: square(seed, lambda t: (2 * sign * t, 2 * t))),
+    "circles": (
+        False,
+        lambda seed, sign: square(seed, lambda t: (8 * np.cos(sign * t / 3 + seed), 8 * np.sin(sign * t / 3 + seed))),
+    ),
+    "spins": (False, lambda seed, sign: square(seed, lambda t: (0, 0), spin=6 * sign)),
+    "up and down": (True, lambda seed, sign: square(seed, lambda t: (0, 2 * sign * t))),
+    "slow and fast, both to the right": (True, lambda seed, sign: square(seed, lambda t: ((2 + sign) * t, 0))),
+}
+
+
+@pytest.mark.parametrize("name", MOTIONS)
+def test_flips_are_safe_unless_one_class_mirrors_another(name: str) -> None:
+    is_safe, render = MOTIONS[name]
+    videos = []
+    for seed in range(12):
+        builder = signatures.SignatureBuilder()
+        for frame in render(seed, seed % 2 * 2 - 1):
+            builder.add(frame.astype(np.float32))
+        videos.append((("ab"[seed % 2],), builder.encode()))
+    assert check_flips(videos)[0] == is_safe
+    assert not check_flips(videos[:4])[0] and not check_flips([(labels, "") for labels, _ in videos])[0]
+
+
+@pytest.mark.slow
+@pytest.mark.media
+@pytest.mark.parametrize(
+    ("folder", "table", "is_flip_safe", "min_precision", "min_recall"),
+    [
+        ("surveillance_fights", "surveillance_fights/manifest.csv", True, 0.95, 0.25),
+        ("rodents/videos", "rodents/rodents.csv", True, 0.9, 0.45),
+        ("egogestar/videos", None, False, 0.5, 1.0),
+    ],
+)
+def test_real_recordings_are_found_without_their_group_column(
+    media: Path,
+    tmp_path: Path,
+    folder: str,
+    table: str | None,
+    is_flip_safe: bool,
+    min_precision: float,
+    min_recall: float,
+) -> None:
+    rows, findings = build(media / folder, tmp_path, num_splits=3)
+    truth = {row["path"]: id.rpartition("_")[2] for id, row in rows.items()}
+    if table is not None:
+        listed = csv.DictReader((media / table).read_text().splitlines())
+        truth = {str((media / table).parent / row["path"]): row["group"] for row in listed if row["group"] != "unnamed"}
+    known = [(truth[row["path"]], row["group"] or id) for id, row in rows.items() if row["path"] in truth]
+    same = Counter((a[0] == b[0], a[1] == b[1]) for a, b in itertools.combinations(known, 2))
+    precision, recall = (same[True, True] / (same[True, True] + same[key]) for key in ((False, True), (True, False)))
+    print(f"precision {precision:.2f}, recall {recall:.2f}")
+    assert precision >= min_precision and recall >= min_recall
+    assert "contradicting_labels" not in findings
+    assert read_summary(tmp_path / "summary.json").is_flip_safe == is_flip_safe
