@@ -21,7 +21,7 @@ datasets:
     annotations: {train: null, validation: null}
     videos: []
   something_v1:
-    annotations: {train: null, validation: null}
+    annotations: {train: null, validation: null, unlabeled: null}
     videos: []
   something_v2:
     annotations: {train: null, validation: null}

@@ -21,6 +21,7 @@ from pipeline_lib.utils.caches import PACKAGE, linked_package
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, cores, outdated_driver
 from pipeline_lib.config.errors import nearest
+from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.path_checks import check_data
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt, interrupt_after

@@ -9,7 +9,7 @@ rule import_weights:
     log:
         LAYOUT.log("weights", "{source}"),
     wildcard_constraints:
-        source=r"(torchvision|timm|slim|pyslowfast|maclr|kylemin)/\w+",
+        source=rf"(?:{one_of(PUBLISHERS)})\w+",
     # Compute nodes are often offline.
     localrule: True
     conda:

@@ -9,10 +9,12 @@ demo:
     - Synthetic videos, quarter-width networks, minutes of training; nothing here compares with a number of the papers.
 distill_k400:
   description: D3D on Kinetics-400
-  experiments: [d3d_k400, teacher_k400]
+  experiments: [d3d_k400, baseline_k400]
+  evaluate_teachers: true
 distill_k600:
   description: D3D on Kinetics-600
-  experiments: [d3d_k600, teacher_k600]
+  experiments: [d3d_k600, baseline_k600]
+  evaluate_teachers: true
 d3d_october2018:
   description: D3D's Table 2 on the videos of October 2018
   experiments: [

@@ -8,7 +8,7 @@ SHAPES_NO_ARTIFACT = True
 
 # Names of files that a stage writes into the folder that it is given.
 WEIGHTS, TRAINING_LOG, SPECIFICATION = "weights.safetensors", "metrics.jsonl", "specification.json"
-SCORES, METRICS, RETRIEVAL = "scores.h5", "metrics.json", "retrieval.json"
+SCORES, METRICS, RETRIEVAL, PREDICTIONS = "scores.h5", "metrics.json", "retrieval.json", "predictions.csv"
 FEATURES, GRADCAM = "features.parquet", "gradcam.json"
 SUMMARY, MANIFEST, SHARD_LISTS, SPLIT = "summary.json", "manifest.parquet", "shards", "split.json"
 KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"

@@ -26,6 +26,7 @@ from pipeline_lib.artifacts.layout import (
     FUSION_REPORT,
     FUSION_RESULTS,
     METRICS,
+    PREDICTIONS,
     SCORES,
     SPECIFICATION,
     TRAINING_LOG,
@@ -150,7 +151,7 @@ FORCED = "forced"
 _COMPANIONS = {
     FUSION: (FUSION_RESULTS, FUSION_REPORT),
     WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
-    SCORES: (METRICS,),
+    SCORES: (METRICS, PREDICTIONS),
 }
 
 

@@ -118,20 +118,21 @@ def list_weights() -> None:
 
     for name, source in SOURCES.items():
         print(
-            f"{name:24}{source.model:24}{'image model' if source.two_dimensional else 'video model':16}{source.about}"
+            f"{name:32}{source.model:24}{'image model' if source.two_dimensional else 'video model':16}{source.about}"
         )
 
 
 @weights.command("import")
 def import_weights(
     source: Annotated[str, Argument(help="A name from `weights list`.")],
-    file: Annotated[Path | None, Argument(help="The checkpoint.", show_default="download it")] = None,
+    file: Annotated[Path | None, Argument(help="The checkpoint, or its folder.", show_default="download it")] = None,
     output: Annotated[Path | None, common.output_option("File to write, instead of one in ROOT/imported.")] = None,
     model: Annotated[str | None, Option(help="Video model to load it into.", show_default="the source's")] = None,
     option: Annotated[list[str] | None, Option(metavar="KEY=VALUE", help="Model option. Repeatable.")] = None,
     modality: Annotated[
-        Literal["rgb", "flow"], Option(help="`flow` averages a video model's stem over its input channels.")
-    ] = "rgb",
+        Literal["rgb", "flow"] | None,
+        Option(help="`flow` averages an RGB model's stem over its channels.", show_default="the checkpoint's"),
+    ] = None,
     offline: Annotated[bool, Option("--offline", help="Never download.")] = False,
     root: common.Root = common.DEFAULT_ROOT,
 ) -> None:

@@ -126,7 +126,7 @@ def import_weights(
     file: Path | None = None,
     model: str | None = None,
     options: Json[dict[str, Any]] | None = None,
-    modality: Literal["rgb", "flow"] = "rgb",
+    modality: Literal["rgb", "flow"] | None = None,
     offline: bool = False,
 ) -> None:
     """Convert a pretrained checkpoint, which is downloaded unless --file gives it."""

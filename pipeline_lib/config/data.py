@@ -55,6 +55,8 @@ class Filter(Section):
     """Maximum number of videos per class in each subset, sampled with ``seed``."""
     total: dict[Literal["train", "validation"], int] = {}
     """Maximum number of videos in each subset, sampled with ``seed``."""
+    prefer_usable: bool = Field(default=False, exclude_if=lambda value: not value)
+    """Sample missing and rejected videos last. The sample then depends on the files, which are all probed."""
     seed: int = 0
 
 

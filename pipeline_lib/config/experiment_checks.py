@@ -386,6 +386,16 @@ class _ExperimentChecks:
                 name = "frame_offset" if options.takes_pairs else "spacing: stride, fps: null and stride"
                 yield key, f"the student must see the frames of its teacher's flow; set {name}: {motion.frame_offset}."
 
+    def check_unlabeled_list(self) -> Iterator[Problem]:
+        dataset = self.configuration.datasets.get(self.experiment.dataset)
+        if dataset is None or not dataset.format.startswith("something") or not dataset.annotations.get("train"):
+            return
+        for name in self.experiment.protocols:
+            subset = getattr(self.configuration.protocols.get(name), "subset", None)
+            if subset == "unlabeled" and not dataset.annotations.get(subset):
+                key = f"datasets.{self.experiment.dataset}.annotations.unlabeled"
+                yield ("protocols",), f"`{name}` predicts the test list. Set {key} to it, or remove the protocol."
+
     def check_square_frames(self) -> Iterator[Problem]:
         name = self.experiment.frame_format
         if not getattr(self.configuration.frame_formats.get(name), "square", False):
@@ -567,6 +577,7 @@ class _ExperimentChecks:
         check_teacher_clip_size,
         check_teacher_copy,
         check_frame_pairs,
+        check_unlabeled_list,
         check_square_frames,
         check_teacher_fps,
         check_motion_is_flow,

@@ -10,7 +10,10 @@ from pipeline_lib.config.objectives import Classification, Objective
 from pipeline_lib.config.training import PadMode
 from pipeline_lib.utils.errors import UserError
 
-PUBLISHERS = ("torchvision/", "timm/", "slim/", "pyslowfast/", "maclr/", "kylemin/")
+PUBLISHERS = (
+    *("torchvision/", "timm/", "slim/", "pyslowfast/", "maclr/", "kylemin/"),
+    *("d3d/", "deepmind/", "piergiaj/", "vmz/"),
+)
 """Name prefixes of public pretrained weights (see pipeline_lib/models/pretrained/sources.py)."""
 
 
@@ -113,6 +116,8 @@ class Target(Section):
 
     description: str
     experiments: list[str] = []
+    evaluate_teachers: bool = False
+    """Also evaluate and report the experiments' teachers."""
     tables: list[str] = []
     """Paper tables to include. Their experiments are run, and the report shows them in the paper's layout."""
     compare: list[tuple[str, str]] = []
@@ -153,6 +158,8 @@ class EvalConfig(Section):
     """For detection: classes to evaluate, or null for all. AVA evaluates 60 of its 80 classes."""
     subset: Literal["validation", "test", "train", "unlabeled"] = "validation"
     """Subset to evaluate. ``train`` helps diagnose overfitting; ``unlabeled`` gives predictions but no metrics."""
+    export: Literal["csv", "something"] | None = Field(default=None, exclude_if=lambda value: value is None)
+    """Also write ``predictions.csv`` beside the scores, in this format of ``analyze export-predictions``."""
 
     @model_validator(mode="after")
     def _check_clip_lengths(self) -> "EvalConfig":

@@ -45,6 +45,8 @@ class Hardware(Section):
 
     Cluster profiles set their own number.
     """
+    local_disk: str | None = None
+    """Folder on the node's own disk, e.g. ``$SLURM_TMPDIR``, to which a training copies as many shards as fit."""
     compile: bool = False
     """Compile the model with torch.compile. On a GPU this pays off after a few thousand steps."""
     cuda_graph: bool = True
@@ -130,6 +132,9 @@ class Config(Section):
                 *target.experiments,
                 *(experiment for table in tables for experiment in table.experiments),
             ]
+            if target.evaluate_teachers:
+                teachers = [getattr(self.experiments[student], "teacher", None) for student in experiment_names]
+                experiment_names += filter(None, teachers)
             pairs = [*target.compare, *(pair for table in tables for pair in table.compare)]
             changes = {"experiments": list(dict.fromkeys(experiment_names)), "compare": pairs}
             by_name[name] = target.model_copy(update=changes)

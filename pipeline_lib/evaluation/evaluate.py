@@ -8,7 +8,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.layout import METRICS, PREDICTIONS, SCORES, Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
@@ -19,7 +20,7 @@ from pipeline_lib.config.tasks import TASKS, eval_modalities
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.evaluation.trained import TrainedNetwork, load_run
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs, load_task, video_outputs
-from pipeline_lib.tasks.files import metrics_of, read_metrics, write_metrics
+from pipeline_lib.tasks.files import ExportOptions, metrics_of, read_metrics, write_metrics, write_text
 from pipeline_lib.utils.device import loader_workers
 
 
@@ -166,7 +167,8 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
     training, subset = specification.training, specification.protocol.subset
     scores, metrics = output / SCORES, output / METRICS
     modules = evaluation_modules(training.model.name, specification.task)
-    with Stage("evaluate", modules, scores, [metrics], root) as stage:
+    export = specification.protocol.export
+    with Stage("evaluate", modules, scores, [metrics, output / PREDICTIONS] if export else [metrics], root) as stage:
         run = load_evaluator(specification, root, num_workers)
         index = run.index(subset)
         if stage.reuse(run.parameters(clips=index), run.inputs(index), run.versions()):
@@ -179,6 +181,9 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
                     part.append(index.ids[video_outputs.row], video_outputs)
                     progress.advance()
             part.finish(index, subset, stage.record)
+        if export:
+            with atomic_path(output / PREDICTIONS) as temporary:
+                write_text(scores, temporary, export, ExportOptions(top=5))
         counts = subset_counts(run.layout, training.dataset, training.split, subset, len(index))
         record = run.names() | {"subset": subset}
         record |= {"task": run.task.name, "counts": counts} | metrics_of(run.task.name, scores)

@@ -99,7 +99,10 @@ def _incompatibilities(run: Run) -> list[str]:
         config = InferenceConfig.from_metadata(metadata, path)
         there, is_image = _start(config.model.name, config.model.options, config.modality), config.two_dimensional
     elif source is not None and (source.url or source.hub):
-        there, is_image = _start(source.model, dict(source.options or {}), "rgb"), source.two_dimensional
+        there, is_image = (
+            _start(source.model, dict(source.options or {}), source.modality or "rgb"),
+            source.two_dimensional,
+        )
     else:
         # What is still to be made by hand may have other options.
         return []

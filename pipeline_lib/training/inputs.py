@@ -1,16 +1,24 @@
 """Training data: the train and validation indexes, clip datasets and micro-batch loaders."""
 
 import logging
+import math
+import os
+import random
+import shutil
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
+from pathlib import Path
 from typing import Protocol, cast
 
 import torch
 from torch.utils.data import Dataset
 
+from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import content_digest
 from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.tasks import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig
@@ -30,6 +38,9 @@ from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
+
+# Left free on a local disk, which also holds temporary files and compiler caches.
+_SPARE_BYTES = 2**30
 
 
 def open_train_index(
@@ -93,6 +104,38 @@ def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | N
         return None
 
 
+def stage_shards(index: ClipIndex, modalities: Sequence[str], local_disk: str) -> ClipIndex:
+    """Copy the shards that a training reads to a local folder, and return an index that reads the copies.
+
+    Copies are named by content, so ranks and later jobs share them. Shards that do not fit are read in place.
+
+    Raises:
+        UserError: If ``local_disk``, with environment variables expanded, is not a folder.
+    """
+    folder = Path(os.path.expandvars(local_disk))
+    if not folder.is_dir():
+        raise UserError(f"hardware.local_disk: {folder} is not a folder on this node. Create it, or remove the key.")
+    by_modality = {"rgb": index.frames_paths, "flow": index.motion_paths}
+    shards = [by_modality[name][shard] for name in modalities for shard in set(index.shards.tolist())]
+    logger.info(f"staging {len(shards)} shards in {folder}")
+    copies = {}
+    # Each rank takes another order, so that the ranks of a node copy in parallel.
+    for shard in random.SystemRandom().sample(shards, len(shards)):
+        copy = folder / "flowdistill-shards" / f"{content_digest(shard)}.h5"
+        try:
+            with artifact_lock(copy, wait_seconds=math.inf):
+                if not copy.exists():
+                    if shutil.disk_usage(folder).free < shard.stat().st_size + _SPARE_BYTES:
+                        raise OSError("not enough space")
+                    with atomic_path(copy) as temporary:
+                        shutil.copyfile(shard, temporary)
+            copies[shard] = copy
+        except OSError as error:
+            logger.warning(f"{shard} is read in place, because it cannot be copied to {folder} ({error})")
+    frames_paths, motion_paths = (tuple(copies.get(path, path) for path in paths) for paths in by_modality.values())
+    return replace(index, frames_paths=frames_paths, motion_paths=motion_paths)
+
+
 class KeyframeObjective(TrainingObjective, Protocol):
     """An objective with ``needs_keyframes``, which builds its own dataset."""
 
@@ -110,6 +153,8 @@ def training_clips(
     ``ClipReader``, but is forced on with RandAugment, which needs pixels.
     """
     sampling, seed = specification.recipe.sampling, specification.seed
+    if specification.hardware.local_disk is not None:
+        index = stage_shards(index, objective.modalities, specification.hardware.local_disk)
     reader = ClipReader(
         index, objective.modalities, decodes or sampling.color_mixing or sampling.rand_augment is not None
     )

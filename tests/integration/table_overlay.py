@@ -114,8 +114,9 @@ def _table(name: str, clips: list[Path], folder: Path) -> dict[str, Any]:
         writer.writerow(("path", "label", "subset"))
         for number, clip in enumerate(clips):
             writer.writerow((clip.name, f"class {number % 2}", "train" if number < 4 else "validation"))
+        writer.writerow((_copied(clips[0], folder / "test" / "test.mp4").name, "", "unlabeled"))
     annotations = {"train": str(folder / "list.csv"), "validation": None}
-    return {"format": "table", "annotations": annotations, "videos": [str(clips[0].parent)]}
+    return {"format": "table", "annotations": annotations, "videos": [str(clips[0].parent), str(folder / "test")]}
 
 
 def _boxes(clips: list[Path], folder: Path) -> dict[str, Any]:

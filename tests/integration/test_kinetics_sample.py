@@ -23,6 +23,8 @@ datasets:
     probe: decode
 frame_formats:
   square256_25fps: {{short_side: 64, square: false}}
+targets:
+  distill_k400: {{experiments: [d3d_k400]}}
 protocols:
   memorized: {{num_clips: 3, subset: train}}
 recipes:

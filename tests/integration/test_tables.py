@@ -16,6 +16,8 @@ pytestmark = pytest.mark.slow
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 TABLES = {name: table for name, table in load_plan(REPOSITORY).configuration.tables.items() if table.experiments}
+# It trains nothing and needs the authors' files. test_released_checkpoints.py covers it.
+del TABLES["released_k400"]
 QUICK = ["s3dg_table2"]
 
 

@@ -131,6 +131,8 @@ _flow_mini: &flow_mini {<<: *mini, stage: pretrain, motion: tvl1}
 # The paper prints no weight. At S3D-G's rate of 0.1 a flow loss of weight 1 is infinite after three steps. With 0.01 a decoder learns
 # on fixed features; clipped gradients let it follow a network that changes.
 _finite: &finite {overrides: {optimizer: {max_grad_norm: 5.0}}}
+baseline_clipped_k400:
+  {<<: [*finite, *k400], stage: train_baseline, description: "S3D-G with clipped gradients, the flow loss's baseline"}
 _loss_pwc: &loss_pwc
   <<: *finite
   objective: {name: flow_regression, endpoint: MaxPool_3a_3x3, decoder: pwc, flow_weight: 0.01}

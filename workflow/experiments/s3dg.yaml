@@ -129,6 +129,7 @@ s3dg_something:
   <<: *something
   description: "S3D-G on Something-something"
   model: {name: s3dg_paper}
+  protocols: [all_frames_64, all_frames_64_unlabeled]
 
 # Table 5: the average over the three splits.
 _splits: &splits

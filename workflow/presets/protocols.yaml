@@ -21,7 +21,7 @@ protocols:
   all_frames_64: {num_clips: all_frames, min_frames: 64, max_frames: 64}
   all_frames_64_reversed: {num_clips: all_frames, min_frames: 64, max_frames: 64, reverse: true}
   # Something-something's test list, whose labels are not public (S3D-G, Table 3): predicted, not evaluated.
-  all_frames_64_unlabeled: {num_clips: all_frames, min_frames: 64, max_frames: 64, subset: unlabeled}
+  all_frames_64_unlabeled: {num_clips: all_frames, min_frames: 64, max_frames: 64, subset: unlabeled, export: something}
   # PySlowFast, MoDist: 10 clips × 3 crops of 256.
   thirty_views: {num_clips: 10, num_crops: 3, crop: 256}
   # PySlowFast's Something-Something v2 (configs/SSv2/SLOWFAST_16x8_R50.yaml, TEST): one view, one center crop of 256.

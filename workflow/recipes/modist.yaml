@@ -17,6 +17,8 @@ sampling:
   fps: 30   # TARGET_FPS of the release (amazon-science/self-supervised-maclr, slowfast/config/defaults.py)
   pad_mode: clamp         # PySlowFast, slowfast/datasets/decoder.py, on which the release is built
   crop: 224
+  # The release's default (TRAIN_AUGMENTATION_STYLE: ResizeCrop). Open: its fine-tuning configs crop by area and aspect
+  # instead, the pre-training config is not public, and the paper says only "random spatial cropping".
   short_side: [256, 320]
   color_jitter: {brightness: 0.4, contrast: 0.4, saturation: 0.4, jitter: 0.8, grayscale_prob: 0.2, blur: 0.5}   # MoDist, section 4.1
 dropout: 0.0

@@ -26,6 +26,9 @@ d3d_table1:
       The paper prints neither the unit of its errors nor the resolution nor the clips. Ours are in pixels of the stored
       frames, on the decoder's grid of 28 × 28 (its Figure 5), over the middle clip of each validation video. The
       reference is TV-L1's flow, not a true one.
+    - >-
+      The probes train at a learning rate of 0.00357, S3D-G's 0.1 scaled from its batch of 336 to their 12. The paper
+      implies 0.1, at which our decoders diverge.
 
 d3d_figure4:
   paper: D3D
@@ -165,6 +168,33 @@ d3d_table2:
       247,000 training videos of Kinetics-400). You have another part, which the report counts.
     - "The second column is quoted: I3D and S3D-G from S3D-G's Table 4, where our numbers stand beside them."
 
+released_k400:
+  paper: D3D
+  number: Table 2
+  description: The authors' released checkpoints on Kinetics-400, without training
+  columns:
+    october_2018: {label: "Kinetics-400, October 2018"}
+  rows:
+    - {label: I3D (RGB), reported: {october_2018: 70.6}, experiment: released_i3d_rgb_k400}
+    - {label: I3D (Flow), reported: {october_2018: 62.1}, experiment: released_i3d_flow_k400}
+    - {label: I3D (RGB+Flow), reported: {october_2018: 72.6}, experiment: released_i3d_two_stream_k400}
+    - {label: S3D-G (RGB), reported: {october_2018: 74.0}, experiment: released_rgb_k400}
+    - {label: S3D-G (Flow), reported: {october_2018: 67.3}, experiment: released_flow_k400}
+    - {label: S3D-G (RGB+Flow), reported: {october_2018: 76.2}, experiment: released_two_stream_k400}
+    - {label: D3D (RGB), reported: {october_2018: 75.9}, experiment: released_d3d_k400}
+    - {label: D3D+S3D-G (RGB+RGB), reported: {october_2018: 76.5}, experiment: released_d3d_s3dg_k400}
+  compare:
+    - [released_d3d_k400, released_rgb_k400]
+    - [released_d3d_k400, released_two_stream_k400]
+  notes:
+    - >-
+      The I3D rows use DeepMind's checkpoints, which were trained on the full list and keep the aspect ratio. DeepMind
+      reports 71.1, 63.4 and 74.2 for them on the test set.
+    - >-
+      Our TV-L1 is not the authors' implementation, and ours for S3D-G is in pixels of the 256 × 256 frames. The papers do
+      not say whether theirs was rescaled with the frames. If it was not, our horizontal flow is smaller by the aspect
+      ratio. The flow rows show what that costs.
+
 d3d_table3:
   paper: D3D
   number: Table 3
@@ -269,6 +299,7 @@ d3d_table6:
     - {label: S3D-G temporal stream, reported: {kinetics400: 67.3}, experiment: teacher_k400}
     - {label: S3D-G with 3D CNN flow, reported: {kinetics400: 69.7}, experiment: s3dg_predicted_flow_k400}
     - {label: S3D-G with flow loss, reported: {kinetics400: 74.3}, experiment: s3dg_flow_loss_k400}
+    - {label: "S3D-G, clipped like the row above (ours)", experiment: baseline_clipped_k400}
     - {label: D3D distilled at layer 2C, reported: {kinetics400: 74.4}, experiment: d3d_conv2c_k400}
     - {label: D3D distilled at layer 4C, reported: {kinetics400: 74.5}, experiment: d3d_mixed4c_k400}
     - {label: D3D distilled at layer 4F, reported: {kinetics400: 74.8}, experiment: d3d_mixed4f_k400}
@@ -278,7 +309,7 @@ d3d_table6:
   compare:
     - [d3d_k400, baseline_k400]
     - [s3dg_predicted_flow_k400, teacher_k400]
-    - [s3dg_flow_loss_k400, baseline_k400]
+    - [s3dg_flow_loss_k400, baseline_clipped_k400]
     - [d3d_conv2c_k400, baseline_k400]
     - [d3d_mixed4c_k400, baseline_k400]
     - [d3d_mixed4f_k400, baseline_k400]
@@ -294,6 +325,8 @@ d3d_table6:
     - >-
       λ is 1, and 100 at layer 4F (section 5.6). The paper prints no weight and no unit for the flow loss. Here
       it has a weight of 0.01, and gradients are clipped, because at S3D-G's rate it would be infinite otherwise.
+      So it starts at a hundredth of the action loss. With a weight of 1 the two would be comparable, but the decoder's
+      loss then grows tenfold even with clipping.
     - >-
       The layers that predict the flow of "3D CNN flow" are trained as section 5.2 trains what predicts flow. They start from
       random weights; the paper does not say from which.

@@ -81,8 +81,8 @@ s3dg_table3:
     - [s3dg_something, s3d_something]
   notes:
     - >-
-      The test list has no public labels; its accuracy comes from the dataset's own server, to which a file of
-      predictions is sent.
+      The test list has no public labels; its accuracy comes from the dataset's own server, to which
+      evaluations/s3dg_something/1-0/all_frames_64_unlabeled/predictions.csv is sent.
 
 s3dg_table4:
   paper: S3D-G
@@ -246,6 +246,10 @@ s3dg_figure4:
     - >-
       The figure's points are not printed. The numbers here stand in section 4.4, footnote 5 and Table 3 for the same
       network and dataset.
+    - >-
+      Our plot shows our own count of multiply-adds for one clip of 64 × 224², not the paper's. For S3D as the text
+      describes it we count 75.92 G (paper: 66.38), for Fast-S3D 37.51 G (43.47). The variant closest to the paper's count is
+      TF-slim's S3D (s3d_slim, a 3 × 7 × 7 stem) with temporal_branches: 4, at 68.18 G.
     - >-
       Top-heavy networks are 3D in layer K and above, bottom-heavy ones in layer K and below. With K = 0 the first and
       with K = 10 the second are I3D or S3D itself.

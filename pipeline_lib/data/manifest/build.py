@@ -7,6 +7,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -413,7 +414,9 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
     """
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
-        listing, videos = list_videos(name, dataset)
+        # With `prefer_usable` the filter needs the status of every video.
+        listed = dataset.model_copy(update={"filter": Filter()}) if dataset.filter.prefer_usable else dataset
+        listing, videos = list_videos(name, listed)
         num_files, there = 0, ""
         if dataset.probe == "none" and not dataset.videos:
             paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
@@ -455,6 +458,12 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         if dataset.max_seconds is not None:
             videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, video_probes, strict=True)]
         columns = _columns(videos, paths, probes, dataset)
+        if dataset.filter.prefer_usable:
+            unusable = {id for id, status in zip(columns["id"], columns["status"], strict=True) if status != ACCEPTED}
+            kept = {video.id for video in apply_filter(videos, dataset.filter, unusable)}
+            is_kept = [video.id in kept for video in videos]
+            videos, video_probes = list(compress(videos, is_kept)), list(compress(video_probes, is_kept))
+            columns = {key: list(compress(values, is_kept)) for key, values in columns.items()}
         check_fraction(name, dataset, columns, there)
         identity = filter_identity(dataset.filter)
         classes = sorted({label for video in videos for label in video.labels})

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -22,20 +22,19 @@ def _lines(path: str) -> set[str]:
     return {line for line in lines if not line.startswith("#")}
 
 
-def _rank(seed: int, id: str) -> bytes:
-    return hashlib.sha256(f"{seed}:{id}".encode()).digest()
-
-
 def _draw(
-    videos: Sequence[ListedVideo], counts: dict[Any, int], seed: int, part: Callable[[ListedVideo], object]
+    videos: Sequence[ListedVideo],
+    counts: dict[Any, int],
+    rank: Callable[[ListedVideo], Any],
+    part: Callable[[ListedVideo], object],
 ) -> list[ListedVideo]:
-    """Keep the ``counts[subset]`` videos with the smallest seeded hash in each ``(subset, part)`` bucket."""
+    """Keep the ``counts[subset]`` videos with the smallest ``rank`` in each ``(subset, part)`` bucket."""
     buckets: dict[tuple[str, object], list[ListedVideo]] = defaultdict(list)
     for video in videos:
         buckets[video.subsets[0], part(video)].append(video)
     kept: set[str] = set()
     for (subset, _), members in buckets.items():
-        ranked = sorted(members, key=lambda video: _rank(seed, video.id))
+        ranked = sorted(members, key=rank)
         kept.update(video.id for video in ranked[: counts.get(subset, len(ranked))])
     return [video for video in videos if video.id in kept]
 
@@ -46,7 +45,9 @@ def _largest_classes(videos: Sequence[ListedVideo], num_classes: int) -> set[str
     return set(sorted(counts, key=lambda label: (-counts[label], label))[:num_classes])
 
 
-def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[ListedVideo]:
+def apply_filter(
+    videos: Sequence[ListedVideo], settings: Filter, unusable: Set[str] = frozenset()
+) -> list[ListedVideo]:
     """Return the videos that pass the filter, in their original order.
 
     Sampling is from the annotations, not the files on disk, so the result does not depend on which files are missing.
@@ -54,7 +55,13 @@ def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[Listed
     Args:
         videos: Videos with unique IDs.
         settings: The filter. Its ``ids`` may be video IDs or 11-character YouTube IDs, which match all their segments.
+        unusable: IDs of missing and rejected videos, which ``prefer_usable`` samples last after all.
     """
+
+    def rank(video: ListedVideo) -> tuple[bool, bytes]:
+        is_last = settings.prefer_usable and video.id in unusable
+        return is_last, hashlib.sha256(f"{settings.seed}:{video.id}".encode()).digest()
+
     kept = list(videos)
     if settings.ids is not None:
         ids = {Path(line).stem if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(settings.ids)}
@@ -79,9 +86,9 @@ def apply_filter(videos: Sequence[ListedVideo], settings: Filter) -> list[Listed
             )
         kept = [video for video in kept if names.intersection(video.labels)]
     if settings.per_class:
-        kept = _draw(kept, dict(settings.per_class), settings.seed, lambda video: video.labels)
+        kept = _draw(kept, dict(settings.per_class), rank, lambda video: video.labels)
     if settings.total:
-        kept = _draw(kept, dict(settings.total), settings.seed, lambda _: None)
+        kept = _draw(kept, dict(settings.total), rank, lambda _: None)
     if videos and not kept:
         raise UserError(
             f"the filter leaves no video: ids {settings.ids}, classes {settings.classes}, "

@@ -31,7 +31,8 @@ def _kept_ids(table: pa.Table, specification: ManifestSpec) -> list[str]:
     subsets = subset_columns(specification.dataset.num_splits)
     columns = (table[name].to_pylist() for name in ("id", "labels", *subsets))
     videos = [ListedVideo(id, tuple(labels), tuple(own), (id,)) for id, labels, *own in zip(*columns, strict=True)]
-    return [video.id for video in apply_filter(videos, specification.dataset.filter)]
+    unusable = set(table.filter(pc.not_equal(table["status"], ACCEPTED))["id"].to_pylist())
+    return [video.id for video in apply_filter(videos, specification.dataset.filter, unusable)]
 
 
 def _with_ids(table: pa.Table, ids: pa.Array) -> pa.Table:

@@ -39,7 +39,15 @@ def download_path(source: Source, layout: Layout) -> Path | None:
     """Return the local download path of a checkpoint, or None if the source has no URL or Hub ID."""
     if source.hub is not None:
         return layout.public_checkpoints() / f"{source.hub.replace('/', '_')}.safetensors"
-    return None if source.url is None else layout.public_checkpoints() / source.url.rpartition("/")[2]
+    if source.url is None:
+        return None
+    # TensorFlow checkpoints differ only in their folder.
+    return layout.public_checkpoints().joinpath(*source.url.split("/")[-len(_urls(source.url)) :])
+
+
+def _urls(url: str) -> list[str]:
+    """Return the files to download. A TensorFlow index comes after its data, so that it marks a complete download."""
+    return [url.removesuffix("index") + "data-00000-of-00001", url] if url.endswith(".index") else [url]
 
 
 def _address(source: Source) -> tuple[str, str]:
@@ -47,7 +55,7 @@ def _address(source: Source) -> tuple[str, str]:
     if source.hub is not None:
         return hub.host(), f"{hub.WEIGHTS} of {source.hub} on Hugging Face's hub"
     url = source.url or ""
-    return urllib.parse.urlsplit(url).hostname or "", url
+    return urllib.parse.urlsplit(url).hostname or "", " and ".join(_urls(url))
 
 
 def unfetchable(name: str, source: Source, layout: Layout) -> DownloadProblem | None:
@@ -91,16 +99,21 @@ def fetched(name: str, source: Source, layout: Layout, out: Path, offline: bool 
     if offline:
         raise UserError(f"{path.name} is not here, and --offline forbids fetching it. {instructions}")
     assert source.url is not None
-    logger.info(f"fetching {source.url}")
     try:
-        with atomic_path(path) as temporary:
-            with urllib.request.urlopen(source.url, timeout=60) as response, temporary.open("wb") as file:
-                while block := response.read(BLOCK_BYTES):
-                    file.write(block)
-                # urllib treats a dropped connection as EOF.
-                size, content_length = file.tell(), response.headers.get("Content-Length")
-            if content_length is not None and size != int(content_length):
-                raise OSError(f"the connection dropped after {size} of {content_length} bytes")
+        for url in _urls(source.url):
+            _download(url, path.with_name(url.rpartition("/")[2]))
     except (urllib.error.URLError, http.client.HTTPException, OSError) as error:
         raise UserError(f"{path.name} could not be fetched ({error}). {instructions}") from error
     return path
+
+
+def _download(url: str, path: Path) -> None:
+    logger.info(f"fetching {url}")
+    with atomic_path(path) as temporary:
+        with urllib.request.urlopen(url, timeout=60) as response, temporary.open("wb") as file:
+            while block := response.read(BLOCK_BYTES):
+                file.write(block)
+            # urllib treats a dropped connection as EOF.
+            size, content_length = file.tell(), response.headers.get("Content-Length")
+        if content_length is not None and size != int(content_length):
+            raise OSError(f"the connection dropped after {size} of {content_length} bytes")

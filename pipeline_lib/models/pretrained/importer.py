@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.artifacts.digest import file_digest
-from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.data import Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inflate import average_stem
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
+from pipeline_lib.models.pretrained.checkpoint_files import checkpoint_file, read_checkpoint
 from pipeline_lib.models.pretrained.key_maps import NameMap
 from pipeline_lib.models.pretrained.sources import Source, find_source
 from pipeline_lib.models.registry import INCEPTION, resolve
@@ -52,7 +52,7 @@ class Mismatch:
 def rename(tensors: Mapping[str, Tensor], name_map: NameMap) -> tuple[dict[str, Tensor], list[str]]:
     """Rename checkpoint keys, returning the renamed tensors and the unrecognized keys.
 
-    TensorFlow kernels, identified by the suffix ``/weights``, are transposed from (…, in, out) to (out, in, …).
+    TensorFlow kernels, identified by ``/weights`` or Sonnet's ``/w``, are transposed from (…, in, out) to (out, in, …).
     """
     renamed: dict[str, Tensor] = {}
     unknown: list[str] = []
@@ -64,7 +64,7 @@ def rename(tensors: Mapping[str, Tensor], name_map: NameMap) -> tuple[dict[str, 
             continue
         if new_name is None:
             continue
-        if name.endswith("/weights") and tensor.dim() in (4, 5):
+        if name.endswith(("/weights", "/w")) and tensor.dim() in (4, 5):
             axes = range(tensor.dim())
             tensor = tensor.permute(tensor.dim() - 1, tensor.dim() - 2, *axes[:-2])
         renamed[new_name] = tensor.contiguous()
@@ -152,7 +152,7 @@ def convert(
     *,
     model: str | None = None,
     options: Mapping[str, Any] | None = None,
-    in_channels: int = 3,
+    modality: str | None = None,
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Convert a pretrained checkpoint to a state dict for one of this library's models.
 
@@ -163,14 +163,14 @@ def convert(
         tensors: Output of ``read_checkpoint``.
         model: Name of a model in the source's family. Defaults to ``source.model``.
         options: Overrides of the model's options.
-        in_channels: 3 for RGB, or 2 to average the stem for flow. Must be 3 for image models, which are adapted when
-            they are inflated.
+        modality: ``flow`` averages an RGB stem over its channels. Defaults to the checkpoint's own modality. Image
+            models are adapted when they are inflated instead.
 
     Returns:
         The state dict, and metadata with ``model`` (name, options), ``two_dimensional``, ``num_classes`` (None without
-            a head) and ``in_channels``.
+            a head), ``modality`` and ``trained_on``, the checkpoint's own modality.
     """
-    if source.two_dimensional and (model is not None or in_channels != 3):
+    if source.two_dimensional and (model is not None or modality == "flow"):
         raise UserError(
             "these are weights of an image network; one file serves every video network of its family, for RGB and for "
             "flow, and is inflated where a training starts from it: leave out --model and --modality"
@@ -188,31 +188,36 @@ def convert(
             overrides.setdefault("stem_kernel", kernel)
     if source.two_dimensional:
         renamed = {key: tensor for key, tensor in renamed.items() if not key.startswith("head.")}
+    # Only a flow stem has two input channels.
+    is_flow = any(tensor.dim() == 5 and tensor.shape[1] == 2 for tensor in renamed.values())
+    trained_on = "flow" if is_flow else "rgb"
+    if is_flow and "rgb" in (source.modality, modality):
+        raise UserError("this checkpoint takes flow (2 channels), not RGB. Import it as a flow model.")
+    if not is_flow and source.modality == "flow":
+        raise UserError(f"this checkpoint has no flow stem (2 channels), so it is not {source.about}.")
     head = next((t for n, t in renamed.items() if n in ("head.conv.weight", "head.fc.weight")), None)
     try:
         network: VideoNetwork = importlib.import_module(module).build(
-            1 if head is None else len(head), 3, **{**defaults, **overrides}
+            1 if head is None else len(head), 2 if is_flow else 3, **{**defaults, **overrides}
         )
     except TypeError as error:
         raise UserError(f"options of {name}: {error}") from error
     state = fit(resolve_last(renamed, network), network, unknown, needs_head=head is not None)
-    mean, std = (torch.tensor(values) for values in source.normalization)
-    # Our inputs are in [-1, 1]: ((x + 1) / 2 − mean) / std = x · 1/(2 std) + (1/2 − mean) / std.
-    state["input_scale"], state["input_shift"] = 0.5 / std, (0.5 - mean) / std
-    if in_channels != 3:
+    if not is_flow:
+        mean, std = (torch.tensor(values) for values in source.normalization)
+        # Our inputs are in [-1, 1]: ((x + 1) / 2 − mean) / std = x · 1/(2 std) + (1/2 − mean) / std.
+        state["input_scale"], state["input_shift"] = 0.5 / std, (0.5 - mean) / std
+    if modality == "flow" and not is_flow:
         stem = next(key for key, tensor in state.items() if tensor.dim() == 5)
-        state = average_stem(state, in_channels, stem)
+        state = average_stem(state, 2, stem)
     metadata = {
         "model": {"name": name, "options": overrides},
         "two_dimensional": source.two_dimensional,
         "num_classes": None if head is None else len(head),
-        "in_channels": in_channels,
+        "modality": modality or trained_on,
+        "trained_on": trained_on,
     }
     return state, metadata
-
-
-FRAME_FORMAT = FrameFormat(short_side=256, jpeg_quality=95)
-"""Frame format for imported models: at least as large as their crops, and nearly lossless."""
 
 
 def import_checkpoint(
@@ -221,26 +226,24 @@ def import_checkpoint(
     out: Path,
     model: str | None = None,
     options: Mapping[str, Any] | None = None,
-    modality: str = "rgb",
+    modality: str | None = None,
 ) -> tuple[dict[str, Any], int]:
     """Convert a pretrained checkpoint and save it in this library's format.
 
     Args:
         name: Name of the pretrained source.
-        file: Original checkpoint.
+        file: Original checkpoint. For TensorFlow, also its folder or prefix.
         out: Output ``.safetensors`` file.
         model: Target video model. Defaults to the source's.
         options: Overrides of the model's options.
-        modality: ``rgb``, or ``flow`` to average a video model's stem over its input channels.
+        modality: ``flow`` averages an RGB video model's stem over its channels. Defaults to the checkpoint's.
 
     Returns:
         The metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
     """
-    source = find_source(name)
+    source, file = find_source(name), checkpoint_file(file)
     check_digest(file)
-    state, model_info = convert(
-        source, read_checkpoint(file), model=model, options=options, in_channels=3 if modality == "rgb" else 2
-    )
+    state, model_info = convert(source, read_checkpoint(file), model=model, options=options, modality=modality)
     bad_keys = [key for key, tensor in state.items() if not bool(tensor.isfinite().all())]
     if bad_keys:
         raise UserError(
@@ -250,13 +253,14 @@ def import_checkpoint(
     class_names = classes(source)
     config = InferenceConfig(
         model=model_info["model"],
-        modality=modality,
+        modality=model_info["modality"],
         two_dimensional=source.two_dimensional,
         task="classification" if model_info["num_classes"] else None,
         num_classes=model_info["num_classes"],
         classes=class_names if class_names is not None and len(class_names) == model_info["num_classes"] else None,
         sampling=source.clip,
-        frame_format=FRAME_FORMAT,
+        frame_format=source.frame_format,
+        motion=Motion(method="tvl1", bound=20.0) if model_info["trained_on"] == "flow" else None,
     )
     metadata = {
         "config": config.model_dump(mode="json"),

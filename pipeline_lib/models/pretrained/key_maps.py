@@ -143,6 +143,46 @@ def slim(name: str) -> str | None:
     return f"stages.{'.'.join(parts)}.{half}.{suffix}"
 
 
+def sonnet_i3d(name: str) -> str | None:
+    """Map a key of DeepMind's I3D (i3d.py in github.com/google-deepmind/kinetics-i3d), by way of TF-slim's name."""
+    name = re.sub(r"^((RGB|Flow)/inception_i3d/)?", "InceptionV1/", name)
+    name = re.sub(r"conv_3d/([wb])\b", lambda match: "weights" if match[1] == "w" else "biases", name)
+    return slim(name.replace("Conv3d", "Conv2d").replace("batch_norm", "BatchNorm"))
+
+
+def piergiaj_i3d(name: str) -> str | None:
+    """Map a key of github.com/piergiaj/pytorch-i3d (pytorch_i3d.py), the PyTorch port of DeepMind's I3D."""
+    if match := _match(r"logits\.conv3d\.(weight|bias)", name):
+        return f"head.conv.{match[1]}"
+    if match := _match(r"(\w+)\.(?:b(\d)([ab]?)\.)?(conv3d|bn)\.(\w+)", name):
+        prefix = f"stages.{match[1].replace('Conv3d', 'Conv2d')}"
+        if match[2] is not None:
+            prefix += f".Branch_{match[2]}.{BRANCH_LAYERS[int(match[2]), int(match[3] == 'b')]}"
+        return f"{prefix}.spatial.{'norm' if match[4] == 'bn' else 'conv'}.{match[5]}"
+    raise KeyError(name)
+
+
+def vmz_r2plus1d_34(name: str) -> str | None:
+    """Map a Caffe2 blob of github.com/facebookresearch/VMZ (c2/lib/models/r3d_model.py and builder/video_model.py)."""
+    if name.endswith("_momentum") or name in ("lr", "model_iter"):
+        return None
+    if match := _match(r"last_out_L\d+_([wb])", name):
+        return f"head.fc.{'weight' if match[1] == 'w' else 'bias'}"
+    layer, _, suffix = name.rpartition("_")
+    leaf = {"w": "conv.weight", "s": "norm.weight", "b": "norm.bias"}
+    leaf |= {"rm": "norm.running_mean", "riv": "norm.running_var"}
+    # VMZ numbers the blocks of all stages consecutively.
+    blocks = [f"conv{stage}_x.{block}" for stage, count in enumerate((3, 4, 6, 3), 2) for block in range(count)]
+    half = "spatial" if "_middle" in layer else "temporal"
+    if _match(r"conv1(_middle)?(_spatbn_relu)?", layer):
+        return f"stages.conv1.{half}.{leaf[suffix]}"
+    if match := _match(r"comp_(\d+)_(?:conv|spatbn)_([12])(_middle)?", layer):
+        return f"stages.{blocks[int(match[1])]}.conv{match[2]}.{half}.{leaf[suffix]}"
+    if match := _match(r"shortcut_projection_(\d+)(_spatbn)?", layer):
+        return f"stages.{blocks[int(match[1])]}.shortcut.{leaf[suffix]}"
+    raise KeyError(name)
+
+
 def pyslowfast(name: str) -> str | None:
     """Map a key of PySlowFast's single-pathway ResNet or of MaCLR.
 

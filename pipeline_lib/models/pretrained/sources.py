@@ -5,8 +5,9 @@ Does not import torch or torchvision, because it is used when planning a run.
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.models.pretrained import key_maps as names
 from pipeline_lib.utils.errors import UserError
 
@@ -17,6 +18,7 @@ IMAGENET = ((0.485, 0.456, 0.406), (0.229, 0.224, 0.225))
 # Maps [0, 1] to [-1, 1]. torchvision's googlenet converts ImageNet-normalized input to this range (transform_input).
 SYMMETRIC = ((0.5, 0.5, 0.5), (0.5, 0.5, 0.5))
 Normalization = tuple[tuple[float, float, float], tuple[float, float, float]]
+_ANY_RATE = FrameFormat(short_side=256, jpeg_quality=95)
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,7 @@ class Source:
         name_map: Maps checkpoint keys to the model's keys.
         normalization: (mean, std) for inputs in [0, 1].
         about: Human-readable origin of the file.
-        url: Direct download URL, if there is one.
+        url: Direct download URL, if there is one. For a TensorFlow checkpoint, that of its ``.index`` file.
         hub: Hugging Face Hub model ID, used instead of ``url``.
         torchvision: Name of the torchvision weights, which provide the class names.
         classes_as: Name of torchvision weights with the same classes in the same order. Used only if the number of
@@ -37,6 +39,8 @@ class Source:
         options: Model options that these weights require.
         clip: The publisher's evaluation preprocessing, as keys of a recipe's ``sampling``. If None, it is unknown and
             the weights cannot be used directly for inference.
+        frame_format: How videos are converted for inference: at least as large as the crops, and nearly lossless.
+        modality: What the checkpoint was trained on. Flow is TV-L1 clipped to ±20 px. None if it can be either.
     """
 
     model: str
@@ -50,6 +54,8 @@ class Source:
     two_dimensional: bool = False
     options: Mapping[str, Any] | None = None
     clip: Mapping[str, Any] | None = None
+    frame_format: FrameFormat = _ANY_RATE
+    modality: Literal["rgb", "flow"] | None = "rgb"
 
 
 # torchvision's VideoClassification preset resizes before cropping. The fps and clip lengths are those documented for
@@ -58,8 +64,18 @@ _RESNET_CLIP = {"num_frames": 16, "fps": 15.0, "resize": (128, 171), "crop": 112
 _S3D_CLIP = {"num_frames": 128, "fps": 15.0, "resize": (256, 256), "crop": 224}
 _MVIT_CLIP = {"num_frames": 16, "fps": 7.5, "short_side": (256, 256), "crop": 224}
 _SWIN_CLIP = {"num_frames": 32, "fps": 15.0, "short_side": (256, 256), "crop": 224}
-# As in the notebook released with the D3D weights: 64 consecutive frames, center square crop, resized.
-_D3D_CLIP = {"num_frames": 64, "short_side": (224, 224), "crop": 224}
+# S3D-G, section 3.2, which D3D follows. The rate is that of the Kinetics authors' preprocessing.
+_S3DG_INPUT: dict[str, Any] = {
+    "clip": {"num_frames": 64, "resize": (256, 256), "crop": 224},
+    "frame_format": FrameFormat(short_side=256, square=True, fps=25.0, jpeg_quality=95),
+}
+# README.md of google-deepmind/kinetics-i3d, "Sample data and preprocessing".
+_I3D_INPUT: dict[str, Any] = {
+    "clip": {"num_frames": 64, "short_side": (256, 256), "crop": 224},
+    "frame_format": FrameFormat(short_side=256, fps=25.0, jpeg_quality=95),
+}
+_I3D_FILES = "https://raw.githubusercontent.com/google-deepmind/kinetics-i3d/0667e889a5904b4dc122e0ded4c332f49f8df42c"
+_D3D_FILES = "https://drive.google.com/drive/folders/1Yb-g-Ae_B4tyM7N7bk0kRd2r5ChO-oa3"
 
 
 def _torchvision(model: str, name_map: names.NameMap, normalization: Normalization, file: str, **more: Any) -> Source:
@@ -89,17 +105,65 @@ SOURCES |= {
         SYMMETRIC,
         "S3D_kinetics400.pt of github.com/kylemin/S3D",
         classes_as="s3d",
+        # Its main.py takes 100 uncropped frames of 384 × 256. These are the settings of the paper that it reproduces.
+        **_S3DG_INPUT,
     ),
-    "slim/s3dg": Source(
-        "s3dg_slim",
-        names.slim,
+    **{
+        f"slim/{name}": Source(
+            model,
+            names.slim,
+            SYMMETRIC,
+            f"any TF-slim {name} checkpoint",
+            classes_as="s3d",
+            modality=None,
+            **_S3DG_INPUT,
+        )
+        for name, model in (("s3dg", "s3dg_slim"), ("i3d", "i3d"))
+    },
+    **{
+        f"d3d/{name}": Source(
+            "s3dg_slim",
+            names.slim,
+            SYMMETRIC,
+            f"the folder {name} of {_D3D_FILES} (github.com/princeton-vl/d3dhelper)",
+            classes_as="s3d",
+            modality="flow" if name.endswith("flow") else "rgb",
+            **_S3DG_INPUT,
+        )
+        for dataset in ("kinetics_400", "kinetics_600")
+        for name in (f"d3d_{dataset}", f"s3dg_{dataset}_rgb", f"s3dg_{dataset}_flow")
+    },
+    **{
+        f"deepmind/i3d_{name}": Source(
+            "i3d",
+            names.sonnet_i3d,
+            SYMMETRIC,
+            f"{name} of github.com/google-deepmind/kinetics-i3d",
+            f"{_I3D_FILES}/data/checkpoints/{name}/model.ckpt.index",
+            classes_as="s3d",
+            modality="flow" if name.startswith("flow") else "rgb",
+            **_I3D_INPUT,
+        )
+        for name in ("rgb_imagenet", "flow_imagenet", "rgb_scratch", "flow_scratch", "rgb_scratch_kin600")
+    },
+    "piergiaj/i3d": Source(
+        "i3d",
+        names.piergiaj_i3d,
         SYMMETRIC,
-        "S3D-G or D3D in TF-slim's names, exported to npz (github.com/princeton-vl/d3dhelper)",
+        "models/rgb_imagenet.pt or flow_imagenet.pt of github.com/piergiaj/pytorch-i3d",
         classes_as="s3d",
-        clip=_D3D_CLIP,
+        options={"norm_scale": True},
+        modality=None,
+        **_I3D_INPUT,
     ),
-    "slim/i3d": Source(
-        "i3d", names.slim, SYMMETRIC, "I3D in TF-slim's names, exported to npz", classes_as="s3d", clip=_D3D_CLIP
+    # torchvision took its normalization from Caffe2's video input operator, with which these were trained.
+    "vmz/r2plus1d_34": Source(
+        "r2plus1d_34",
+        names.vmz_r2plus1d_34,
+        TORCHVISION_VIDEO,
+        "r2.5d_d34_l32.pkl or …_ft_sports1m.pkl of github.com/facebookresearch/VMZ (c2/tutorials/models.md)",
+        classes_as="s3d",
+        clip={"num_frames": 32, "fps": 30.0, "resize": (128, 171), "crop": 112},
     ),
     "pyslowfast/slow_r50": Source(
         "slow_r50", names.pyslowfast, PYSLOWFAST, "SlowOnly-R50 of PySlowFast's model zoo (.pkl or .pyth)"

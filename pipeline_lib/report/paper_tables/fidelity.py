@@ -45,7 +45,7 @@ def as_published(configuration: Config) -> Config:
 
 
 def _flat(values: Any, key: str = "") -> Iterator[tuple[str, Any]]:
-    if isinstance(values, Mapping) and values:
+    if isinstance(values, Mapping):
         for name, value in values.items():
             yield from _flat(value, f"{key}.{name}" if key else str(name))
     else:

@@ -50,9 +50,9 @@ def test_the_table_shows_one_line_an_experiment(repository: Path, capsys: pytest
     assert main(["list", "experiments", "--project", str(repository), "distill_k400"]) == 0
     head, _, *lines = capsys.readouterr().out.splitlines()
     assert head.split()[0] == "experiment"
-    assert [line.split()[0] for line in lines] == ["d3d_k400", "teacher_k400"]
+    assert [line.split()[0] for line in lines] == ["d3d_k400", "baseline_k400", "teacher_k400"]
     assert "D3D, Table 2: video_top1 75.9" in lines[0]
-    assert "s3dg_slim (flow)" in lines[1]
+    assert "s3dg_slim (flow)" in lines[2]
     assert main(["list", "experiments", "--project", str(repository), "i3d_something"]) == 0
     line = capsys.readouterr().out.splitlines()[2]
     assert "S3D-G, Table 3: video_top1 45.8, video_top5 76.5" in line

@@ -29,8 +29,9 @@ def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) ->
     configuration = planned().configuration
     tables = [table for table in configuration.tables.values() if table.paper == "D3D"]
     in_tables = {name for table in tables for name in table.experiments if name.endswith("_k400")}
-    # The probes of every layer are of Kinetics-400 alone.
+    # The probes of every layer, the released checkpoints and the clipped baseline are of Kinetics-400 alone.
     in_tables = {name for name in in_tables if "_flow_" not in name or "_flow_loss" in name}
+    in_tables = {name for name in in_tables if not name.startswith(("released_", "baseline_clipped_"))}
     further = {
         *("d3d_literal_k400", "d3d_kl_k400", "mars_k400", "d3d_cosine_k400", "d3d_adamw_k400", "baseline_adamw_k400"),
         *("nl_s3dg_k400", "s3dg_predicted_flow_simple_k400", "s3dg_flow_loss_simple_k400"),

@@ -141,6 +141,17 @@ def test_keep_takes_a_damaged_video_with_what_decodes(sample: Path, tmp_path: Pa
     assert rows["tRuNcAtEd07_000010_000020"]["status"] == "rejected"
 
 
+def test_a_small_sample_can_prefer_usable_videos(sample: Path, tmp_path: Path, built: Path) -> None:
+    settings = {"per_class": {"train": 1, "validation": 1}, "prefer_usable": True}
+    build_manifest(_specification(sample, filter=settings), tmp_path, 1)
+
+    def accepted(folder: Path) -> list[tuple[str, str]]:
+        rows = pq.read_table(folder / "manifest.parquet").to_pylist()
+        return sorted((row["subset_1"], row["labels"][0]) for row in rows if row["status"] == "accepted")
+
+    assert accepted(tmp_path) == sorted(set(accepted(built)))
+
+
 def test_headers_only_finds_what_needs_no_decoding(sample: Path, tmp_path: Path) -> None:
     summary = build_manifest(_specification(sample, probe="headers"), tmp_path / "m", 2)
     assert summary["reasons"] == {

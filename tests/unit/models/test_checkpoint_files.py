@@ -73,10 +73,10 @@ def test_what_is_no_checkpoint_is_refused(content: bytes, tmp_path: Path) -> Non
     assert not mark.exists()
 
 
-def test_tensorflows_own_files_are_answered_with_the_way_to_npz(tmp_path: Path) -> None:
-    (tmp_path / "model.ckpt.index").write_bytes(b"anything")
+def test_tensorflows_old_files_are_answered_with_the_way_to_npz(tmp_path: Path) -> None:
+    (tmp_path / "model.ckpt").write_bytes(b"anything")
     with pytest.raises(UserError, match=r"numpy\.savez"):
-        read_checkpoint(tmp_path / "model.ckpt.index")
+        read_checkpoint(tmp_path / "model.ckpt")
     with pytest.raises(UserError):
         read_checkpoint(tmp_path / "absent.pth")
     # A name with digits is compared with the file's before the file is read.

@@ -27,7 +27,7 @@ def test_addresses_and_normalizations_are_torchvisions() -> None:
             assert source.url == weights.url, name
 
 
-@pytest.mark.parametrize("name", ["slim/s3dg", "slim/i3d", "kylemin/s3d"])
+@pytest.mark.parametrize("name", ["d3d/d3d_kinetics_400", "deepmind/i3d_rgb_imagenet", "kylemin/s3d"])
 def test_kinetics_classes_have_names_whoever_published_the_network(name: str) -> None:
     """The notebook beside D3D's weights finds abseiling as class 0 and air drumming as class 1."""
     found = classes(SOURCES[name])
@@ -126,7 +126,7 @@ def test_offline_names_the_file_and_its_place(tmp_path: Path, capsys: pytest.Cap
     message = capsys.readouterr().err
     assert "https://download.pytorch.org/models/s3d-d76dad2f.pth" in message
     assert str(tmp_path / "imported" / "downloads" / "s3d-d76dad2f.pth") in message
-    assert main(["weights", "import", "slim/s3dg", "--offline", "--root", str(tmp_path)]) == 2
+    assert main(["weights", "import", "d3d/d3d_kinetics_400", "--offline", "--root", str(tmp_path)]) == 2
     assert "d3dhelper" in capsys.readouterr().err
 
 

@@ -121,8 +121,8 @@ def test_a_stem_for_flow_is_the_mean_over_the_colors() -> None:
     theirs = torchvision.models.video.mc3_18(weights=None, num_classes=5)
     source = SOURCES["torchvision/mc3_18"]
     rgb, _ = convert(source, theirs.state_dict())
-    flow, about = convert(source, theirs.state_dict(), in_channels=2)
-    assert about["in_channels"] == 2
+    flow, about = convert(source, theirs.state_dict(), modality="flow")
+    assert (about["modality"], about["trained_on"]) == ("flow", "rgb")
     kernel = "stages.conv1.spatial.conv.weight"
     assert torch.allclose(flow[kernel], rgb[kernel].mean(1, keepdim=True).expand(-1, 2, -1, -1, -1))
     built("mc3_18", in_channels=2).load_state_dict(flow)

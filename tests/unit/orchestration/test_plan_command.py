@@ -48,11 +48,9 @@ def test_work_follows_from_lists_recipes_and_networks(repository: Path, overlay:
     stages = workload(plan, "distill_k400", Speeds(gpu_teraflops=100.0, gpu_pairs=1000.0))
     by_stage = {name: [stage for stage in stages if stage.stage == name] for name in ("frames", "motion", "training")}
     (frames,) = by_stage["frames"]
-    assert frames.jobs == 8 and frames.cpu_hours == pytest.approx(
-        1300 * 250 / (250 / (256 * 256 * 4 / 3 / (340 * 256))) / 3600
-    )
+    assert frames.jobs == 8 and frames.cpu_hours == pytest.approx(1300 * 250 / (250 / (256 * 256 / (340 * 256))) / 3600)
     (motion,) = by_stage["motion"]
-    assert motion.gpu_hours == pytest.approx(1300 * 250 * (256 * 256 * 4 / 3 / (340 * 256)) / 1000 / 3600)
+    assert motion.gpu_hours == pytest.approx(1300 * 250 * (256 * 256 / (340 * 256)) / 1000 / 3600)
     runs = required_trainings(plan.runs(*plan.experiments_of("distill_k400")))
     # Each experiment once, a teacher before its student.
     names = [run.experiment for run in runs]

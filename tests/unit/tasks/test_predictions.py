@@ -34,11 +34,12 @@ def scores(tmp_path_factory: pytest.TempPathFactory) -> Path:
     training = training_specification("baseline")
     make_run(layout, training)
     place = layout.evaluation("baseline", "1", "0", "asked")
-    protocol = EvalConfig(num_clips=2, subset="unlabeled")
+    protocol = EvalConfig(num_clips=2, subset="unlabeled", export="something")
     specification = EvaluationSpec(training=training, protocol_name="asked", protocol=protocol)
     record = evaluate(specification, layout.root, place, 1)
     assert record["metrics"] == {}
     assert record["counts"]["evaluated"] == record["num_videos"] > 1
+    assert len((place / "predictions.csv").read_text().splitlines()) == record["num_videos"]
     assert "without labels" in describe(record)
     return place / "scores.h5"
 

@@ -1,0 +1,221 @@
+"""The authors' checkpoints are imported straight from the files they released."""
+
+import base64
+import hashlib
+import pickle
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from loopback_server import Resource, loopback_server
+from packed_set import make_packed_set, tiny_teacher, tiny_training
+from released_checkpoints import save_tensorflow, tensorflow_variables
+from small_networks import built, weights_of
+
+from pipeline_lib import load_model
+from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.models.io import load_weights
+from pipeline_lib.models.pretrained.checkpoint_files import checkpoint_file, read_checkpoint
+from pipeline_lib.models.pretrained.importer import convert, import_checkpoint
+from pipeline_lib.models.pretrained.sources import SOURCES
+from pipeline_lib.training.train import train
+from pipeline_lib.utils.errors import UserError
+
+# The index that TensorFlow 2.22.0 (tf.compat.v1.train.Saver) wrote for VARIABLES. The data file is their raw bytes.
+INDEX = (
+    "AAAGCAEaAggBAAsLZ2xvYmFsX3N0ZXAICRIAKAg1yR7agwAPEW5ldC9jb252L2JpYXNlcwgBEgQSAggEIAgoEDWTjesyCQcid2VpZ2h0cwgBEhQS"
+    "AggBEgIIBRICCAUSAggCEgIIBCAYKKAGNTLaMkcAAAAAAQAAAACvf08vAAAAAAEAAAAAwPKhsAABAm8AeQAAAAABAAAAAHVSMdt+CIsBDgAAAAAA"
+    "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAV/uAiyR1R9s="
+)
+VARIABLES = {
+    "global_step": np.array(140_000, np.int64),
+    "net/conv/biases": np.arange(4, dtype=np.float32),
+    "net/conv/weights": np.arange(200, dtype=np.float32).reshape(1, 5, 5, 2, 4),
+}
+NARROW = {"depth_multiplier": 0.0625, "min_depth": 4}
+
+
+@pytest.fixture
+def checkpoint(tmp_path: Path) -> Path:
+    (tmp_path / "model.ckpt.index").write_bytes(base64.b64decode(INDEX))
+    (tmp_path / "model.ckpt.data-00000-of-00001").write_bytes(b"".join(array.tobytes() for array in VARIABLES.values()))
+    return tmp_path
+
+
+def fingerprint(variables: dict[str, Any]) -> str:
+    """Hash names and shapes. The expected values in this file were computed from the publishers' files or code."""
+    listing = "".join(f"{name} {tuple(value.shape)}\n" for name, value in sorted(variables.items()))
+    return hashlib.sha256(listing.encode()).hexdigest()[:16]
+
+
+def random_weights(model: str, num_classes: int, in_channels: int = 3, **options: Any) -> dict[str, torch.Tensor]:
+    with torch.device("meta"):
+        network = built(model, num_classes, in_channels, **options)
+    return {name: torch.rand(tensor.shape) / tensor[0].numel() for name, tensor in weights_of(network).items()}
+
+
+def assert_imported(state: dict[str, torch.Tensor], expected: dict[str, torch.Tensor]) -> None:
+    assert all(torch.equal(state[name], tensor) for name, tensor in expected.items())
+    assert (state["input_scale"] == 1).all() and (state["input_shift"] == 0).all()
+
+
+@pytest.mark.parametrize("name", ["", "model.ckpt", "model.ckpt.index", "model.ckpt.data-00000-of-00001"])
+def test_a_checkpoint_that_tensorflow_wrote_is_read_by_any_of_its_names(checkpoint: Path, name: str) -> None:
+    tensors = read_checkpoint(checkpoint_file(checkpoint / name))
+    assert tensors.keys() == VARIABLES.keys()
+    assert all(np.array_equal(tensors[key].numpy(), array) for key, array in VARIABLES.items())
+
+
+@pytest.mark.parametrize("name", ["model.ckpt.index", "model.ckpt.data-00000-of-00001"])
+def test_a_truncated_file_is_named(checkpoint: Path, name: str) -> None:
+    (checkpoint / name).write_bytes((checkpoint / name).read_bytes()[:-1])
+    with pytest.raises(UserError, match=name):
+        read_checkpoint(checkpoint_file(checkpoint))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "scope", "num_classes", "in_channels", "released"),
+    [
+        ("rgb_imagenet", "RGB/inception_i3d/", 400, 3, "6b69d09999f038da"),
+        ("flow_imagenet", "Flow/inception_i3d/", 400, 2, "cf532a28237fe39e"),
+        ("rgb_scratch_kin600", "", 600, 3, "4a348b9bcf3abf66"),
+    ],
+)
+def test_deepminds_i3d_is_downloaded_and_imported(
+    name: str,
+    scope: str,
+    num_classes: int,
+    in_channels: int,
+    released: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    expected = random_weights("i3d", num_classes, in_channels)
+    variables = tensorflow_variables(expected, scope)
+    if not scope:
+        variables |= {
+            f"{key}/Momentum": np.zeros_like(value) for key, value in variables.items() if "moving" not in key
+        }
+    assert fingerprint(variables) == released
+    files = {
+        f"/{name}/{file.name}": Resource(file.read_bytes())
+        for file in save_tensorflow(tmp_path / name, variables).iterdir()
+    }
+    source = f"deepmind/i3d_{name}"
+    with loopback_server(files) as server:
+        monkeypatch.setitem(SOURCES, source, replace(SOURCES[source], url=f"{server.url}/{name}/model.ckpt.index"))
+        assert main(["weights", "import", source, "--root", str(tmp_path)]) == 0
+    assert_imported(load_weights(tmp_path / "imported" / f"{source}.safetensors")[0], expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "in_channels", "released"), [("rgb", 3, "993371104cae1a0f"), ("flow", 2, "f1707220caaceaaa")]
+)
+def test_d3ds_s3dg_is_imported_from_its_folder(name: str, in_channels: int, released: str, tmp_path: Path) -> None:
+    expected = random_weights("s3dg_slim", 400, in_channels)
+    variables = tensorflow_variables(expected)
+    assert fingerprint(variables) == released
+    folder, source = save_tensorflow(tmp_path / name, variables), f"d3d/s3dg_kinetics_400_{name}"
+    assert main(["weights", "import", source, str(folder), "--root", str(tmp_path)]) == 0
+    state, metadata = load_weights(tmp_path / "imported" / f"{source}.safetensors")
+    assert_imported(state, expected)
+    assert (metadata["config"]["modality"], metadata["config"]["sampling"]["resize"]) == (name, [256, 256])
+
+
+@pytest.mark.parametrize(("in_channels", "name"), [(2, "rgb"), (3, "flow")])
+def test_the_other_streams_checkpoint_is_refused(in_channels: int, name: str, tmp_path: Path) -> None:
+    """The authors once released a flow model under an RGB model's name (princeton-vl/d3dhelper, issue 1)."""
+    folder = save_tensorflow(
+        tmp_path / "ckpt", tensorflow_variables(random_weights("s3dg_slim", 4, in_channels, **NARROW))
+    )
+    with pytest.raises(UserError, match="2 channels"):
+        import_checkpoint(f"d3d/s3dg_kinetics_400_{name}", folder, tmp_path / "out.safetensors", options=NARROW)
+
+
+@pytest.mark.slow
+def test_a_released_flow_model_predicts_from_frames(tmp_path: Path) -> None:
+    folder = save_tensorflow(tmp_path / "ckpt", tensorflow_variables(random_weights("s3dg_slim", 400, 2, **NARROW)))
+    import_checkpoint("d3d/s3dg_kinetics_400_flow", folder, tmp_path / "out.safetensors", options=NARROW)
+    predictor = load_model(tmp_path / "out.safetensors", device="cpu")
+    assert len(predictor.predict(np.zeros((2, 48, 64, 3), np.uint8), num_clips=1).topk(5)) == 5
+
+
+@pytest.mark.slow
+def test_a_released_flow_model_teaches_unchanged(tmp_path: Path) -> None:
+    packed = make_packed_set(tmp_path / "output")
+    layout, source = packed.layout, "d3d/s3dg_kinetics_400_flow"
+    expected = random_weights("s3dg_slim", len(read_summary(layout.summary(packed.name)).classes), 2, **NARROW)
+    folder = save_tensorflow(tmp_path / "ckpt", tensorflow_variables(expected))
+    import_checkpoint(source, folder, layout.imported(source), options=NARROW)
+    teacher = tiny_teacher(packed, init_from=f"imported/{source}", recipe={"steps": 0})
+    student = tiny_training(
+        packed, teacher=teacher, motion="exact", objective={"name": "distillation"}, recipe={"steps": 1}
+    )
+    for spec in (teacher, student):
+        assert train(spec, layout.root, layout.experiment(spec.experiment, "1", "0"), num_workers=0) == 0
+    assert_imported(load_weights(layout.weights(teacher.experiment, "1", "0"))[0], expected)
+
+
+def to_piergiaj(name: str) -> str:
+    if name.startswith("head."):
+        return name.replace("head.conv", "logits.conv3d")
+    stage, *path, _, kind, leaf = name.removeprefix("stages.").split(".")
+    branch = [] if not path else ["b0" if path[0] == "Branch_0" else f"b{path[0][-1]}{path[1][8]}"]
+    return ".".join([stage.replace("Conv2d", "Conv3d"), *branch, {"conv": "conv3d", "norm": "bn"}[kind], leaf])
+
+
+@pytest.mark.slow
+def test_the_pytorch_port_of_i3d_is_imported() -> None:
+    expected = random_weights("i3d", 400, 2, norm_scale=True)
+    theirs = {to_piergiaj(name): tensor for name, tensor in expected.items()}
+    assert fingerprint(theirs) == "01fb7222f4fe6a5f"
+    state, info = convert(SOURCES["piergiaj/i3d"], theirs)
+    assert_imported(state, expected)
+    assert info["modality"] == "flow"
+
+
+def to_vmz(name: str) -> str:
+    if name.startswith("head."):
+        return f"last_out_L400_{name.rpartition('.')[2][0]}"
+    *path, half, kind, leaf = name.removeprefix("stages.").split(".")
+    suffix = "w" if kind == "conv" else {"weight": "s", "bias": "b", "running_mean": "rm", "running_var": "riv"}[leaf]
+    middle = "_middle" * (half == "spatial")
+    if path == ["conv1"]:
+        return f"conv1{middle}{'_spatbn_relu' * (kind == 'norm')}_{suffix}"
+    block = {"conv2_x": 0, "conv3_x": 3, "conv4_x": 7, "conv5_x": 13}[path[0]] + int(path[1])
+    if half == "shortcut":
+        return f"shortcut_projection_{block}{'_spatbn' * (kind == 'norm')}_{suffix}"
+    return f"comp_{block}_{'conv' if kind == 'conv' else 'spatbn'}_{path[2][-1]}{middle}_{suffix}"
+
+
+@pytest.mark.slow
+def test_vmzs_r2plus1d_is_imported(tmp_path: Path) -> None:
+    expected = random_weights("r2plus1d_34", 400)
+    blobs = {to_vmz(name): tensor.numpy() for name, tensor in expected.items()}
+    assert fingerprint(blobs) == "57ea9fcf5e179bcf"
+    (tmp_path / "r2.5d_d34_l32.pkl").write_bytes(pickle.dumps({"blobs": blobs}, 4))
+    state, _ = convert(SOURCES["vmz/r2plus1d_34"], read_checkpoint(tmp_path / "r2.5d_d34_l32.pkl"))
+    assert all(torch.equal(state[name], tensor) for name, tensor in expected.items())
+
+
+def test_one_setting_makes_the_released_flow_model_the_teacher(planned: Any) -> None:
+    assert planned({}).experiments_of("distill_k400") == ["d3d_k400", "baseline_k400", "teacher_k400"]
+    plan = planned({"experiments": {"d3d_k400": {"teacher": "released_flow_k400"}}})
+    assert plan.datasets_behind("distill_k400") == ["kinetics400", "kinetics400_validation"]
+    steps = {run.experiment: run.recipe.steps for run in plan.runs(*plan.experiments_of("distill_k400"))}
+    assert steps == {"d3d_k400": 140_000, "baseline_k400": 140_000, "released_flow_k400": 0}
+
+
+def test_released_k400_follows_the_papers_protocol_on_validation_videos_alone(planned: Any) -> None:
+    plan = planned({})
+    assert plan.datasets_behind("released_k400") == ["kinetics400_validation"]
+    released, trained = plan.run("released_d3d_k400"), plan.run("d3d_k400")
+    assert released.recipe.sampling == trained.recipe.sampling
+    assert (released.trained.protocols, released.trained.frame_format) == (["all_frames_250"], "square256_25fps")
+    assert plan.reported("released_d3d_k400").reported[0].figures == {"video_top1": 75.9}
