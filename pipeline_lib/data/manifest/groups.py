@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import numpy as np
 from scipy.sparse import coo_array
@@ -140,7 +141,7 @@ def _shared_numbers(videos: Sequence[ListedVideo], in_pool: np.ndarray, scene_pa
     if (_sizes(_codes(numbers)) > 1).mean() < 0.9 or agree.sum() < len(agree) / 4:
         return []
     # This is too weak a hint to accuse a given split of leaking.
-    return np.where(in_pool, numbers, "").tolist()
+    return list(map(str, np.where(in_pool, numbers, "")))
 
 
 def _merge_scenes(
@@ -240,7 +241,7 @@ def _scene_findings(
             int(is_divided.sum()),
             "A scene may be on both sides of the split. Known groups and the most similar videos stay together.",
             "Name each video's session or subject in a CSV column `group`, or add recordings of other scenes.",
-            first_few(sorted({label for row in np.flatnonzero(is_divided) for label in videos[row].labels})),
+            first_few(sorted({label for video in compress(videos, is_divided) for label in video.labels})),
         )
     scenes = [rows for rows in _members(partition) if not is_divided[rows[0]] and len(set(known[rows])) > 1]
     if scenes:

@@ -48,10 +48,9 @@ def assign_folds(
             fold = previous[video.id]
             folds[_source(video)] = fold if folds.get(_source(video), fold) == fold else LEFT_OUT
     for video in videos:
-        fold = previous.get(video.id, folds.get(_source(video)))
-        if fold is None:
+        if _source(video) not in folds:
             counts[_source(video)][video.labels] += 1
-        elif fold != LEFT_OUT:
+        elif (fold := previous.get(video.id, folds[_source(video)])) != LEFT_OUT:
             fold_counts[fold][video.labels] += 1
     folds |= _holdout(counts, fold_counts, fraction) if num_folds == 1 else _balanced(counts, fold_counts)
     return {video.id: previous.get(video.id, folds[_source(video)]) for video in videos}

@@ -188,6 +188,15 @@ def test_names_tell_their_sources(names: list[str], num_groups: int) -> None:
     assert len({group or name for group, name in zip(grouping.groups, names, strict=True)}) == num_groups
 
 
+def test_one_file_in_another_container_changes_no_source(tmp_path: Path) -> None:
+    (tmp_path / "run").mkdir()
+    for name in ("g01_c01.avi", "g01_c01.mp4", "g01_c02.avi", "g02_c01.avi", "g02_c02.avi"):
+        (tmp_path / f"run/v_run_{name}").touch()
+    rows, _ = build(tmp_path, tmp_path / ".out", probe="none")
+    assert sorted(row["group"] for row in rows.values()) == ["v_run_g01"] * 3 + ["v_run_g02"] * 2
+    assert len({(row["group"], row["subset_1"]) for row in rows.values()}) == 2
+
+
 @pytest.mark.parametrize("num_folds", [1, 4])
 def test_assigned_videos_stay_and_new_ones_restore_the_balance(num_folds: int) -> None:
     videos = [ListedVideo(word(seed), ("ab"[seed % 2],), (), ()) for seed in range(80)]
@@ -271,7 +280,6 @@ def test_real_recordings_are_found_without_their_group_column(
     known = [(truth[row["path"]], row["group"] or id) for id, row in rows.items() if row["path"] in truth]
     same = Counter((a[0] == b[0], a[1] == b[1]) for a, b in itertools.combinations(known, 2))
     precision, recall = (same[True, True] / (same[True, True] + same[key]) for key in ((False, True), (True, False)))
-    print(f"precision {precision:.2f}, recall {recall:.2f}")
     assert precision >= min_precision and recall >= min_recall
     assert "contradicting_labels" not in findings
     assert read_summary(tmp_path / "summary.json").is_flip_safe == is_flip_safe

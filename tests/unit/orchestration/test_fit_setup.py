@@ -149,7 +149,6 @@ def test_the_flow_range_fits_a_small_fast_subject(large: bool, repository: Path,
     jpegs = JpegFlow(video, motion, method).read_frames(range(12))
     stored = np.stack([decode_image(jpeg, video.height) for jpeg in jpegs])
     flow, expected = method.quantization.dequantize(stored), 7 * motion.frame_offset * video.height / 256
-    print(expected, flow[:, 1].max(axis=(1, 2)).round(1), flow[:, 1].min(axis=(1, 2)).round(1))
     assert expected < motion.bound and stored.max() < 255
     assert np.median(flow[:, 1].max(axis=(1, 2))) == pytest.approx(expected, rel=0.25)
     assert np.median(np.abs(flow)) < 0.05
