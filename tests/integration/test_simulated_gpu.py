@@ -17,6 +17,8 @@ from pipeline_lib import load_model
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import EvaluationSpec, MotionSpec, TrainingSpec
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES
+from pipeline_lib.data.loading.dataset import clip_loader
+from pipeline_lib.data.loading.transport import empty_clips
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.models.io import load_weights
@@ -389,3 +391,18 @@ def test_the_flow_stage_gives_the_cpus_flow(method, weights, tmp_path):
     ((found, replays),) = on_gpus(extracted, motion, frames, tmp_path / "gpu.h5", "cuda")
     assert expected.std() > 2 and np.abs(found - expected.astype(float)).mean() < 0.5
     assert bool(replays) == (method == "tvl1")
+
+
+class NumberedClips(torch.utils.data.Dataset):
+    def __getitems__(self, indices):
+        return {"rgb": empty_clips((len(indices), 100_000)).fill_(indices[0])}
+
+
+def pinned_batches():
+    batches = list(clip_loader(NumberedClips(), [[number] for number in range(12)], 1, pin_memory=True))
+    return [(batch["rgb"].is_pinned(), batch["rgb"].numpy().min(), batch["rgb"].numpy().max()) for batch in batches]
+
+
+@pytest.mark.slow
+def test_pinned_batches_outlive_the_workers_buffers():
+    assert on_gpus(pinned_batches, values=False) == [[(True, number, number) for number in range(12)]]

@@ -136,7 +136,8 @@ class TVL1OnGPU:
         from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
 
         key = (num_frames, height, width, frame_offset)
-        self._batched[key] = self._batched.pop(key, None) or BatchedTVL1(*key, self._values, self._device)
+        is_cached = key in self._batched
+        self._batched[key] = self._batched.pop(key) if is_cached else BatchedTVL1(*key, self._values, self._device)
         if len(self._batched) > 4:
             del self._batched[next(iter(self._batched))]
         return self._batched[key]

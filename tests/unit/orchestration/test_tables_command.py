@@ -20,7 +20,7 @@ def test_every_table_has_a_line_with_what_it_lacks(repository: Path, capsys: pyt
         for path in sorted((repository / "workflow" / "tables").glob("*.yaml"))
         for name in yaml.safe_load(path.read_text())
     ]
-    assert len(written) == 39
+    assert len(written) == 40
     head, _, *lines = printed(repository, capsys).splitlines()
     assert [line.split()[0] for line in lines[:39]] == written
     assert head.split("  ")[0] == "table"
