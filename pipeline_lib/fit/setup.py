@@ -84,7 +84,7 @@ def config_text(videos: Path, backbone: str | None, num_folds: int | None, crop_
         logger.info("The camera seems fixed and the subject small: --crop-to-motion may be more accurate.")
     # A rate that nine of ten videos reach. Faster videos are thinned out evenly.
     slowest = float(np.quantile(stats.rates, 0.1, method="lower"))
-    fps = round(slowest / math.ceil(slowest / 31), 3)
+    fps = float(f"{slowest / math.ceil(slowest / 31):.6g}")
     crop, zoom = 112 if large else 48, 1 / MOTION_CROP if crop_to_motion else 1.0
     aspect = 1.0 if crop_to_motion else float(np.median(stats.aspects))
     environment = templates(__package__, DATA_FILES)

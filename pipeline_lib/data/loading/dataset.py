@@ -16,14 +16,14 @@ from typing import Any, TypeAlias
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, Sampler
+from torch.utils.data import DataLoader, Dataset, Sampler, get_worker_info
 
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
 from pipeline_lib.data.loading.class_names import as_words
 from pipeline_lib.data.loading.color_jitter import mix_colors, sample_colors
 from pipeline_lib.data.loading.columns import shared_folder
-from pipeline_lib.data.loading.decoding import Encoded, decode_frames, decode_motion, read_encoded
+from pipeline_lib.data.loading.decoding import Encoded, FrameCache, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.gpu_decoding import EncodedClips
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
@@ -43,6 +43,8 @@ Batch: TypeAlias = dict[str, torch.Tensor]
 
 # From this many videos (8 MB), the epoch permutation is shared between workers.
 _MMAP_MIN_VIDEOS = 1_000_000
+# A training set of at most this size is decoded only once. Decoding is a sixth of a small network's step.
+_CACHED_BYTES = 2**30
 # Memory budget for prefetched batches: four per worker for D3D, one for MoDist (1 GB per batch).
 _WAITING_BYTES = 8 * 2**30
 
@@ -60,6 +62,7 @@ class ClipReader:
         self.index, self.decodes = index, decodes
         self.modalities = tuple(modalities)
         self._shards = index.in_memory or OpenShards()
+        self.cache: FrameCache | None = None
 
     def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
         """Read a batch of clips.
@@ -128,12 +131,14 @@ class ClipReader:
             return encoded.tensors(name)
         tensor = empty_clips((len(requests), num_frames, *size, num_channels))
         pixels = tensor.numpy()
+        # Each worker would hold its own copy.
+        cache = None if get_worker_info() else self.cache
         for video, batch_indices, video_requests, clips, source in videos:
             out = [pixels[i] for i in batch_indices]
             if name == "flow":
-                decode_motion(clips, *self._shape(video), video_requests, out, source)
+                decode_motion(clips, *self._shape(video), video_requests, out, source, cache)
             else:
-                decode_frames(clips, video_requests, out, source)
+                decode_frames(clips, video_requests, out, source, cache)
         pixels[padding] = 0
         return {name: tensor}
 
@@ -229,6 +234,9 @@ class TrainingClips(Dataset[Batch]):
         self.mixup, self.global_batch_size = mixup, global_batch_size
         self.horizontal_flip, self.no_flip_labels = horizontal_flip, no_flip_labels
         self.orders = EpochOrders(seed, len(reader.index))
+        index, num_channels = reader.index, sum(3 if name == "rgb" else 2 for name in reader.modalities)
+        if num_channels * (index.video_frames * index.heights * index.widths).sum() <= _CACHED_BYTES:
+            reader.cache = {}
         self.class_weights: torch.Tensor | None = None
 
     def request(self, sample: int) -> ClipRequest:

@@ -14,6 +14,8 @@ from pipeline_lib.utils.errors import UserError
 
 Encoded: TypeAlias = Sequence[memoryview | None]
 """The JPEGs of a clip in order, with None for padded frames (``pad_mode: pad``)."""
+FrameCache: TypeAlias = dict[object, np.ndarray]
+"""Decoded frames by their JPEG and how it was decoded."""
 
 
 def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
@@ -90,7 +92,11 @@ def _decode_size(height: int, width: int, requests: Sequence[ClipRequest]) -> tu
 
 
 def _decoded(
-    clips: Sequence[Encoded], color: str, what: str, requests: Sequence[ClipRequest] = ()
+    clips: Sequence[Encoded],
+    color: str,
+    what: str,
+    requests: Sequence[ClipRequest] = (),
+    cache: FrameCache | None = None,
 ) -> Iterator[tuple[list[Place], np.ndarray, tuple[int, int]]]:
     """Yield (destinations, image, stored shape) per unique frame. The image buffer is reused between frames.
 
@@ -111,9 +117,13 @@ def _decoded(
                 rows, columns, _, _ = simplejpeg.decode_jpeg_header(jpeg, *min_size)
                 # Reuse one buffer to avoid page faults from per-frame allocation.
                 scratch = np.empty((rows, columns, 3 if color == "RGB" else 1), dtype=np.uint8)
-            image = simplejpeg.decode_jpeg(
-                jpeg, colorspace=color, min_height=min_size[0], min_width=min_size[1], buffer=scratch
-            )
+            key = None if cache is None else (bytes(jpeg), color, min_size)
+            if cache is None or (image := cache.get(key)) is None:
+                image = simplejpeg.decode_jpeg(
+                    jpeg, colorspace=color, min_height=min_size[0], min_width=min_size[1], buffer=scratch
+                )
+                if cache is not None:
+                    cache[key] = image.copy()
             yield destinations, image, shape
     except ValueError as error:
         raise UserError(
@@ -145,7 +155,11 @@ def _write(
 
 
 def decode_frames(
-    clips: Sequence[Encoded], requests: Sequence[ClipRequest], out: Sequence[np.ndarray], what: str
+    clips: Sequence[Encoded],
+    requests: Sequence[ClipRequest],
+    out: Sequence[np.ndarray],
+    what: str,
+    cache: FrameCache | None = None,
 ) -> None:
     """Decode, resize and crop the RGB clips of one video.
 
@@ -154,8 +168,9 @@ def decode_frames(
         requests: One request per clip, all with the same ``size``.
         out: One uint8 (T, H, W, 3) output array per clip. Padded frames are left untouched.
         what: Name of the video for error messages.
+        cache: Where to keep decoded frames, if anywhere.
     """
-    for destinations, image, shape in _decoded(clips, "RGB", what, requests):
+    for destinations, image, shape in _decoded(clips, "RGB", what, requests, cache):
         _write([image], destinations, shape, requests, out)
 
 
@@ -166,6 +181,7 @@ def decode_motion(
     requests: Sequence[ClipRequest],
     out: Sequence[np.ndarray],
     what: str,
+    cache: FrameCache | None = None,
 ) -> None:
     """Decode, resize and crop the motion clips of one video.
 
@@ -178,10 +194,11 @@ def decode_motion(
         requests: One request per clip, all with the same ``size``.
         out: One contiguous uint8 (T, H, W, C) array per clip, with (u, v) if C = 2. Padded frames are left untouched.
         what: Name of the video for error messages.
+        cache: Where to keep decoded frames, if anywhere.
     """
     num_channels = out[0].shape[-1]
     expected = (num_channels * padded(height), width)
-    for destinations, decoded, _ in _decoded(clips, "GRAY", what):
+    for destinations, decoded, _ in _decoded(clips, "GRAY", what, cache=cache):
         image = decoded[..., 0]
         if image.shape != expected:
             raise UserError(f"{what}: a motion frame has the shape {image.shape}, {expected} was expected")
