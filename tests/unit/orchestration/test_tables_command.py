@@ -22,7 +22,7 @@ def test_every_table_has_a_line_with_what_it_lacks(repository: Path, capsys: pyt
     ]
     assert len(written) == 40
     head, _, *lines = printed(repository, capsys).splitlines()
-    assert [line.split()[0] for line in lines[:39]] == written
+    assert [line.split()[0] for line in lines[: len(written)]] == written
     assert head.split("  ")[0] == "table"
     (line,) = (line for line in lines if line.startswith("d3d_table4 "))
     assert "3 of 3 rows, 14 quoted" in line
