@@ -103,6 +103,10 @@ class Layout:
         except ValueError:
             return None
 
+    def speeds(self) -> Path:
+        """Return the file with the rates that ``flowdistill doctor`` has measured."""
+        return self.root / "speeds.json"
+
     def media_folder(self, dataset: str) -> Path:
         """Return the folder of a synthetic dataset: videos, ``train.csv`` and ``validation.csv``."""
         return self.root / "media" / dataset

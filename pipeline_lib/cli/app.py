@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 app = common.App(add_completion=False, no_args_is_help=True, context_settings={"help_option_names": ["-h", "--help"]})
 
 _PANELS: dict[str, list[Any]] = {
-    "Workflow": [workflow.fit, workflow.run, workflow.estimate, workflow.results, listing.app],
+    "Workflow": [workflow.fit, workflow.run, workflow.doctor, workflow.estimate, workflow.results, listing.app],
     "Models": [predict.predict, models.train, models.evaluate, models.export, models.weights],
     "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
     "Analysis": [analysis.visualize, analysis.analyze],

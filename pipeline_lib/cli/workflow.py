@@ -124,43 +124,76 @@ def estimate(
     target: common.Target = "selected",
     profile: Annotated[Path | None, Option(help="Snakemake profile (profiles/slurm) whose limits apply.")] = None,
     cores: Annotated[int | None, Option(help="CPU cores, without --profile.", show_default="all")] = None,
-    gpu_teraflops: Annotated[float | None, Option(help="Training throughput of one GPU, such as 150.")] = None,
-    gpu_pairs: Annotated[float | None, Option(help="Flow throughput of one GPU, in 340×256 pairs per second.")] = None,
-    core_gigaflops: Annotated[float, Option(help="Training throughput of one CPU core.")] = 20.0,
+    core_gigaflops: Annotated[float | None, Option(help="Training speed of a CPU core.", show_default="20")] = None,
     as_json: common.AsJson = False,
     *,
     config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
-    from pipeline_lib.orchestration.estimate import Speeds, workload
+    from pipeline_lib.orchestration.estimate import Speeds, gpu_speeds, workload
     from pipeline_lib.orchestration.limits import Limits
     from pipeline_lib.utils.text import text_table
 
-    numbers = {"cores": cores, "gpu-teraflops": gpu_teraflops, "gpu-pairs": gpu_pairs, "core-gigaflops": core_gigaflops}
-    for option, value in numbers.items():
+    for option, value in {"cores": cores, "core-gigaflops": core_gigaflops}.items():
         if value is not None and not value > 0:
             raise UserError(f"--{option} {value:g}: expected a positive number.")
     common.reject_options("--profile", cores=profile and cores)
     plan = config.plan
-    hardware = plan.configuration.hardware
-    stages = workload(plan, config.target(target), Speeds(gpu_teraflops, gpu_pairs, core_gigaflops))
+    hardware, target = plan.configuration.hardware, config.target(target)
     limits = Limits.of_profile(profile) if profile else Limits.of_machine(cores, hardware)
-    for stage in stages:
-        stage.days = limits.days(stage)
-    rows = [asdict(stage) for stage in stages]
+    bounds, measured = gpu_speeds(plan)
+    has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
+    on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)
+    common.reject_options("a GPU", core_gigaflops=on_gpu and core_gigaflops)
+    bounds = bounds if on_gpu else [Speeds(core_gigaflops=core_gigaflops or Speeds.core_gigaflops)] * 2
+    keys, rows = ("gigabytes", "cpu_hours", "gpu_hours", "days"), []
+    for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
+        fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)
+        rows.append(fast | {key: [fast[key], slow[key]] for key in keys})
     if as_json:
         common.print_json(rows)
         return
-    keys = ("gigabytes", "cpu_hours", "gpu_hours", "days")
-    totals = {key: sum(row[key] or 0 for row in rows) for key in ("jobs", *keys)}
+    totals = {key: [sum(row[key][bound] or 0 for row in rows) for bound in (0, 1)] for key in keys}
+    rows.append({"stage": "total", "what": "", "basis": "", "jobs": sum(row["jobs"] for row in rows), **totals})
     cells = [
-        [row["stage"], row["what"], str(row["jobs"]), *(_format_number(row[key]) for key in keys), row["basis"]]
-        for row in [*rows, {"stage": "total", "what": "", "basis": "", **totals}]
+        [row["stage"], row["what"], str(row["jobs"]), *(_format_range(row[key]) for key in keys), row["basis"]]
+        for row in rows
     ]
     print(text_table(("stage", "name", "jobs", "GB", "CPU hours", "GPU hours", "days", "basis"), cells, left=(0, 1, 7)))
-    if hardware.device != "cpu" and gpu_teraflops is None:
-        print("\nTraining is estimated for CPUs. For GPUs, pass --gpu-teraflops (and --gpu-pairs for flow).")
-    print(f"Days assume {limits.about}. Rows run in sequence, and the jobs of a row in parallel.")
+    print(f"\nDays assume {limits.about}. Rows run in sequence, and the jobs of a row in parallel.")
+    if on_gpu and measured["rates"]:
+        print(f"GPU rates are those that `flowdistill doctor` measured with D3D and TV-L1 on {measured['gpu']}.")
+    if on_gpu and bounds[0] != bounds[1]:
+        print("Ranges run from an H100 to an A100. They are computed, not measured: `flowdistill doctor` measures.")
+    if not on_gpu and hardware.device == "auto":
+        print("There is no GPU here, so this is for CPUs. For GPUs, add --set hardware.device=cuda.")
+
+
+def doctor(
+    seconds: Annotated[float, Option(min=0, help="Duration of each measurement on the GPU.")] = 20.0,
+    *,
+    config: common.ConfigOptions,
+) -> int:
+    """Check the installation and the GPUs, and measure their speed for `estimate`. Exit with 1 if a check fails."""
+    import torch
+
+    from pipeline_lib.artifacts.sealing import write_sealed_json
+    from pipeline_lib.orchestration.doctor import Doctor
+
+    plan = config.plan
+    checks, status = Doctor(plan, seconds), 0
+    for name, passed, finding in checks.run():
+        print(f"{'ok' if passed else 'FAILED':8}{name:14}{finding}", flush=True)
+        status |= not passed
+    # A run on a login node must not replace the rates of a GPU node.
+    if checks.device.type == "cuda":
+        write_sealed_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})
+        print(f"\n`flowdistill estimate` now uses these rates ({plan.layout.speeds()}).")
+    return status
+
+
+def _format_range(bounds: list[float | None]) -> str:
+    return "–".join(dict.fromkeys(map(_format_number, bounds)))
 
 
 def _format_number(value: float | None) -> str:

@@ -137,7 +137,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     backbone = Backbone(config.backbone)
     with torch.no_grad():
         width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
-    # DistributedDataParallel waits for the gradient of every trainable parameter.
+    # These never get a gradient.
     for name, parameter in backbone.model.named_parameters():
         if backbone.family != "timm_wrapper" and any(part in name for part in ("pooler.", "mask_token", "predictor.")):
             parameter.requires_grad_(False)

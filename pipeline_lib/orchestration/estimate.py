@@ -2,22 +2,26 @@
 
 The amount of work comes from the configuration and any existing manifests. Throughput comes from the ``*.run.json``
 sidecars in the output root if there are any, and from the constants below otherwise. Training time is estimated from
-the model's MACs and the speed of the GPU or CPU.
+the model's MACs and the speed of the GPU or CPU. GPU speeds are those that ``flowdistill doctor`` has measured, or else
+a range.
 """
 
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from functools import lru_cache
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.sealing import read_sealed_json
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.motions import METHODS
+from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.tasks import streams
 from pipeline_lib.data.datasets.annotation_files import annotation_paths, read_listing
 from pipeline_lib.data.manifest.keyframes import all_keyframes
@@ -41,18 +45,35 @@ FPS = 25.0
 
 @dataclass
 class Speeds:
-    """Hardware throughput. None means not measured.
+    """Hardware throughput. Without GPU speeds, everything is estimated for CPUs.
 
     Attributes:
         gpu_teraflops: Achieved training TFLOP/s of one GPU (1 MAC = 2 FLOPs).
-        gpu_pairs: Flow throughput of one GPU, in 340×256 frame pairs per second.
+        gpu_pairs: TV-L1 throughput of one GPU, in 340×256 frame pairs per second.
         core_gigaflops: Achieved training GFLOP/s of one core. The default was measured with narrow models (EgoGestAR,
             two runs on two 2.4 GHz cores).
+        core_frames: RGB or flow frames that one loader worker decodes per second.
     """
 
     gpu_teraflops: float | None = None
     gpu_pairs: float | None = None
     core_gigaflops: float = 20.0
+    core_frames: float = math.inf
+
+
+GPU_RANGE = (Speeds(80.0, 1400.0, core_frames=3600.0), Speeds(30.0, 360.0, core_frames=1500.0))
+"""An H100 at half and an A100 at a third of D3D's roofline, and 70% and 50% of TV-L1's. Computed, not measured.
+
+S3D-G is bound by memory bandwidth, so these are far below the data sheets' TFLOP/s. The loader takes 35 to 85 ms per
+clip of RGB and flow, depending on the CPU and on whether frames have to be resized.
+"""
+
+
+def gpu_speeds(plan: Plan) -> tuple[list[Speeds], dict[str, Any]]:
+    """Return the fastest and slowest plausible speeds, and what ``flowdistill doctor`` has measured of them."""
+    path = plan.layout.speeds()
+    doctor = read_sealed_json(path) if path.exists() else {"rates": {}}
+    return [replace(speeds, **doctor["rates"]) for speeds in GPU_RANGE], doctor
 
 
 @dataclass
@@ -67,7 +88,6 @@ class StageCost:
     gpu_hours: float | None = 0.0
     basis: str = ""
     rule: str = ""
-    days: float | None = field(default=None)
 
 
 def _count_rows(path: Path) -> int:
@@ -232,18 +252,22 @@ def required_trainings(runs: Iterable[Run]) -> list[Run]:
     return [run for run in sources_first(runs) if isinstance(run.entry, Experiment)]
 
 
-def _gmacs(run: Run) -> float:
+@cache
+def _count_gmacs(model_json: str, num_frames: int, crop: int, in_channels: int) -> float:
     from pipeline_lib.report.paper_tables.complexity import count
 
+    model = ModelConfig.model_validate_json(model_json)
+    return count(model.name, num_frames, crop, in_channels=in_channels, options=model.options).gmacs
+
+
+def _gmacs(run: Run) -> float:
     specification = run.training
-    sampling = specification.recipe.sampling
-    model, image = specification.model, specification.objective.frame_network
-    clip = (sampling.num_frames, sampling.crop)
+    sampling, image = specification.recipe.sampling, specification.objective.frame_network
     gmacs = sum(
-        count(model.name, *clip, in_channels=2 if modality == "flow" else 3, options=model.options).gmacs
-        for modality in streams(specification.modality)
+        _count_gmacs(specification.model.model_dump_json(), sampling.num_frames, sampling.crop, 2 if is_flow else 3)
+        for is_flow in (modality == "flow" for modality in streams(specification.modality))
     )
-    return gmacs + (0.0 if image is None else count(image.name, 1, sampling.crop, options=image.options).gmacs)
+    return gmacs + (0.0 if image is None else _count_gmacs(image.model_dump_json(), 1, sampling.crop, 3))
 
 
 def workload(plan: Plan, target: str, speeds: Speeds) -> list[StageCost]:
@@ -314,6 +338,7 @@ def _data_stages(plan: Plan, dataset: str, frame_format: str, motions: list[str]
         stage = StageCost("motion", f"{label}/{motion}", shards, frames * stored / 1e9)
         stage.rule = "extract_motion" if settings.uses_gpu else "extract_motion_on_cpu"
         on_gpu = plan.configuration.hardware.device != "cpu" and speeds.gpu_pairs is not None
+        pairs_per_core = min(method.pairs_per_core for method in settings.methods)
         if computed_with != motion:
             stage.cpu_hours = stage.gpu_hours = 0.0
             stage.basis = f"in one pass with {computed_with}"
@@ -323,10 +348,12 @@ def _data_stages(plan: Plan, dataset: str, frame_format: str, motions: list[str]
             stage.basis = observed.basis
         elif on_gpu and settings.uses_gpu:
             assert speeds.gpu_pairs is not None
-            stage.cpu_hours, stage.gpu_hours = 0.0, frames * scale / speeds.gpu_pairs / 3600
-            stage.basis = "--gpu-pairs"
+            # RAFT is assumed to compare with TV-L1 as it does on a CPU.
+            rate = speeds.gpu_pairs * pairs_per_core / METHODS["tvl1"].pairs_per_core
+            stage.cpu_hours, stage.gpu_hours = 0.0, frames * scale / rate / 3600
+            stage.basis = f"{frames:,.0f} pairs"
         else:
-            stage.cpu_hours = frames * scale / min(method.pairs_per_core for method in settings.methods) / 3600
+            stage.cpu_hours = frames * scale / pairs_per_core / 3600
             stage.basis = "this program's figure, on the CPU"
         stages.append(stage)
     return stages
@@ -337,7 +364,6 @@ def _compute(stage: StageCost, operations: float, speeds: Speeds, gpu: bool) -> 
     if gpu:
         assert speeds.gpu_teraflops is not None
         stage.cpu_hours, stage.gpu_hours = 0.0, operations / (speeds.gpu_teraflops * 1e12) / 3600
-        stage.basis += " over --gpu-teraflops"
     else:
         stage.cpu_hours = operations / (speeds.core_gigaflops * 1e9) / 3600
         stage.basis += " over --core-gigaflops"
@@ -383,7 +409,11 @@ def _training(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) ->
     clips = num_runs * recipe.num_steps * recipe.global_batch_size
     stage = StageCost("training", run.experiment, num_runs, rule=specification.stage)
     stage.basis = f"{recipe.steps:,} steps × {recipe.global_batch_size} clips × {gmacs:.1f} GMACs"
-    return _compute(stage, 2e9 * gmacs * clips, speeds, gpu)
+    _compute(stage, 2e9 * gmacs * clips, speeds, gpu)
+    if gpu:
+        has_rgb = any("rgb" in streams(source.training.modality) for source in (run, run.teacher) if source)
+        stage.cpu_hours = clips * recipe.sampling.num_frames * (has_rgb + run.reads_motion) / speeds.core_frames / 3600
+    return stage
 
 
 def _evaluation(plan: Plan, run: Run, num_runs: int, speeds: Speeds, gpu: bool) -> StageCost:

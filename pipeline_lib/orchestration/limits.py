@@ -10,8 +10,8 @@ import yaml
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.orchestration.estimate import StageCost
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
 from pipeline_lib.utils.gpu import cores as cores_here
-from pipeline_lib.utils.gpu import visible_gpus
 from pipeline_lib.utils.safe_load import parse_yaml
 
 _SHARE_CORES = frozenset(
@@ -81,12 +81,13 @@ class Limits:
             parallel = min(parallel, max(1, self.cores // threads))
         if self.jobs is not None:
             parallel = min(parallel, self.jobs)
-        # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
-        cpu = stage.cpu_hours / (parallel * threads)
         gpus = max(1, self.gpus.get(stage.rule, 1))
         gpu_jobs = parallel if self.jobs is not None else min(stage.jobs, max(1, self.num_gpus // gpus))
-        gpu = stage.gpu_hours / (gpus * gpu_jobs)
-        return max(cpu, gpu) / 24
+        cores = parallel * threads
+        if stage.gpu_hours and self.cores is not None:
+            cores = min(self.cores, CORES_PER_GPU * gpus * gpu_jobs)
+        # In GPU jobs the cores load data concurrently, so the slower of the two sets the time.
+        return max(stage.cpu_hours / cores, stage.gpu_hours / (gpus * gpu_jobs)) / 24
 
 
 def _gpus(resources: Mapping[str, Any]) -> int:

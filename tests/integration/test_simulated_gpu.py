@@ -3,15 +3,24 @@
 import importlib
 import json
 import logging
+import os
+import shutil
 import signal
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
+import warm
+import yaml
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
-from simulated_gpu import counters, on_gpus, server
+from simulated_gpu import counters, environment, on_gpus, server
+from tiny_backbones import FAMILIES, tiny_backbone
 
 from pipeline_lib import load_model
 from pipeline_lib.config.data import Motion
@@ -315,35 +324,14 @@ def test_predict_gives_the_cpus_probabilities(packed, tmp_path):
 
 # Hub backbones and other families
 
-SMALL = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
-IMAGE = SMALL | {"image_size": 32, "patch_size": 16}
-VIDEO = IMAGE | {"num_frames": 2}
-BACKBONES = {
-    "dinov2": IMAGE,
-    "timm_wrapper": {"architecture": "test_resnet"},
-    "xclip": {"vision_config": VIDEO | {"mit_hidden_size": 16}, "text_config": SMALL, "projection_dim": 16},
-    "videomae": VIDEO,
-    "timesformer": VIDEO,
-    "vivit": SMALL | {"image_size": 32, "num_frames": 2},
-    "vjepa2": SMALL | {"crop_size": 32, "frames_per_clip": 2, "hidden_size": 24, "pred_num_hidden_layers": 1},
-}
-
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("family", "world_size"), [*((name, 1) for name in BACKBONES), ("xclip", 2), ("dinov2", 8)])
+@pytest.mark.parametrize(("family", "world_size"), [*((name, 1) for name in FAMILIES), ("xclip", 2), ("vit", 8)])
 def test_a_hub_backbone_trains_as_on_the_cpu(family, world_size, packed, tmp_path):
-    transformers = pytest.importorskip("transformers")
-    config = transformers.AutoConfig.for_model(family, **BACKBONES[family])
-    folder = tmp_path / "backbone"
-    transformers.AutoModel.from_config(config).save_pretrained(folder)
-    if family == "timm_wrapper":
-        config.pretrained_cfg = {"input_size": [3, 32, 32]}
-        config.save_pretrained(folder)
-    else:
-        transformers.ViTImageProcessor(size={"height": 32, "width": 32}).save_pretrained(folder)
-    server().submit(exec, "import pipeline_lib.models.backbone, transformers.modeling_utils, timm").result()
-    model = {"name": "hub", "options": {"backbone": str(folder)}}
-    spec = tiny_training(packed, model=model, recipe=RECIPE | {"micro_batch_size": 2})
+    server().submit(exec, "import pipeline_lib.models.backbone, transformers.modeling_utils").result()
+    model = {"name": "hub", "options": {"backbone": tiny_backbone(family, tmp_path / "backbone")}}
+    recipe = RECIPE | {"micro_batch_size": 2, "sampling": SAMPLING | {"num_frames": 4}}
+    spec = tiny_training(packed, model=model, recipe=recipe)
     train(spec, packed.root, tmp_path / "cpu", 0)
     ranks = on_gpus(training, on_cuda(spec), packed.root, tmp_path / "gpu", world_size=world_size)
     assert losses(tmp_path / "gpu") == pytest.approx(losses(tmp_path / "cpu"), rel=0.05)
@@ -406,3 +394,83 @@ def pinned_batches():
 @pytest.mark.slow
 def test_pinned_batches_outlive_the_workers_buffers():
     assert on_gpus(pinned_batches, values=False) == [[(True, number, number) for number in range(12)]]
+
+
+# Commands
+
+# Triton's kernels are compiled and launched here, but compute nothing. So the check has to fail, unless it is lenient.
+DOCTOR = """
+from pipeline_lib.__main__ import main
+from pipeline_lib.orchestration import doctor
+
+def flow(self, check=doctor.Doctor.flow):
+    try:
+        check(self)
+    except doctor.UserError as error:
+        print("refused:", error)
+    doctor.MAX_FLOW_ERROR = 10
+    return check(self)
+
+doctor.Doctor.flow = flow
+raise SystemExit(main(["doctor", "--seconds", "0", "--set", "output={output}"]))
+"""
+
+
+@pytest.mark.slow
+def test_doctor_checks_two_gpus_and_writes_their_rates(repository, tmp_path):
+    command, variables = [sys.executable, "-c", DOCTOR.format(output=tmp_path)], os.environ | environment(2, False)
+    done = subprocess.run(command, cwd=repository, env=variables, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "refused: TV-L1" in done.stdout and "over 2 GPUs" in done.stdout
+    rates = json.loads((tmp_path / "speeds.json").read_text())["rates"]
+    assert set(rates) == {"gpu_pairs", "gpu_teraflops", "core_frames"} and all(rates.values())
+
+
+@pytest.fixture
+def flowdistill(tmp_path, tmp_path_factory):
+    """A function that runs a command on two simulated GPUs, from a process that has the imports done."""
+    variables, socket = os.environ | environment(2), tmp_path_factory.mktemp("warm") / "socket"
+    python = socket.with_name("python")
+    python.write_text(warm.SCRIPT.format(python=sys.executable, file=warm.__file__, socket=socket))
+    python.chmod(0o755)
+
+    def run(*words: str) -> str:
+        command = [python, "-m", "pipeline_lib", *words]
+        done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+        return done.stdout
+
+    with subprocess.Popen([sys.executable, warm.__file__, "serve", socket], env=variables) as process:
+        while not socket.exists() and process.poll() is None:
+            time.sleep(0.1)
+        yield run
+        process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.media
+def test_fit_and_predict_run_on_two_gpus(flowdistill, media, tmp_path):
+    table = pd.read_csv(media / "rodents" / "rodents.csv")
+    for label in ("grooming", "head_raising"):
+        (tmp_path / "videos" / label).mkdir(parents=True)
+        for path in table[table["label"] == label]["path"][::5][:6]:
+            shutil.copy(media / "rodents" / path, tmp_path / "videos" / label)
+    tiny_backbone("xclip", tmp_path / "xclip")
+    fit = ("fit", "videos", "-o", "run", "--backbone", "xclip", "--folds", "2")
+    flowdistill(*fit, "--dry-run")
+    path = tmp_path / "run" / "config.yaml"
+    header, config = path.read_text().partition("\n")[0], yaml.safe_load(path.read_text())
+    config["recipes"]["frame_pairs"] |= {"epochs": 1, "global_batch_size": 6, "precision": "bfloat16"}
+    config["recipes"]["frame_pairs"]["schedule"]["warmup_epochs"] = 0
+    for name in ("stem", "student", "baseline"):
+        config["experiments"][name]["overrides"] |= {"epochs": 1, "schedule": {"lr": 0.005}}
+    path.write_text(f"{header}\n{yaml.safe_dump(config)}")
+    flowdistill(*fit)
+    sidecars = [json.loads(file.read_text()) for file in tmp_path.glob("run/output/experiments/*/*/*.run.json")]
+    assert len(sidecars) > 4 and all(sidecar["figures"]["seconds"]["graph"] for sidecar in sidecars)
+    assert not any(sidecar["figures"]["seconds"]["backward"] for sidecar in sidecars)
+    tables = []
+    for device in ("cuda", "cpu"):
+        flowdistill("predict", "run", "videos/grooming", "--device", device, "-o", f"{device}.csv")
+        tables.append(pd.read_csv(tmp_path / f"{device}.csv").sort_values(["video", "label"]))
+    np.testing.assert_allclose(tables[0]["probability"], tables[1]["probability"], atol=0.01)

@@ -17,6 +17,7 @@ import pytest
 import torchvision
 import typer
 from loopback_server import Resource, loopback_server
+from markers import slow_except
 from safetensors.torch import save_file
 from tiny_backbones import tiny_backbone
 
@@ -123,6 +124,7 @@ CASES = {
     "job fuse": Case("--help", prints="--specification"),
     "fit": Case("{media}/train.csv -o mine --backbone none --folds 2 --dry-run", SYNTHETIC, "mine/config.yaml"),
     "run": Case(f"rgb {CONFIG} --dry-run --config output=dry", prints="train_baseline"),
+    "doctor": Case("--seconds 0", prints="ffmpeg"),
     "estimate": Case(f"rgb {CONFIG}", prints="train"),
     "results": Case(f"rgb {CONFIG}", EVALUATED, prints="rgb"),
     "list experiments": Case("d3d_demo", prints="teacher_demo"),
@@ -260,7 +262,7 @@ def test_every_command_has_a_case():
     assert sorted(CASES) == sorted(names)
 
 
-@pytest.mark.parametrize("command", CASES)
+@pytest.mark.parametrize("command", slow_except(CASES, CASES.keys() - {"doctor"}))
 def test_command_runs_in_a_fresh_process(command, project):
     case = CASES[command]
     assert case.prints.format() in project.run(command)

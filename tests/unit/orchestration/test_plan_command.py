@@ -283,8 +283,6 @@ def test_command_prints_a_table_and_json(
                 str(overlay),
                 "--profile",
                 "profiles/slurm",
-                "--gpu-teraflops",
-                "100",
             ]
         )
         == 0
@@ -301,8 +299,29 @@ def test_command_prints_a_table_and_json(
     assert "no list to count the videos of" in capsys.readouterr().err
 
 
+@pytest.mark.slow
+def test_gpu_hours_are_a_range_until_they_are_measured(
+    repository: Path, overlay: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def training(key: str) -> list[float]:
+        assert main(["estimate", "d3d_k400", "--configfile", str(overlay), "--cores=1", "--json", *settings]) == 0
+        rows = [row for row in json.loads(capsys.readouterr().out) if row["stage"] == "training"]
+        return [sum(row[key][bound] for row in rows) for bound in (0, 1)]
+
+    monkeypatch.chdir(repository)
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    settings = ["--set", "hardware.device=cuda"]
+    # As docs/cluster.md says.
+    assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
+    rates, settings = {"gpu_teraflops": 40.0, "core_frames": 2000.0}, []
+    write_sealed_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
+    assert training("gpu_hours") == pytest.approx([320, 320], rel=0.03)
+    # The teacher reads one modality and the student both. One core is slower than the GPU.
+    assert training("days") == pytest.approx([3 * 140_000 * 384 * 64 / 2000 / 86400] * 2)
+
+
 def test_speeds_and_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
-    for option in ("--cores", "--gpu-teraflops", "--gpu-pairs", "--core-gigaflops"):
+    for option in ("--cores", "--core-gigaflops"):
         for value in ("0", "-2"):
             assert main(["estimate", option, value]) == 2
             assert capsys.readouterr().err.startswith(f"error: {option} {value}")

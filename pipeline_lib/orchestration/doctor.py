@@ -1,0 +1,195 @@
+"""Check this machine's installation and GPUs, and measure the rates that the cost estimate uses."""
+
+import itertools
+import multiprocessing
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+
+import cv2
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from pipeline_lib.config.data import Motion
+from pipeline_lib.config.objectives import Distillation
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
+from pipeline_lib.data.synthetic.objects import pattern
+from pipeline_lib.data.video.ffmpeg import ffmpeg_version
+from pipeline_lib.inference.video import JpegFlow, encode_frames, memory_index
+from pipeline_lib.motion.base import create_method
+from pipeline_lib.motion.extract import motion_images
+from pipeline_lib.objectives.base import Outputs, TrainModule
+from pipeline_lib.objectives.distillation import DistillationObjective
+from pipeline_lib.orchestration.plan import Plan
+from pipeline_lib.report.paper_tables.complexity import count
+from pipeline_lib.training.build_model import autocast, build_network, place
+from pipeline_lib.training.cuda_graph import CHECKED_STEPS, GraphedPass
+from pipeline_lib.training.train import prepare_torch
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import outdated_driver, visible_gpus
+
+SHIFT = 2
+"""Motion of the test video, in pixels per frame to the right."""
+MAX_FLOW_ERROR = 0.05
+"""Mean endpoint error allowed, in pixels."""
+NCCL_SECONDS = 90
+
+
+def moving_texture(num_frames: int, height: int, width: int) -> np.ndarray:
+    """Return uint8 (T, H, W, 3) frames of a texture that moves by ``SHIFT``."""
+    random = np.random.default_rng(0)
+    texture = np.dstack([255 * pattern("noise", height, width + SHIFT * num_frames, 12, random) for _ in range(3)])
+    return np.stack([np.roll(texture, SHIFT * t, axis=1)[:, -width:] for t in range(num_frames)]).astype(np.uint8)
+
+
+def calls_per_second(function: Callable[[], object], seconds: float) -> float:
+    """Time a function after one call to warm up. It has to wait for the GPU itself."""
+    function()
+    start, calls = time.perf_counter(), 0
+    while (elapsed := time.perf_counter() - start) < seconds or not calls:
+        function()
+        calls += 1
+    return calls / elapsed
+
+
+def _all_reduce(rank: int, world_size: int, store: str) -> None:
+    torch.cuda.set_device(rank)
+    dist.init_process_group("nccl", f"file://{store}", rank=rank, world_size=world_size)
+    # As large as S3D-G's gradients, because small messages take another path.
+    values = torch.full((9_000_000,), rank + 1.0, device="cuda")
+    dist.all_reduce(values)
+    assert bool((values == world_size * (world_size + 1) / 2).all()), "NCCL computed a wrong sum"
+    dist.destroy_process_group()
+
+
+class Doctor:
+    """Checks that return what they found, or raise. They use the model, recipe and frames of ``d3d_k400``.
+
+    Attributes:
+        rates: Fields of ``Speeds`` that have been measured, each over ``seconds``.
+    """
+
+    def __init__(self, plan: Plan, seconds: float) -> None:
+        self.config, self.spec = plan.configuration, plan.run("d3d_k400").training
+        self.recipe, self.seconds, self.device = self.spec.recipe, seconds, torch.device("cpu")
+        self.rates: dict[str, float] = {}
+
+    def run(self) -> Iterator[tuple[str, bool, str]]:
+        """Yield the name, success and finding of each check. A failure does not stop the others."""
+        for check in (self.installation, self.driver, self.flow, self.loader, self.training, self.nccl):
+            try:
+                yield check.__name__, True, check()
+            except Exception as error:
+                is_explained = isinstance(error, UserError)
+                yield check.__name__, False, str(error) if is_explained else f"{type(error).__name__}: {error}"
+
+    def installation(self) -> str:
+        """Check that ffmpeg works."""
+        return f"torch {torch.__version__}, ffmpeg {ffmpeg_version()}"
+
+    def driver(self) -> str:
+        """Select the GPU for the other checks, if there is one."""
+        if not (visible_gpus() or torch.cuda.is_available() or self.config.hardware.device == "cuda"):
+            return "no GPU here, so only the installation is checked"
+        if problem := outdated_driver():
+            raise UserError(problem)
+        self.device = choose_device("cuda")
+        gpu = torch.cuda.get_device_properties(self.device)
+        return (
+            f"{torch.cuda.device_count()} × {gpu.name}, {gpu.total_memory / 2**30:.0f} GiB, CUDA {torch.version.cuda}"
+        )
+
+    def flow(self) -> str:
+        """Compare the CPU's TV-L1 with the true motion and Triton's with the CPU's, and time the latter."""
+        motion, frames = Motion(method="tvl1"), np.ascontiguousarray(moving_texture(65, 256, 340)[..., 0])
+        expected = create_method(motion, torch.device("cpu"), 1).motion(frames[:3], 1)
+        finding = "the CPU's TV-L1 " + _flow_error(expected, torch.tensor([SHIFT, 0]).view(2, 1, 1), "the true motion")
+        if self.device.type == "cpu":
+            return finding
+        method = create_method(motion, self.device, 1)
+        finding = "Triton's TV-L1 " + _flow_error(method.motion(frames, 1)[:2].cpu(), expected, "the CPU's")
+        rate = self.rates["gpu_pairs"] = 64 * calls_per_second(lambda: motion_images([method], frames, 1), self.seconds)
+        return f"{finding}; {rate:,.0f} pairs/s at 340 × 256"
+
+    @cached_property
+    def _clips(self) -> TrainingClips:
+        frames = moving_texture(self.recipe.sampling.num_frames + 1, 256, 340)
+        video = encode_frames(frames, 25.0, self.config.frame_formats[self.spec.frame_format])
+        motion = Motion(method="farneback")
+        index = memory_index(video, JpegFlow(video, motion, create_method(motion, torch.device("cpu"), 1)))
+        return TrainingClips(ClipReader(index, ("rgb", "flow")), self.recipe.sampling, 0, horizontal_flip=True)
+
+    def loader(self) -> str:
+        """Time the decoding of clips from memory, on one core as in a loader worker."""
+        cv2.setNumThreads(1)
+        rate = calls_per_second(lambda: self._clips[0], self.seconds / 4)
+        self.rates["core_frames"] = 2 * self.recipe.sampling.num_frames * rate
+        return f"{rate:.1f} clips/s of RGB and flow per core, without disk reads"
+
+    def training(self) -> str:
+        """Compare D3D's pass from a CUDA graph with eager mode, and time it. On a CPU, run a small one."""
+        device, recipe, model = self.device, self.recipe, self.spec.model
+        prepare_torch(self.config.hardware, device)
+        student, teacher = (
+            place(TrainModule(build_network(model, 400, modality, recipe.dropout)), device)
+            for modality in ("rgb", "flow")
+        )
+        teacher.eval().requires_grad_(False)
+        objective = DistillationObjective(Distillation(), "rgb", "flow")
+
+        def forward(batch: Outputs) -> Outputs:
+            with autocast(device, recipe.precision):
+                return objective.losses(student, batch | {"labels": batch["samples"] % 400}, teacher)
+
+        if device.type == "cpu":
+            small = [replace(self._clips.request(sample), num_frames=8, crop=32) for sample in range(2)]
+            loss = forward(to_model_input(self._clips.reader.read(small), device))["total"]
+            torch.autograd.backward(loss)
+            if not loss.isfinite():
+                raise UserError(f"the loss of a small batch is {loss}")
+            return "a small pass of D3D runs on the CPU"
+        size, graphed, steps = recipe.micro_batch_size or 1, GraphedPass(student, forward), itertools.count()
+        batches = [self._clips.__getitems__(range(size * n, size * (n + 1))) for n in range(CHECKED_STEPS)]
+        batches = [{name: tensor.pin_memory() for name, tensor in batch.items()} for batch in batches]
+
+        def passes() -> None:
+            for batch, step in zip(batches, steps, strict=False):
+                graphed(to_model_input(batch, device), 1.0, step, step)
+            torch.cuda.synchronize()
+
+        rate = len(batches) * size * calls_per_second(passes, self.seconds)
+        clip = (recipe.sampling.num_frames, recipe.sampling.crop)
+        rgb, flow = (count(model.name, *clip, in_channels=channels, options=model.options).gmacs for channels in (3, 2))
+        teraflops = self.rates["gpu_teraflops"] = 2e-3 * (3 * rgb + flow) * rate
+        return f"the CUDA graph matches eager mode; D3D trains at {rate:,.0f} clips/s per GPU ({teraflops:.0f} TFLOP/s)"
+
+    def nccl(self) -> str:
+        """Sum a tensor over all GPUs, with one process each."""
+        if self.device.type == "cpu":
+            return "skipped"
+        torch.cuda.empty_cache()
+        world_size, deadline = torch.cuda.device_count(), time.monotonic() + NCCL_SECONDS
+        with tempfile.TemporaryDirectory() as folder:
+            arguments = [(rank, world_size, str(Path(folder, "store"))) for rank in range(world_size)]
+            ranks = [multiprocessing.get_context("spawn").Process(target=_all_reduce, args=args) for args in arguments]
+            for rank in ranks:
+                rank.start()
+            for rank in ranks:
+                rank.join(max(0.0, deadline - time.monotonic()))
+                rank.kill()
+        if any(rank.exitcode != 0 for rank in ranks):
+            raise UserError(f"an all-reduce failed or took over {NCCL_SECONDS} s. NCCL_DEBUG=INFO shows why.")
+        return f"an all-reduce over {world_size} GPU{'s' * (world_size > 1)} gives the right sum"
+
+
+def _flow_error(flow: torch.Tensor, expected: torch.Tensor, reference: str) -> str:
+    error = float((flow - expected).norm(dim=1).mean())
+    if not error <= MAX_FLOW_ERROR:
+        raise UserError(f"TV-L1 is {error:.3f} px from {reference}. Do not extract flow with this installation.")
+    return f"is within {error:.3f} px of {reference}"
