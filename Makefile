@@ -78,8 +78,8 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
 .PHONY: benchmarks
-benchmarks: $(STAMP) ## every benchmark, a line of JSON each
-	@set -e; for file in $(filter-out benchmarks/common.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
+benchmarks: $(STAMP) ## every benchmark but accuracy.py (hours), a line of JSON each
+	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
 
 .PHONY: benchmarks-gpu
 benchmarks-gpu: $(STAMP) ## the figures that need a GPU, kept in benchmarks/results under the card's name

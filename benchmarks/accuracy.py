@@ -2,8 +2,8 @@
 
     python benchmarks/accuracy.py --media FOLDER --output RUNS [DATASET ...]
 
-FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/fit.md). All four take about two hours on 2 cores.
-The runs and the reference's features are kept in RUNS, so the same command resumes.
+FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/fit.md). All four take hours on 2 cores.
+The runs and the reference's features are kept in RUNS, so the same command resumes; CPU times count only this call.
 """
 
 import argparse
@@ -25,6 +25,7 @@ from sklearn.model_selection import GridSearchCV, GroupKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
+MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 DATASETS = ("jhmdb", "egogestar", "rodents", "surveillance_fights")
 
 
@@ -99,14 +100,16 @@ def reference_predictions(table: pd.DataFrame, features: dict[str, np.ndarray]) 
 
 
 def run_fit(table: pd.DataFrame, run: Path) -> tuple[pd.DataFrame, float]:
-    """Run `fit`. Return each model's predictions of the held-out videos, and the CPU seconds of all attempts."""
-    listing, timing, before = run.with_suffix(".csv"), run.with_suffix(".seconds"), sum(os.times()[2:4])
+    """Run `fit`. Return each model's predictions of the held-out videos, by path, and the CPU seconds."""
+    listing, options, before = run.with_suffix(".csv"), [], sum(os.times()[2:4])
+    if "fold" in table:
+        # With as many sources as folds, each fold is one of them.
+        table, options = table.assign(group=table["fold"]), ["--folds", str(table["fold"].nunique())]
     table.to_csv(listing, index=False)
-    subprocess.run([sys.executable, "-m", "pipeline_lib", "fit", listing, "-o", run], check=True, stdout=sys.stderr)
-    seconds = sum(os.times()[2:4]) - before + (float(timing.read_text()) if timing.exists() else 0.0)
-    timing.write_text(str(seconds))
-    videos = json.loads((run / "fused" / "model" / "results.json").read_text())["videos"]
-    return pd.DataFrame(videos).set_index("path"), seconds
+    command = [sys.executable, "-m", "pipeline_lib", "fit", listing, "-o", run, *options]
+    subprocess.run(command, check=True, stdout=sys.stderr)
+    videos = pd.DataFrame(json.loads((run / "output/fusions/model/results.json").read_text())["videos"])
+    return videos.set_index(videos["id"] + ".mp4"), sum(os.times()[2:4]) - before
 
 
 def interval(differences: pd.Series, groups: pd.Series) -> list[float]:
@@ -121,9 +124,11 @@ def measure(media: Path, dataset: str, output: Path) -> dict:
     tables = listings(media, dataset)
     features, reference_seconds = reference_features(sorted(tables[0]["path"]), output / f"{dataset}.npz")
     parts, seconds = [], []
-    for number, table in enumerate(tables, 1):
-        videos, spent = run_fit(table, output / f"{dataset}_{number}")
-        parts.append(videos.assign(reference=reference_predictions(table, features)))
+    for table in tables:
+        # The splits share a folder, so that only the first one pays for frames, flow and features.
+        videos, spent = run_fit(table, output / dataset)
+        groups = table.set_index("path")["group"]
+        parts.append(videos.assign(reference=reference_predictions(table, features), group=groups))
         seconds.append(round(spent))
     videos = pd.concat(parts, ignore_index=True)
     correct = videos.drop(columns=["id", "label", "group"]).eq(videos["label"], axis=0).astype(int)
@@ -140,8 +145,8 @@ def main() -> None:
     """Measure the datasets that are asked for, and print one line of JSON."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("datasets", nargs="*", default=DATASETS)
-    parser.add_argument("--media", type=Path, required=True)
-    parser.add_argument("--output", type=Path, required=True)
+    parser.add_argument("--media", type=Path, default=MEDIA)
+    parser.add_argument("--output", type=Path, default=Path("output/accuracy"))
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
     results = {}

@@ -59,8 +59,10 @@ class Fusion(Section):
     """The flow experiment that the student learned from, for comparison."""
     baseline: str
     """An RGB experiment without a teacher, for comparison."""
-    num_clips: int = Field(default=3, ge=1)
+    num_clips: int = Field(default=2, ge=1)
     """Clips per video that these three are averaged over."""
+    zoom: float = Field(default=0.85, gt=0, le=1)
+    """Every second clip shows only this central fraction of the height and width, nearer to the training crops."""
     class_weights: bool = True
     """Weight each class by the inverse of its number of videos, in the logistic regression and in the fusion."""
 

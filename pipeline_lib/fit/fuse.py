@@ -105,7 +105,7 @@ class Branches:
         return np.reshape(logits, (len(rows), len(self.classes)))
 
     def _forward(self, trained: TrainedNetwork, reader: ClipReader, row: int) -> np.ndarray:
-        clips = read_clips(reader, row, trained.sampling, self.spec.fusion.num_clips)
+        clips = read_clips(reader, row, trained.sampling, self.spec.fusion.num_clips, self.spec.fusion.zoom)
         with torch.inference_mode():
             clip = input_clip(to_model_input(clips, trained.device), trained.config.modality)
             return np.asarray(trained.network(clip).mean(dim=0).cpu().numpy())
@@ -196,7 +196,10 @@ def final_model(branches: Branches) -> tuple[FusedConfig, dict[str, torch.Tensor
             tensors |= student.network.state_dict(prefix="student.") | {"motion_weight": torch.tensor(weight)}
             assert student.config.frame_format is not None
             fields["inputs"]["motion"] = Branch(
-                frame_format=student.config.frame_format, sampling=student.sampling, num_clips=fusion.num_clips
+                frame_format=student.config.frame_format,
+                sampling=student.sampling,
+                num_clips=fusion.num_clips,
+                zoom=fusion.zoom,
             )
             fields["student"] = student.config
     return FusedConfig(**fields), tensors, dict(zip(roles, weights.values(), strict=True))

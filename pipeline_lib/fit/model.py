@@ -4,6 +4,7 @@ import json
 import os
 import warnings
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,7 @@ class Branch(Section):
     frame_format: FrameFormat
     sampling: SamplingConfig
     num_clips: int = 1
+    zoom: float = 1.0
 
 
 class FusedConfig(Section):
@@ -61,14 +63,20 @@ def whole_frames(num_frames: int, side: int) -> SamplingConfig:
     return SamplingConfig(num_frames=num_frames, spacing="segments", crop=side, resize=(side, side), short_side=None)
 
 
-def read_clips(reader: ClipReader, row: int, sampling: SamplingConfig, num_clips: int = 1) -> Batch:
-    """Read the evaluation clips of one video."""
-    return reader.read(video_requests(EvalConfig(num_clips=num_clips), sampling, reader.index.video(row)))
+def read_clips(reader: ClipReader, row: int, sampling: SamplingConfig, num_clips: int = 1, zoom: float = 1.0) -> Batch:
+    """Read the evaluation clips of one video. Every second one shows the central ``zoom`` of its height and width."""
+    video = reader.index.video(row)
+    requests = video_requests(EvalConfig(num_clips=num_clips), sampling, video)
+    if zoom < 1:
+        height, width = max(1, round(zoom * video.height)), max(1, round(zoom * video.width))
+        center = ((video.height - height) // 2, (video.width - width) // 2, height, width)
+        requests[1::2] = [replace(request, rectangle=center) for request in requests[1::2]]
+    return reader.read(requests)
 
 
-def rgb_clips(video: JpegVideo, sampling: SamplingConfig, num_clips: int = 1) -> Tensor:
+def rgb_clips(video: JpegVideo, sampling: SamplingConfig, num_clips: int = 1, zoom: float = 1.0) -> Tensor:
     """Return the evaluation clips of a video in memory, as uint8 (num_clips, T, H, W, 3)."""
-    return read_clips(ClipReader(memory_index(video), ["rgb"]), 0, sampling, num_clips)["rgb"]
+    return read_clips(ClipReader(memory_index(video), ["rgb"]), 0, sampling, num_clips, zoom)["rgb"]
 
 
 class FusedModel(nn.Module):
@@ -136,7 +144,7 @@ class FusedPredictor:
                 frames = decode_file(Path(video), frame_format, self.num_threads, probe)
             else:
                 frames = encode_frames(video, fps or frame_format.fps or DEFAULT_FPS, frame_format)
-            inputs[name] = rgb_clips(frames, branch.sampling, branch.num_clips).numpy()
+            inputs[name] = rgb_clips(frames, branch.sampling, branch.num_clips, branch.zoom).numpy()
         return inputs, frames.num_frames
 
     def predict(self, video: Video, fps: float | None = None) -> Prediction:

@@ -26,7 +26,7 @@ MOTION_CROP = 0.7
 """Side of the crop of ``--crop-to-motion``, as a fraction of the short side."""
 PAIR_SECONDS = 1 / 14
 """Time between the frames of a pair: two frames at 25 or 30 fps."""
-EPOCHS = {"teacher": 24, "stem": 16, "student": 18}
+EPOCHS = {"teacher": 36, "stem": 16, "student": 18}
 TUNED_FOR = 660
 """The number of training videos that ``EPOCHS`` are for. Smaller datasets get more epochs, but fewer steps."""
 
@@ -104,7 +104,7 @@ def config_text(videos: Path, backbone: str | None, num_folds: int | None, crop_
         motion_crop=MOTION_CROP if crop_to_motion else None,
         sides={"motion": round(1.25 * crop * zoom), "appearance": round(backbone_side * zoom)},
         crop=crop,
-        aspect=[round(0.75 * aspect, 2), round(aspect / 0.75, 2)],
+        aspect=[round(aspect / 1.16, 2), round(aspect * 1.16, 2)],
         large=large,
         epochs={name: round(count * max(1.0, math.sqrt(TUNED_FOR / scan.num_train))) for name, count in EPOCHS.items()},
         backbone=backbone,
