@@ -164,6 +164,17 @@ def test_no_process_ends_before_the_first_has_saved(packed, tmp_path):
     train_in_processes(specification, packed, tmp_path / "run", 2, stop_with_a_slow_disk)
 
 
+@pytest.mark.slow
+def test_three_processes_resume_to_the_same_bytes(packed, tmp_path):
+    # From three summands on, the order of the gradients' sum matters.
+    specification = uneven(packed, {"global_batch_size": 6, "micro_batch_size": 2})
+    train_in_processes(specification, packed, tmp_path / "whole", 3)
+    train_in_processes(specification, packed, tmp_path / "resumed", 3, stop_with_a_slow_disk)
+    assert "resuming after step 2" in train_in_processes(specification, packed, tmp_path / "resumed", 3)
+    for name in ("weights.safetensors", "metrics.jsonl"):
+        assert (tmp_path / "resumed" / name).read_bytes() == (tmp_path / "whole" / name).read_bytes(), name
+
+
 def start_nodes(
     specification: TrainingSpec, packed: PackedSet, output: Path, num_nodes: int
 ) -> "list[subprocess.Popen[bytes]]":
