@@ -14,7 +14,6 @@ from typer import Argument, Context, Option
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.cli import common
-from pipeline_lib.models.options import DEFAULT_BACKBONE
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
@@ -29,8 +28,9 @@ def fit(
     ],
     output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
     backbone: Annotated[
-        str, Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32")
-    ] = DEFAULT_BACKBONE,
+        str | None,
+        Option(help="A timm or transformers model on the Hub, its folder, or `none`.", show_default="X-CLIP B/32"),
+    ] = None,
     folds: Annotated[
         int | None, Option(min=2, max=20, help="Cross-validation folds.", show_default="3; 2 beside a held-out set")
     ] = None,
@@ -51,7 +51,11 @@ def fit(
     from pipeline_lib.orchestration.terminal import run_workflow
 
     project, config = find_project().absolute(), output.absolute() / "config.yaml"
-    options = [os.path.normpath(videos.absolute()), "--backbone", backbone, *["--folds", str(folds)] * bool(folds)]
+    options = [
+        os.path.normpath(videos.absolute()),
+        *["--backbone", str(backbone)] * bool(backbone),
+        *["--folds", str(folds)] * bool(folds),
+    ]
     options += ["--crop-to-motion"] * crop_to_motion + ["--large"] * large
     header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
     previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
@@ -61,8 +65,11 @@ def fit(
         raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
     if force or not config.is_file():
         from pipeline_lib.fit.setup import config_text
+        from pipeline_lib.models.options import DEFAULT_BACKBONE
 
-        text = config_text(videos, None if backbone == "none" else backbone, folds, crop_to_motion, large)
+        text = config_text(
+            videos, None if backbone == "none" else backbone or DEFAULT_BACKBONE, folds, crop_to_motion, large
+        )
         write_bytes(config, f"{header}\n{text}".encode())
         logger.info(f"Wrote {output / config.name}")
     with chdir(output):

@@ -20,6 +20,9 @@ from pipeline_lib.utils.errors import UserError
 
 IMAGE_MODEL_FRAMES = 8
 """Frames per video for the frozen features of an image model."""
+# Families whose own pooling is used, and the parameters that the others' features do not depend on.
+_POOLED = ("xclip", "timm_wrapper", "clip", "siglip")
+_UNUSED = ("pooler.", "mask_token", "predictor.")
 
 
 class Preprocessing(NamedTuple):
@@ -77,7 +80,12 @@ class Backbone(nn.Module):
             # Weights cannot be loaded on the meta device, where shapes are inferred.
             with torch.device("cpu"):
                 model, loaded = transformers.AutoModel.from_pretrained(
-                    folder, use_safetensors=True, trust_remote_code=False, output_loading_info=True, dtype=torch.float32
+                    folder,
+                    use_safetensors=True,
+                    trust_remote_code=False,
+                    use_kernels=False,  # These would be code from the Hub.
+                    output_loading_info=True,
+                    dtype=torch.float32,
                 )
         except (OSError, ValueError, KeyError, RuntimeError) as error:
             reason = str(error).partition("\n")[0][:300]
@@ -112,7 +120,7 @@ class Backbone(nn.Module):
         if self.family != "xclip" and self.input.num_frames:
             return torch.mean(self.model(pixel_values=video).last_hidden_state, dim=1)
         output = self.model(pixel_values=video.flatten(0, 1))
-        if self.family in ("xclip", "timm_wrapper"):
+        if self.family in _POOLED:
             features = output.pooler_output
         elif output.last_hidden_state.ndim == 4:
             features = output.last_hidden_state.mean(dim=(2, 3))
@@ -139,7 +147,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
     # These never get a gradient.
     for name, parameter in backbone.model.named_parameters():
-        if backbone.family != "timm_wrapper" and any(part in name for part in ("pooler.", "mask_token", "predictor.")):
+        if backbone.family not in _POOLED and any(part in name for part in _UNUSED):
             parameter.requires_grad_(False)
     stages = {"features": nn.Sequential(backbone.train(), nn.Unflatten(1, (width, 1, 1, 1)))}
     return StagedNetwork(stages, PooledHead(width, num_classes, config.dropout or 0.0), backbone.input, num_classes)

@@ -87,7 +87,9 @@ class HubModel:
         transformers.logging.disable_progress_bar()
         try:
             processor: Any = transformers.AutoImageProcessor.from_pretrained(folder, local_files_only=True)
-            model: Any = transformers.AutoModelForObjectDetection.from_pretrained(folder, local_files_only=True)
+            model: Any = transformers.AutoModelForObjectDetection.from_pretrained(
+                folder, use_kernels=False, local_files_only=True
+            )
         # Third-party model code and corrupt files can raise any exception.
         except Exception as error:
             reason = next((line for line in str(error).splitlines() if line.strip()), "")[:200]

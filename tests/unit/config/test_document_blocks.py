@@ -130,9 +130,15 @@ def check_flowdistill(words: Sequence[str], plan: Plan) -> None:
         value = options.get(option)
         values = [str(each) for each in (value if isinstance(value, list | tuple) else [value]) if each]
         if option != "protocol":
-            check_names(plan, [value for value in values if not Path(value).suffix and value != "selected"])
+            check_names(
+                plan, [value for value in values if not Path(value).suffix and value not in ("selected", FIT_OUTPUT)]
+            )
         elif unknown := [each for each in values if each not in plan.configuration.protocols]:
             raise ValueError(f"there is no protocol `{unknown[0]}`")
+
+
+FIT_OUTPUT = "run"
+"""What the documents call the output folder of `fit`."""
 
 
 def check_make(words: Sequence[str]) -> None:
