@@ -15,8 +15,7 @@ import torch
 from common import emit, say
 from loader import CROP, MEDIA, NUM_FRAMES, pack, rate
 
-from pipeline_lib.data.loading.decoding import decode_frames, read_encoded
-from pipeline_lib.data.loading.gpu_decoding import EncodedClips, decoded
+from pipeline_lib.data.loading.decoding import EncodedClips, decode_frames, decoded, read_encoded
 from pipeline_lib.data.loading.sampling import ClipRequest, latest_start
 from pipeline_lib.data.video.shards import Shard
 

@@ -22,10 +22,9 @@ from simulated_gpu import counters, on_gpus
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.training.cuda_graph import CHECKED_STEPS
 from pipeline_lib.training.inputs import MicroBatches
 from pipeline_lib.training.train import train
-from pipeline_lib.training.trainer import Trainer
+from pipeline_lib.training.trainer import CHECKED_STEPS, Trainer
 
 
 def on_packed_set(spec: TrainingSpec, packed: PackedSet, steps: int, num_passes: int, **hardware) -> TrainingSpec:

@@ -14,6 +14,7 @@ dependencies:
   - filelock==4.2.11
   - fsspec==2026.9.0
   - h5py==3.16.0
+  - imageio-ffmpeg==0.8.1
   - llvmlite==0.50.0
   - mpmath==1.3.0
   - networkx==3.6.1

@@ -4,6 +4,8 @@ dependencies:
 - python=3.11
 - pip
 - pip:
+  - Jinja2==3.1.6
+  - MarkupSafe==3.0.4
   - PyYAML==6.0.3
   - annotated-types==0.8.0
   - av==18.1.0
@@ -18,6 +20,7 @@ dependencies:
   - pydantic_core==2.50.4
   - scipy==1.17.1
   - simplejpeg==1.9.0
+  - tabulate==0.10.0
   - tqdm==4.70.1
   - typing-inspection==0.4.5
   - typing_extensions==4.16.0

@@ -25,6 +25,7 @@ dependencies:
   - httpx2==2.18.1
   - huggingface_hub==2.8.0
   - idna==3.20
+  - imageio-ffmpeg==0.8.1
   - kernels==0.19.3
   - markdown-it-py==4.4.0
   - mdurl==0.1.2

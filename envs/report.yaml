@@ -19,6 +19,7 @@ dependencies:
   - fonttools==4.68.0
   - fsspec==2026.9.0
   - h5py==3.16.0
+  - imageio-ffmpeg==0.8.1
   - joblib==1.6.0
   - kiwisolver==1.5.1
   - matplotlib==3.11.2

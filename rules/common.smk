@@ -1,6 +1,6 @@
 """The validated configuration, and what all rules share.
 
-A rule's output is a token, never the result itself: `pipeline_lib/artifacts/ledger.py` says why, and
+A rule's output is a token, never the result itself: `pipeline_lib/artifacts/store.py` says why, and
 `pipeline_lib/orchestration/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
 """
 
@@ -22,7 +22,7 @@ from pipeline_lib.utils.caches import PACKAGE, linked_package
 from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, cores, outdated_driver
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import PUBLISHERS
-from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.config.data import check_data
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt, interrupt_after
 from pipeline_lib.orchestration.pretrained import fetch_named_weights

@@ -12,10 +12,9 @@ import pyarrow as pa
 import simplejpeg
 import torch
 
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.records import beside_digests, content_digest, contents_digest
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.sealing import digest, write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
@@ -23,7 +22,7 @@ from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import Classification, Distillation, Objective
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.training import OptimizerConfig, Recipe, SamplingConfig, Schedule
-from pipeline_lib.data.manifest.shard_lists import write_shard_list
+from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.models.io import save_weights

@@ -21,8 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
-from pipeline_lib.artifacts.digest import digest, file_digest
-from pipeline_lib.artifacts.sealing import is_sealed, sealed
+from pipeline_lib.artifacts.sealing import digest, file_digest, is_sealed, sealed
 from pipeline_lib.utils.caches import PACKAGE, private_folder
 
 SHAPES_NO_ARTIFACT = True

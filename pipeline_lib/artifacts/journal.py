@@ -18,7 +18,7 @@ from typing import IO, Any, ClassVar, NamedTuple, Self
 import h5py
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
-from pipeline_lib.artifacts.digest import canonical_json
+from pipeline_lib.artifacts.sealing import canonical_json
 from pipeline_lib.artifacts.store import claim
 from pipeline_lib.utils.safe_load import parse_json
 

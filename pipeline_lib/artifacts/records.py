@@ -18,9 +18,16 @@ from typing import Any, TypeAlias
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unreadable, unsealed
+from pipeline_lib.artifacts.sealing import (
+    CorruptFileError,
+    corruption_named,
+    digest,
+    file_digest,
+    sealed,
+    unreadable,
+    unsealed,
+)
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json

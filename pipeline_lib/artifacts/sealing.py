@@ -1,9 +1,10 @@
-"""Embed checksums in small artifacts, to detect bit rot, truncated copies and power failures.
+"""Digests for provenance and cache keys, and checksums that detect bit rot, truncated copies and power failures.
 
 Every reader verifies the checksum of what it reads. A ``CorruptFileError`` names the file and the fix, and is never
 counted as a bad video.
 """
 
+import hashlib
 import json
 import os
 import zlib
@@ -13,10 +14,26 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 
 SHAPES_NO_ARTIFACT = True
+
+
+def canonical_json(value: Any) -> str:
+    """Serialize to JSON with sorted keys and no spaces, so that equal values give equal text."""
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
+
+
+def digest(value: Any) -> str:
+    """Return the hex SHA-256 of a JSON-serializable value."""
+    return hashlib.sha256(canonical_json(value).encode()).hexdigest()
+
+
+def file_digest(path: Path) -> str:
+    """Return the hex SHA-256 of a file."""
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
 
 CHECKSUM = "checksum"
 """The key under which the checksum is stored."""

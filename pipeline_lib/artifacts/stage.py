@@ -11,10 +11,9 @@ from pathlib import Path
 from typing import Any, Self, TypeAlias
 
 from pipeline_lib.artifacts import store
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import Record, make_record
-from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import file_digest, read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.store import artifact_lock, sidecar_path
 from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError

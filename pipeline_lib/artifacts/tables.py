@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.digest import canonical_json, digest
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, corruption_named, digest, sealed
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -54,7 +54,7 @@ class App(Typer):
 
 
 def _flatten_groups(function: Callable[..., Any]) -> Callable[..., Any]:
-    groups, parameters = {}, []
+    groups, parameters = {}, list[inspect.Parameter]()
     for name, parameter in inspect.signature(function).parameters.items():
         if isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation):
             groups[name] = parameter.annotation
@@ -215,13 +215,13 @@ def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Pa
 def split_settings(settings: Sequence[str], experiment: str) -> tuple[list[str], list[str]]:
     """Separate top-level settings from an experiment's, such as ``recipe.steps``, and qualify those."""
     from pipeline_lib.config import experiments
-    from pipeline_lib.config.overrides import split
+    from pipeline_lib.config.load import split_setting
     from pipeline_lib.config.root import Config
 
     top_level_keys = set(Config.model_fields) - set(experiments.Experiment.model_fields)
     top_level, qualified = [], []
     for setting in settings:
-        keys, value = split(setting)
+        keys, value = split_setting(setting)
         if keys[0] in top_level_keys:
             top_level.append(setting)
             continue
@@ -238,7 +238,7 @@ def plan_experiment(
 
     Such keys are applied to a copy of the experiment, because others may be initialized from the original.
     """
-    from pipeline_lib.config.overrides import SET
+    from pipeline_lib.config.load import SET
     from pipeline_lib.orchestration.plan import load_plan
 
     copy = f"{name}_trial"

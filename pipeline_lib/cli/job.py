@@ -11,14 +11,22 @@ import time
 from pathlib import Path
 
 from pipeline_lib.artifacts import store
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
-from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job, describe, read_state, write_state
 from pipeline_lib.artifacts.progress import publish
 from pipeline_lib.artifacts.records import content_digest, require_record
+from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.artifacts.store import artifact_lock
+from pipeline_lib.artifacts.store import (
+    CONTENT,
+    EVERYTHING,
+    Input,
+    Job,
+    artifact_lock,
+    describe,
+    read_state,
+    write_state,
+)
 from pipeline_lib.utils.errors import UserError
 
 
@@ -92,7 +100,7 @@ def _record(layout: Layout, job: Job, description: dict, is_forced: bool) -> Non
         state, content = read_state(layout, job.name), content_digest(artifact)
         parts = {CONTENT: content, EVERYTHING: digest([key, content])}
         if job.stage == "manifest":
-            from pipeline_lib.data.manifest.shard_lists import manifest_digests
+            from pipeline_lib.data.manifest.content import manifest_digests
 
             parts |= manifest_digests(artifact.parent)
         counts, previous = require_record(artifact).get("counts"), state.results.get(key)

@@ -123,7 +123,7 @@ def tables(
     """List the papers' tables and figures, and what you need to reproduce each."""
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.config.errors import nearest
-    from pipeline_lib.report.paper_tables.summary import counted, lacking, metric_names, missing, with_tables
+    from pipeline_lib.report.paper_tables.fidelity import counted, lacking, metric_names, missing, with_tables
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan

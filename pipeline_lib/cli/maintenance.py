@@ -60,7 +60,7 @@ def check(
     limit: Annotated[int, Option(help="Examples per reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
-    from pipeline_lib.data.manifest.summary import check_table
+    from pipeline_lib.data.manifest.findings import check_table
 
     print(check_table(manifest, reason, limit))
 
@@ -82,7 +82,7 @@ def provenance(
     as_json: common.AsJson = False,
 ) -> int:
     """Trace an artifact to its inputs. Exit with 1 if one has changed."""
-    from pipeline_lib.report.provenance import chain_of
+    from pipeline_lib.report.verify import chain_of
 
     chain = chain_of(path)
     print(json.dumps(chain.as_data(), ensure_ascii=False) if as_json else "\n".join(chain.lines()))

@@ -60,7 +60,7 @@ def export(
     """Export a trained model as safetensors and ONNX, with a model card."""
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.records import read_metadata
-    from pipeline_lib.evaluation.trained import load_trained
+    from pipeline_lib.evaluation.evaluate import load_trained
     from pipeline_lib.fit.config import find_model
     from pipeline_lib.inference.export import export_onnx, model_card
     from pipeline_lib.inference.load import find_weights
@@ -138,7 +138,7 @@ def import_weights(
 ) -> None:
     """Convert a pretrained checkpoint into weights that experiments can be initialized from."""
     from pipeline_lib.cli import stages
-    from pipeline_lib.config.overrides import value_of
+    from pipeline_lib.config.load import value_of
 
     options = {}
     for pair in option or ():

@@ -201,7 +201,7 @@ def _predict_files(classify: Callable[[str], "Prediction"], videos: Sequence[str
 
 
 def _predict_stream(predictor: "Predictor", window: int | None, every: float, num_clips: int) -> Iterator[Result]:
-    from pipeline_lib.inference.stream import read_stdin
+    from pipeline_lib.inference.video import read_stdin
 
     if sys.stdin.isatty():
         raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")

@@ -89,7 +89,7 @@ def extract_motion(
 ) -> None:
     """Compute the motion of one frames shard. --also lists further motions to derive from the same flow."""
     from pipeline_lib.config.motions import METHODS
-    from pipeline_lib.data.manifest.shard_lists import eval_only, read_shard_list
+    from pipeline_lib.data.manifest.content import eval_only, read_shard_list
 
     if videos is None and specification.motion_kind.reads_lists:
         raise UserError(f"The motion `{specification.motion}` needs --videos, the shard list.")

@@ -8,15 +8,12 @@ from pydantic import ValidationError
 
 from pipeline_lib.config.errors import Checked, nearest, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.merge import Key
-from pipeline_lib.config.models import ModelEntry, NetworkOptions, PluginOptions, Start
-from pipeline_lib.config.models import incompatibilities as weight_incompatibilities
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.objective_base import ModelConfig
-from pipeline_lib.config.plugin_registry import PLUGINS
+from pipeline_lib.config.objective_base import ModelConfig, ModelEntry, NetworkOptions, PluginOptions, Start
+from pipeline_lib.config.objective_base import incompatibilities as weight_incompatibilities
+from pipeline_lib.config.registry import FORMATS, PLUGINS, eval_modalities, streams
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.tasks import eval_modalities, streams
 from pipeline_lib.config.training import Recipe, motion_problems
 from pipeline_lib.utils.errors import UserError
 

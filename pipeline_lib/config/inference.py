@@ -17,7 +17,7 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
 from pipeline_lib.config.objectives import FlowRegression
-from pipeline_lib.config.tasks import TASKS, eval_modalities
+from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.tasks.detection.config import Detection, JointDetection

@@ -13,8 +13,8 @@ from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, Synthet
 from pipeline_lib.config.experiments import Averaged, EvalConfig
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import Objective
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.config.tasks import streams
 from pipeline_lib.config.training import Recipe, motion_problems
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.report.paper_tables.config import PaperTable

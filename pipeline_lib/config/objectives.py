@@ -7,7 +7,7 @@ from pydantic import ConfigDict, Discriminator, Field, Tag, WithJsonSchema, fiel
 
 from pipeline_lib.config.data import builtin_or_plugin, one_of
 from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
-from pipeline_lib.config.plugin_registry import PLUGINS
+from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tasks.detection.config import Detection, JointDetection
 

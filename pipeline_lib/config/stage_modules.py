@@ -1,11 +1,9 @@
 """List the entry modules of each stage's code identity, without importing torch (Snakemake imports this)."""
 
 from pipeline_lib.config.data import DatasetConfig, Motion
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.plugin_registry import plugin_modules
-from pipeline_lib.config.tasks import TASKS, task_package
+from pipeline_lib.config.registry import FORMATS, TASKS, plugin_modules, task_package
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.tasks.detection.proposals_config import PersonDetector, Proposals
 

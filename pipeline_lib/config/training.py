@@ -7,7 +7,7 @@ from typing import Any, Literal, TypeAlias
 from pydantic import Field, PositiveFloat, ValidationInfo, field_validator, model_validator
 
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 
 
 class OptimizerConfig(Section):

@@ -14,11 +14,10 @@ from pipeline_lib.config.experiment_checks import (
     validated,
 )
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
+from pipeline_lib.config.registry import FORMATS, TASKS
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.config.tasks import TASKS
 from pipeline_lib.report.paper_tables.config import PaperTable
 
 

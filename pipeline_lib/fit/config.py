@@ -31,11 +31,7 @@ def run_layout(run: Path) -> Layout | None:
 
 
 def find_model(path: Path) -> Path | None:
-    """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path.
-
-    Raises:
-        UserError: If ``fit`` has not finished there.
-    """
+    """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path."""
     if path.suffix == ".safetensors" and path.is_file():
         return path if "inputs" in read_metadata(path).get("config", ()) else None
     if (layout := run_layout(path)) is None:
@@ -124,9 +120,6 @@ class FusionSpec(Section):
 
         Args:
             subsets: The subsets of each ``subset_N`` column, from the manifest's summary.
-
-        Raises:
-            UserError: If a member is not trained on a split that the fusion needs.
         """
         folds = list(range(1, self.num_folds + 1))
         held_out = [

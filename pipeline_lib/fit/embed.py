@@ -7,10 +7,10 @@ import numpy as np
 import pyarrow as pa
 import torch
 
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.data.loading.batches import normalize_rgb

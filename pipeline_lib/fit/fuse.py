@@ -2,6 +2,7 @@
 
 import time
 from collections import defaultdict
+from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,12 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import torch
+from scipy.optimize import minimize
+from scipy.special import log_softmax
+from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import f1_score, recall_score
+from sklearn.preprocessing import StandardScaler
+from sklearn.utils.class_weight import compute_sample_weight
 from threadpoolctl import threadpool_limits
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
@@ -24,21 +31,108 @@ from pipeline_lib.artifacts.records import (
 )
 from pipeline_lib.artifacts.stage import Stage, read_sidecar
 from pipeline_lib.artifacts.tables import read_table
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import input_clip, to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.evaluation.trained import TrainedNetwork, load_trained
-from pipeline_lib.fit import stacking
+from pipeline_lib.evaluation.evaluate import TrainedNetwork, load_trained
 from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.fit.model import Branch, FusedConfig, read_clips
 from pipeline_lib.fit.report import report_html
 from pipeline_lib.inference.video import JpegFlow, JpegVideo, memory_index
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.motion.base import create_method
+from pipeline_lib.tasks.classification.metrics import wilson_interval
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+
+INVERSE_REGULARIZATIONS = (0.001, 0.01, 0.1, 1.0)
+"""The values of scikit-learn's ``C`` that are tried."""
+
+
+def fit_classifier(
+    features: np.ndarray, labels: np.ndarray, num_classes: int, inverse_regularization: float, balanced: bool
+) -> tuple[np.ndarray, np.ndarray]:
+    """Fit logistic regression on standardized features.
+
+    Returns:
+        The weight (num_classes, D) and bias (num_classes,) for raw features. Classes without a video get a low logit.
+    """
+    weight, bias = np.zeros((num_classes, features.shape[1])), np.full(num_classes, -5.0)
+    if len(set(labels)) == 1:
+        bias[labels[0]] = 0.0
+        return weight, bias
+    scaler = StandardScaler().fit(features)
+    model = LogisticRegression(C=inverse_regularization, class_weight="balanced" if balanced else None, max_iter=1000)
+    model.fit(scaler.transform(features), labels)
+    # For two classes scikit-learn has one row: the difference of their logits.
+    signs = np.array([[-0.5], [0.5]]) if len(model.classes_) == 2 else np.ones((1, 1))
+    weight[model.classes_] = signs * model.coef_ / scaler.scale_
+    bias[model.classes_] = signs[:, 0] * model.intercept_ - weight[model.classes_] @ scaler.mean_
+    return weight, bias
+
+
+def calibrate(logits: Mapping[str, np.ndarray], labels: np.ndarray, balanced: bool) -> tuple[dict, np.ndarray]:
+    """Find the non-negative weights of the branches' logits that minimize the cross-entropy of their sum.
+
+    Returns:
+        The weights by branch, and the (class-weighted) loss of each video.
+    """
+    stacked = np.stack(list(logits.values()), axis=-1).astype(np.float64)
+    num_videos, num_classes, num_branches = stacked.shape
+    # Smoothed as in Platt scaling, so that a branch without mistakes gets a finite weight.
+    smoothing = num_classes / (num_classes - 1) / (num_videos + 2)
+    targets = np.eye(num_classes)[labels] * (1 - smoothing) + smoothing / num_classes
+    sample_weights = compute_sample_weight("balanced" if balanced else None, labels)
+
+    def losses(weights: np.ndarray) -> np.ndarray:
+        return np.asarray(-(targets * log_softmax(stacked @ weights, axis=1)).sum(axis=1) * sample_weights)
+
+    # A single branch keeps a positive weight, so that its ranking survives however poor it is.
+    bounds = [(0.0 if num_branches > 1 else 0.01, None)] * num_branches
+    weights = minimize(lambda weights: losses(weights).mean(), np.ones(num_branches), bounds=bounds).x
+    return dict(zip(logits, weights.tolist(), strict=True)), losses(weights)
+
+
+def fusion_weights(logits: Mapping[str, np.ndarray], labels: np.ndarray, balanced: bool) -> dict[str, float]:
+    """Choose calibrated weights from out-of-fold logits.
+
+    The best branch is used alone, unless adding the others lowers the loss by more than one standard error.
+    """
+    singles = [calibrate({name: values}, labels, balanced) for name, values in logits.items()]
+    single, single_losses = min(singles, key=lambda result: result[1].mean())
+    joint, joint_losses = calibrate(logits, labels, balanced)
+    gains = single_losses - joint_losses
+    helps = gains.mean() > max(gains.std() / np.sqrt(len(gains)), 1e-3)
+    return dict.fromkeys(logits, 0.0) | (joint if helps else single)
+
+
+def bootstrap_interval(values: np.ndarray, groups: np.ndarray) -> tuple[float, float]:
+    """Return the 95% interval of the mean of per-video values.
+
+    It is the wider of a bootstrap over sources and one over videos, since few sources can agree by chance.
+    """
+    rng, bounds = np.random.default_rng(0), []
+    for units in (np.unique(groups, return_inverse=True)[1], np.arange(len(values))):
+        sums, counts = np.bincount(units, values), np.bincount(units)
+        samples = (rng.integers(len(sums), size=len(sums)) for _ in range(2000))
+        bounds += np.quantile([sums[rows].sum() / counts[rows].sum() for rows in samples], [0.025, 0.975]).tolist()
+    return min(bounds), max(bounds)
+
+
+def metrics(predictions: np.ndarray, labels: np.ndarray, groups: np.ndarray) -> dict[str, Any]:
+    """Compute top-1 accuracy with its 95% interval, balanced accuracy and macro-F1, all in [0, 1]."""
+    correct = predictions == labels
+    # The bootstrap has no width at 100%, where Wilson's interval does.
+    bounds = (*bootstrap_interval(correct.astype(float), groups), *wilson_interval(int(correct.sum()), len(correct)))
+    options = {"labels": np.unique(labels), "average": "macro", "zero_division": 0}
+    return {
+        "top1": float(correct.mean()),
+        "interval": [min(bounds), max(bounds)],
+        "balanced_accuracy": float(recall_score(labels, predictions, **options)),
+        "macro_f1": float(f1_score(labels, predictions, **options)),
+    }
 
 
 class Branches:
@@ -86,7 +180,7 @@ class Branches:
     def _classifier(self, split: int, inverse_regularization: float) -> tuple[np.ndarray, np.ndarray]:
         train = self.subset(split, "train")
         options = (len(self.classes), inverse_regularization, self.spec.fusion.class_weights)
-        return stacking.fit_classifier(self.features[train], self.labels[train], *options)
+        return fit_classifier(self.features[train], self.labels[train], *options)
 
     def _logits(self, branch: str | float, split: int) -> np.ndarray:
         """Predict a split's held-out videos with a member, or with the appearance classifier that has this ``C``."""
@@ -139,12 +233,10 @@ class Branches:
             return np.concatenate([self.logits(branch, fold) for fold in folds])
 
         def loss(branch: float) -> float:
-            return float(stacking.calibrate({"": out_of_fold(branch)}, labels, balanced)[1].mean())
+            return float(calibrate({"": out_of_fold(branch)}, labels, balanced)[1].mean())
 
-        keys = {
-            role: min(stacking.INVERSE_REGULARIZATIONS, key=loss) if role == "appearance" else role for role in roles
-        }
-        weights = stacking.fusion_weights({role: out_of_fold(key) for role, key in keys.items()}, labels, balanced)
+        keys = {role: min(INVERSE_REGULARIZATIONS, key=loss) if role == "appearance" else role for role in roles}
+        weights = fusion_weights({role: out_of_fold(key) for role, key in keys.items()}, labels, balanced)
         return {keys[role]: weight for role, weight in weights.items()}
 
     def predictions(self, roles: tuple[str, ...], split: int) -> np.ndarray:
@@ -170,9 +262,9 @@ def evaluate(branches: Branches, splits: list[int]) -> dict[str, Any]:
     gains = (predicted[final] == labels).astype(float) - (predicted[other] == labels)
     columns = {"id": list(videos.index), "group": groups.tolist(), "label": classes[labels].tolist()}
     return {
-        "models": {name: stacking.metrics(values, labels, groups) for name, values in predicted.items()},
+        "models": {name: metrics(values, labels, groups) for name, values in predicted.items()},
         "final": final,
-        "gain": {"over": other, "top1": gains.mean(), "interval": stacking.bootstrap_interval(gains, groups)},
+        "gain": {"over": other, "top1": gains.mean(), "interval": bootstrap_interval(gains, groups)},
         "videos": columns | {name: classes[values].tolist() for name, values in predicted.items()},
     }
 
@@ -206,11 +298,7 @@ def final_model(branches: Branches) -> tuple[FusedConfig, dict[str, torch.Tensor
 
 
 def fuse(spec: FusionSpec, root: Path) -> None:
-    """Write a fusion's ``model.safetensors``, ``results.json`` and ``report.html``.
-
-    Raises:
-        UserError: If an input is missing, or a video has several labels.
-    """
+    """Write a fusion's ``model.safetensors``, ``results.json`` and ``report.html``."""
     layout = Layout(root)
     output, summary = layout.fusion(spec.name), layout.summary(spec.dataset)
     results_path, report_path = output.with_name(FUSION_RESULTS), output.with_name(FUSION_REPORT)

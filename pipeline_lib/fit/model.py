@@ -148,11 +148,7 @@ class FusedPredictor:
         return inputs, frames.num_frames
 
     def predict(self, video: Video, fps: float | None = None) -> Prediction:
-        """Classify a video file, or a uint8 RGB array or tensor of shape (T, H, W, 3) with the frame rate ``fps``.
-
-        Raises:
-            UserError: If the video is unreadable.
-        """
+        """Classify a video file, or a uint8 RGB array or tensor of shape (T, H, W, 3) with the frame rate ``fps``."""
         inputs, num_frames = self._read(video, fps)
         clips = [torch.from_numpy(clip).to(self.device) for clip in inputs.values()]
         with torch.inference_mode():
@@ -160,11 +156,7 @@ class FusedPredictor:
         return Prediction(self.classes, probabilities, sum(map(len, clips)), num_frames)
 
     def export(self, path: Path) -> float:
-        """Write the whole model as one ONNX file, and return onnxruntime's largest error in a probability.
-
-        Raises:
-            UserError: If the ``export`` extra is not installed, or the export does not match torch.
-        """
+        """Write the whole model as one ONNX file, and return onnxruntime's largest error in a probability."""
         try:
             import onnxruntime
             import onnxscript  # noqa: F401

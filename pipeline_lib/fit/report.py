@@ -17,8 +17,7 @@ from pipeline_lib.artifacts.layout import FUSION_RESULTS
 from pipeline_lib.artifacts.records import check_beside
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.data.manifest.findings import findings_html, read_findings
-from pipeline_lib.utils.templates import templates
-from pipeline_lib.utils.text import text_table
+from pipeline_lib.utils.text import templates, text_table
 
 DATA_FILES = ("report.html.j2", "model_card.md.j2")
 

@@ -1,24 +1,119 @@
-"""Export a trained model to ONNX, and write its model card."""
+"""Export a trained model to ONNX, and write its model card.
+
+TensorFlow 'SAME' padding and the pooling window of the Inception head branch on the input shape, and tracing would bake
+in one branch. ``traceable`` swaps in equivalent branch-free implementations.
+"""
 
 import contextlib
 import io
 import logging
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import CHANNELS
-from pipeline_lib.models.tracing import traceable
+from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.inception3d import InceptionHead
+from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
-from pipeline_lib.utils.templates import templates
+from pipeline_lib.utils.text import templates
+
+SHAPES_NO_ARTIFACT = True
+
+HEAD_WINDOW = 7
+"""Spatial size of the Inception head's pooling window."""
+
+
+def same_pads(sizes: Sequence[Any], kernel: Sequence[int], stride: Sequence[int]) -> list[Any]:
+    """Compute ``same_padding`` for all axes with traceable ops, in ``F.pad`` order (last axis first)."""
+    pads: list[Any] = []
+    for size, window, step in zip(sizes, kernel, stride, strict=True):
+        total = ((size + step - 1) // step - 1) * step + window - size
+        # max(total, 0)
+        total = (total + abs(total)) // 2
+        pads = [total // 2, total - total // 2, *pads]
+    return pads
+
+
+def _convolution(layer: PaddedConv3d, input: Tensor) -> Tensor:
+    if not layer._explicit:
+        return nn.Conv3d.forward(layer, input)
+    padded = F.pad(input, same_pads(input.shape[2:], layer.kernel_size, layer.stride))
+    return F.conv3d(padded, layer.weight, layer.bias, layer.stride)
+
+
+def _pooling(layer: PaddedMaxPool3d, x_BCTHW: Tensor) -> Tensor:
+    if layer.padding != "same":
+        return PaddedMaxPool3d.forward(layer, x_BCTHW)
+    padded = F.pad(x_BCTHW, same_pads(x_BCTHW.shape[2:], layer.kernel, layer.stride), value=-torch.inf)
+    return F.max_pool3d(padded, layer.kernel, layer.stride)
+
+
+def window_weights(size: Any, window: int) -> Tensor:
+    """Return per-position weights equivalent to stride-1 average pooling followed by a global mean.
+
+    The result is float32 of shape (size,) and sums to 1. The window is clamped to ``size``.
+    """
+    length = torch.as_tensor(size)
+    # During tracing the length is a tensor.
+    position = torch.arange(length)  # type: ignore[call-overload]
+    width = torch.clamp(length, max=window)
+    num_windows = length - width + 1
+    coverage = torch.minimum(torch.minimum(position + 1, length - position), torch.minimum(width, num_windows))
+    return coverage.float() / (width * num_windows).float()
+
+
+def _head(layer: InceptionHead, x_BCTHW: Tensor) -> Tensor:
+    # The classifier is linear, so it commutes with the averaging.
+    t, h, w = x_BCTHW.shape[2:]
+    weights = window_weights(t, layer.temporal_kernel)[:, None, None]
+    weights = weights * window_weights(h, HEAD_WINDOW)[:, None] * window_weights(w, HEAD_WINDOW)
+    return F.linear((x_BCTHW * weights).sum((2, 3, 4)), layer.conv.weight.flatten(1), layer.conv.bias)
+
+
+_FORMS: dict[type[nn.Module], Callable[..., Tensor]] = {
+    PaddedConv3d: _convolution,
+    PaddedMaxPool3d: _pooling,
+    InceptionHead: _head,
+}
+
+
+@contextmanager
+def traceable(network: nn.Module) -> Iterator[nn.Module]:
+    """Temporarily patch out shape-dependent control flow. The model must be in eval mode."""
+    patched: list[tuple[nn.Module, str]] = []
+    for module in network.modules():
+        traceable_forward = _FORMS.get(type(module))
+        if traceable_forward is not None:
+            module.forward = traceable_forward.__get__(module)
+            patched.append((module, "forward"))
+        if isinstance(module, VideoNetwork):
+            # Skip the input shape check, which cannot be traced.
+            module._prepare = _prepared.__get__(module)  # type: ignore[method-assign]
+            patched.append((module, "_prepare"))
+    try:
+        yield network
+    finally:
+        for module, name in patched:
+            delattr(module, name)
+
+
+def _prepared(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
+    if network._rescales:
+        return clip_BCTHW * network.input_scale.view(-1, 1, 1, 1) + network.input_shift.view(-1, 1, 1, 1)
+    return clip_BCTHW
+
 
 DATA_FILES = ("model_card.md.j2",)
 

@@ -13,25 +13,27 @@ import torch
 
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import Averaged, EvalConfig
-from pipeline_lib.config.tasks import eval_modalities, streams
+from pipeline_lib.config.registry import eval_modalities, streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
-from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.gradcam.compute import grad_cam
 from pipeline_lib.inference.gradcam.maps import GradCam, Over
-from pipeline_lib.inference.stream import StreamFrame, encode_stream, sliding_windows
 from pipeline_lib.inference.video import (
     Frames,
     JpegFlow,
     JpegVideo,
+    StreamFrame,
     Video,
     check_fps,
     decode_file,
     encode_frames,
+    encode_stream,
     memory_index,
     probe_video,
+    sliding_windows,
     stored_fps,
 )
 from pipeline_lib.motion.base import MotionMethod, create_method

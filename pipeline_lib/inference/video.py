@@ -1,4 +1,4 @@
-"""Hold one video in memory exactly as the frames and motion stages would store it.
+"""Hold one video, or a window of a live stream, in memory exactly as the frames and motion stages would store it.
 
 Frames go through the same scaling and JPEG compression as the training data, so a prediction has the same scores as
 the evaluation stage. Array frames are encoded, and flow is computed, only where a clip needs them.
@@ -7,8 +7,12 @@ the evaluation stage. Array frames are encoded, and flow is computed, only where
 import logging
 import math
 import os
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+import subprocess
+import tempfile
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache
 from pathlib import Path
@@ -21,6 +25,7 @@ import torch
 
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.errors import parsed
+from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.data.loading.columns import Labels, Texts
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex
@@ -32,12 +37,12 @@ from pipeline_lib.data.video.decode import (
     NEAREST,
     DecodingError,
     DecodingOptions,
+    decode_video,
     expand_range,
     picture_filters,
     yuv_planes,
 )
-from pipeline_lib.data.video.extract_frames import extract_video
-from pipeline_lib.data.video.motion_crop import crop_to_motion
+from pipeline_lib.data.video.extract_frames import crop_to_motion, extract_video
 from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method
 from pipeline_lib.motion.extract import decode_frame, motion_images, thumbnail
 from pipeline_lib.motion.quantize import encode_image
@@ -304,3 +309,92 @@ def compute_flow(
         raise UserError(f"{method} runs only on the CPU; use device='cpu' or 'auto'.")
     estimator = create_method(motion, choose_device(device), torch.get_num_threads())
     return torch.from_numpy(compute(estimator, to_uint8(frames), frame_offset))
+
+
+# A camera may pause for a long time and never ends. poll() accepts at most 2³¹ ms.
+_STALL_SECONDS, _TOTAL_SECONDS = 86_400.0, 1e9
+# A pipe is probed when this much has arrived, and again at each doubling until the header and a few frames are there.
+_FIRST_BYTES, _MAX_HEAD_BYTES = 1 << 15, 1 << 28
+
+StreamFrame: TypeAlias = tuple[int, bytes]
+"""The index of a frame in its source, and its JPEG."""
+
+
+def encode_stream(frames: Iterable[Frames], fps: float, frame_format: FrameFormat) -> Iterator[StreamFrame]:
+    """Resample, scale and encode uint8 RGB frames as they arrive."""
+    for position, item in enumerate(frames):
+        frame = to_uint8(item, ndim=3)
+        if position == 0:
+            shape, encode = frame.shape, FrameEncoder(frame.shape[0], frame.shape[1], frame_format)
+        if frame.shape != shape:
+            raise UserError(f"frame {position} has shape {frame.shape}, but the stream started with {shape}.")
+        if is_kept(position, fps, frame_format):
+            yield position, encode(frame)
+
+
+@contextmanager
+def _probed_stdin() -> Iterator[tuple[Path, Probe]]:
+    """Probe standard input, and yield a path from which all of it can be read."""
+    descriptors = Path(f"/proc/{os.getpid()}/fd")
+    if (descriptors / "0").is_file():
+        yield descriptors / "0", probe_video(descriptors / "0")
+        return
+    with tempfile.NamedTemporaryFile(buffering=0) as head:
+        size, probe = _FIRST_BYTES, Probe()
+        while size <= _MAX_HEAD_BYTES and not (probe.usable and not probe.problem):
+            while head.tell() < size and (data := os.read(0, size - head.tell())):
+                head.write(data)
+            probe, has_ended = probe_safely(head.name, decode=False), head.tell() < size
+            size = _MAX_HEAD_BYTES + 1 if has_ended or probe.problem.startswith("not a video") else 2 * size
+        if not probe.usable:
+            raise DecodingError(probe.problem)
+        with subprocess.Popen(["cat", head.name, "-"], stdout=subprocess.PIPE) as pipe:
+            assert pipe.stdout is not None
+            try:
+                yield descriptors / str(pipe.stdout.fileno()), probe
+            finally:
+                pipe.kill()
+
+
+@contextmanager
+def read_stdin(config: InferenceConfig) -> Iterator[tuple[Iterator[StreamFrame], float, FrameFormat]]:
+    """Decode a video from standard input for a model, and yield its frames, their rate and their frame format.
+
+    A pipe needs a container that can be read without seeking: Matroska, NUT, MPEG-TS, YUV4MPEG, FLV, fragmented MP4.
+
+    Raises:
+        UserError: If the input is not a video.
+    """
+    try:
+        with _probed_stdin() as (path, probe):
+            frame_format = config.frame_format_for(probe.fps)
+            limits = {"stall_seconds": _STALL_SECONDS, "total_seconds": _TOTAL_SECONDS}
+            # A pipe cannot be checked in advance, so ffmpeg reports its corrupt frames.
+            options = DecodingOptions.of(probe.to_json(), frame_format, keep_corrupt=True, show_errors=True, **limits)
+            if path.is_fifo():
+                # Only the first frames were timed, so all are selected by their timestamps.
+                options = replace(options, fps=options.output_fps, min_fps=probe.fps)
+            with decode_video(path, options) as raw:
+                jpegs = (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
+                yield enumerate(jpegs), options.output_fps or DEFAULT_FPS, frame_format
+    except DecodingError as error:
+        raise UserError(
+            f"standard input: {error}. Use a container that can be read without seeking, for example: "
+            "ffmpeg -i VIDEO -c copy -f nut - | flowdistill predict - …"
+        ) from None
+
+
+def sliding_windows(frames: Iterable[StreamFrame], window: int, every: int) -> Iterator[tuple[int, list[bytes]]]:
+    """Yield the source index of the newest frame and the last ``window`` JPEGs, every ``every`` source frames.
+
+    A stream that ends before the window is full yields what it has, once.
+    """
+    jpegs: deque[bytes] = deque(maxlen=window)
+    previous = None
+    for position, jpeg in frames:
+        jpegs.append(jpeg)
+        if len(jpegs) == window and (previous is None or position - previous >= every):
+            previous = position
+            yield position, list(jpegs)
+    if previous is None and jpegs:
+        yield position, list(jpegs)

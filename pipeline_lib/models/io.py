@@ -10,10 +10,9 @@ import safetensors.torch
 import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.digest import canonical_json
-from pipeline_lib.artifacts.digest import digest as value_digest
 from pipeline_lib.artifacts.records import FORMAT_VERSION, SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
-from pipeline_lib.artifacts.sealing import corruption_named, sealed
+from pipeline_lib.artifacts.sealing import canonical_json, corruption_named, sealed
+from pipeline_lib.artifacts.sealing import digest as value_digest
 from pipeline_lib.utils.safe_load import parse_json
 
 

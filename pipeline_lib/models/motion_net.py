@@ -52,11 +52,7 @@ class PairStem(nn.Module):
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build the network for frame pairs (``in_channels=3``) or flow. See ``MotionNetOptions`` for ``options``.
-
-    Raises:
-        UserError: If an option is unknown or out of range.
-    """
+    """Build the network for frame pairs (``in_channels=3``) or flow. See ``MotionNetOptions`` for ``options``."""
     config = parsed(MotionNetOptions, options, "model.options")
     width, takes_pairs = config.width, in_channels == 3
     stages = {

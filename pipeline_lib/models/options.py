@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from pipeline_lib.config.models import ImageNet, NetworkOptions
+from pipeline_lib.config.objective_base import ImageNet, NetworkOptions
 
 DEFAULT_BACKBONE = "microsoft/xclip-base-patch32@a2e27a78a2b5d802e894b8a1ef14f3a8ce490963"
 """X-CLIP B/32, trained on Kinetics-400: the most accurate of the backbones that docs/fit.md compares."""

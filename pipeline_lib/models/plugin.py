@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 
 from pipeline_lib.config.errors import nearest, parsed
-from pipeline_lib.config.models import PluginOptions
-from pipeline_lib.config.plugin_registry import PLUGINS
+from pipeline_lib.config.objective_base import PluginOptions
+from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.models.base import LOGITS, ClipInput, HookedNetwork
 from pipeline_lib.utils.errors import UserError
 

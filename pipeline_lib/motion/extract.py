@@ -24,11 +24,10 @@ import numpy as np
 import simplejpeg
 import torch
 
-from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.data import Motion

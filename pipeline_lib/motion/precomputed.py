@@ -17,18 +17,16 @@ import cv2
 import numpy as np
 import torch
 
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.stage_modules import motion_modules
-from pipeline_lib.data.manifest.content import digest_as
-from pipeline_lib.data.manifest.frame_folders import read_frame_folder
-from pipeline_lib.data.manifest.shard_lists import eval_only, read_shard_list, videos_digest
+from pipeline_lib.data.manifest.content import digest_as, eval_only, read_frame_folder, read_shard_list, videos_digest
 from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
 from pipeline_lib.utils.errors import UserError

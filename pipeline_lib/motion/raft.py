@@ -35,7 +35,7 @@ from numba import njit
 from torch import nn
 from torchvision.models.optical_flow._utils import make_coords_grid, upsample_flow
 
-from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.motions import RAFTParameters

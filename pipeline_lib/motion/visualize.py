@@ -23,9 +23,6 @@ def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:
 
     Returns:
         float32 (…, H, W) in pixels.
-
-    Raises:
-        ValueError: If the shapes differ or there are not two channels.
     """
     if flow.shape != reference.shape or flow.shape[-3] != 2:
         raise ValueError(f"flow of shapes {flow.shape} and {reference.shape} cannot be compared")
@@ -49,11 +46,7 @@ def summarize(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
 
 
 def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.ndarray:
-    """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory.
-
-    Raises:
-        UserError: If there are too few frames, they are too small, or the GPU runs out of memory.
-    """
+    """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory."""
     offset = abs(frame_offset)
     num_pairs = len(frames) - offset
     if num_pairs < 1:

@@ -8,7 +8,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Classification
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS, PooledHead
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, batch_top1, cross_entropy

@@ -11,8 +11,7 @@ from torch import nn
 
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import Distillation
-from pipeline_lib.config.plugin_registry import PLUGINS
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import PLUGINS, streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, batch_top1, cross_entropy

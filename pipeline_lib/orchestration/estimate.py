@@ -19,12 +19,11 @@ from pipeline_lib.artifacts.sealing import read_sealed_json
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.experiments import Experiment
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.objective_base import ModelConfig
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import FORMATS, streams
 from pipeline_lib.data.datasets.annotation_files import annotation_paths, read_listing
-from pipeline_lib.data.manifest.keyframes import all_keyframes
+from pipeline_lib.data.manifest.schema import all_keyframes
 from pipeline_lib.data.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.orchestration.plan import Plan, listed_videos
 from pipeline_lib.orchestration.run import Run, sources_first

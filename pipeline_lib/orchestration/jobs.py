@@ -6,16 +6,15 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.layout import FEATURES, GRADCAM, RETRIEVAL, SCORES, shard_names
-from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
+from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.store import CONTENT, EVERYTHING, Input, Job
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
+from pipeline_lib.config.data import check_data
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble
-from pipeline_lib.config.formats import FORMATS
-from pipeline_lib.config.path_checks import check_data
-from pipeline_lib.config.plugin_registry import PLUGINS, plugin_sources
+from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
 from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.models.pretrained.hub import local_files

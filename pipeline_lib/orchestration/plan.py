@@ -10,11 +10,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.ledger import read_state
 from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig
+from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.store import read_state
+from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name
 from pipeline_lib.config.job_specs import (
@@ -29,7 +29,6 @@ from pipeline_lib.config.job_specs import (
 )
 from pipeline_lib.config.load import CONFIGURATION_FILE, find_project, load
 from pipeline_lib.config.merge import Sources
-from pipeline_lib.config.path_checks import missing_data
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.config.validate import ancestors, check_experiments
 from pipeline_lib.data.datasets.annotation_files import files_below, read_listing
@@ -119,9 +118,6 @@ def load_plan(
         overlays: Additional configuration files. Later ones take precedence.
         changes: Values that override all files.
         settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
-
-    Raises:
-        UserError: If the configuration is invalid.
     """
     base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
     return Plan(
@@ -219,11 +215,7 @@ class Plan:
     # Runs
 
     def runs(self, *names: str) -> list[Run]:
-        """Return the runs of experiments (splits × seeds) and ensembles (those common to all members).
-
-        Raises:
-            UserError: If an ensemble's members have no split or no seed in common.
-        """
+        """Return the runs of experiments (splits × seeds) and ensembles (those common to all members)."""
         for name in names:
             if name not in self._runs:
                 self._check(name)
@@ -265,11 +257,7 @@ class Plan:
         return common
 
     def run(self, experiment: str, split: int | str | None = None, seed: int | str | None = None) -> Run:
-        """Return one run, by default with the experiment's first split and seed.
-
-        Raises:
-            UserError: If the run, its teacher or its ``init_from`` run is not configured.
-        """
+        """Return one run, by default with the experiment's first split and seed."""
         if experiment not in self.configuration.experiments:
             check_not_imported(experiment)
             valid = self.configuration.experiments
@@ -383,11 +371,7 @@ class Plan:
     # Targets and reports
 
     def datasets_behind(self, name: str) -> list[str]:
-        """List the datasets that a target needs, including those of its teachers and ``init_from`` runs.
-
-        Raises:
-            UserError: If an experiment is incompatible with its teacher or initial weights.
-        """
+        """List the datasets that a target needs, including those of its teachers and ``init_from`` runs."""
         runs = with_sources(self.runs(*self.experiments_of(name)))
         names = dict.fromkeys(run.experiment for run in runs)
         check_experiments(self.configuration, self._sources, NETWORKS, names, compatibility=True)

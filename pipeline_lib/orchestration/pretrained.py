@@ -13,9 +13,9 @@ from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.config.errors import combine_errors, parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.config.models import Start, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.objective_base import Start, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.tasks import streams
 from pipeline_lib.models.options import PretrainedOptions
 from pipeline_lib.models.pretrained.download import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES, Source
@@ -142,11 +142,7 @@ def _unfetchable(name: str, run: Run) -> str | None:
 
 
 def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
-    """Download the weights that these artifacts are computed with into their library's cache.
-
-    Raises:
-        UserError: the weights have another name or cannot be downloaded; the message has the key.
-    """
+    """Download the weights that these artifacts are computed with into their library's cache."""
     keys: dict[tuple[str, ...], str] = {}
     for artifact in artifacts:
         match artifact.split("/"):

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Literal
 
 from pipeline_lib.artifacts import store
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
+from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.store import Job, State, describe, read_state
 from pipeline_lib.orchestration.jobs import THREADS, Jobs
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.utils.errors import UserError
@@ -183,11 +183,7 @@ class Reruns:
         return lazy + [name for name in self.closure(names) if self.decide(name).action in ("run", "restore")]
 
     def inputs(self, name: str, token: str) -> list[str]:
-        """Return the inputs that Snakemake should see for a job.
-
-        Raises:
-            UserError: the job has to run and reads a file that does not exist.
-        """
+        """Return the inputs that Snakemake should see for a job."""
         if token.startswith("done-"):
             # Only finished inputs, so that recomputing a deleted shard for another job does not start this one.
             return [self.token(other) for other in self.upstream(name) if self.decide(other).action == "done"]

@@ -16,11 +16,10 @@ from pipeline_lib.config.job_specs import (
     FeaturesSpec,
     TrainingSpec,
 )
-from pipeline_lib.config.models import ImageNet
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.objective_base import ImageNet, ModelConfig
 from pipeline_lib.config.objectives import Objective
+from pipeline_lib.config.registry import TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config
-from pipeline_lib.config.tasks import TASKS, eval_modalities, streams
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.models.registry import NETWORKS, resolve
 from pipeline_lib.utils.errors import UserError
@@ -388,11 +387,7 @@ class Run:
         )
 
     def stored_features(self, protocol: str, endpoints: list[str] | None = None) -> FeaturesSpec:
-        """Return the spec of a feature extraction job, by default for the experiment's configured layers.
-
-        Raises:
-            UserError: If no layer is given or configured.
-        """
+        """Return the spec of a feature extraction job, by default for the experiment's configured layers."""
         layers = endpoints or self.trained.features
         if not layers:
             raise UserError(

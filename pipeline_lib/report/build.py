@@ -26,8 +26,8 @@ from pipeline_lib.artifacts.records import (
 )
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
+from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
-from pipeline_lib.config.tasks import TASKS
 from pipeline_lib.data.manifest.findings import findings_html
 from pipeline_lib.inference.gradcam import plots as gradcam
 from pipeline_lib.report.collect import Report, collect
@@ -40,7 +40,7 @@ from pipeline_lib.tasks.files import NUM_NEIGHBORS
 from pipeline_lib.tasks.flow_probe import visualize as predicted_flow
 from pipeline_lib.tasks.plotting import Plot, svg
 from pipeline_lib.tasks.results import Section, load_presentation
-from pipeline_lib.utils.templates import templates
+from pipeline_lib.utils.text import templates
 
 
 def _of_task(task: str) -> list[Plot[PlotInputs]]:
@@ -218,11 +218,7 @@ def page(
 
 
 def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
-    """Write the HTML report atomically unless it is up to date, and return its data.
-
-    Raises:
-        UserError: an evaluation is missing or unreadable.
-    """
+    """Write the HTML report atomically unless it is up to date, and return its data."""
     with Stage("report", REPORT, output) as stage:
         report = collect(specification, root)
         motion_galleries, mistakes = galleries(report), mistake_galleries(report, compare(report))

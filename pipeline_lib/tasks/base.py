@@ -2,7 +2,7 @@
 
 The trainer, the data loader, the `evaluate` stage and the report use only this interface. Each task has its own folder:
 ``task.py`` runs inference, ``metrics.py`` evaluates a predictions file, ``predictions.py`` builds ensembles and
-``presentation.py`` formats results. ``config.tasks`` declares what a task needs from the pipeline.
+``presentation.py`` formats results. ``config.registry`` declares what a task needs from the pipeline.
 """
 
 import importlib
@@ -15,10 +15,10 @@ import torch
 from torch import nn
 
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.config.tasks import task_package
+from pipeline_lib.config.registry import task_package
 from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.decoding import decoded
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.gpu_decoding import decoded
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import ClipRequest
 

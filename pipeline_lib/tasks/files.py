@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from pipeline_lib.artifacts.records import Record, require_record
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, write_sealed_json
 from pipeline_lib.config.experiments import Averaged
-from pipeline_lib.config.tasks import TASKS, task_package
+from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
 
 MAP = "tsne/"

@@ -11,10 +11,8 @@ from torch import nn
 
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objective_base import ModelConfig
-from pipeline_lib.config.plugin_registry import PLUGINS
-from pipeline_lib.config.tasks import streams
-from pipeline_lib.data.loading.batches import CHANNELS
-from pipeline_lib.data.loading.class_names import as_words
+from pipeline_lib.config.registry import PLUGINS, streams
+from pipeline_lib.data.loading.batches import CHANNELS, as_words
 from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights

@@ -1,13 +1,22 @@
-"""Run one training from its spec to the final weights."""
+"""Run one training from its spec to the final weights.
+
+Activation checkpointing (Chen et al. 2016, "Training Deep Nets with Sublinear Memory Cost") takes about a third more
+time and saves most of the memory, so recipes with large BatchNorm batches, such as MoDist's, fit on fewer GPUs. Results
+are unchanged: the RNG state is replayed and BatchNorm statistics are updated only once.
+
+Whether checkpointing is needed is decided by a dry run, because cuDNN's workspace size depends on the GPU and version.
+"""
 
 import importlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
@@ -19,20 +28,19 @@ from pipeline_lib.artifacts.store import claim
 from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.config.tasks import streams
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
-from pipeline_lib.models.base import TwoStreams
+from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm
-from pipeline_lib.training.activation_checkpointing import apply_activation_checkpointing, fits_in_memory
-from pipeline_lib.training.batch_plan import BatchPlan, plan_batches
+from pipeline_lib.training.batch_norm import batch_norms
 from pipeline_lib.training.build_model import (
     autocast,
     build_network,
@@ -42,24 +50,105 @@ from pipeline_lib.training.build_model import (
     place,
     same_classes,
 )
-from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
-from pipeline_lib.training.checkpoints import Checkpoints
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints, stop_requests
 from pipeline_lib.training.distributed import DistContext, joined
 from pipeline_lib.training.inputs import (
+    BatchPlan,
     MicroBatches,
     clip_bytes,
     motion_start_counts,
     open_train_index,
     open_val_index,
+    plan_batches,
     training_clips,
 )
 from pipeline_lib.training.metrics_log import Metrics, peak_gigabytes
-from pipeline_lib.training.schedules import describe_lr
-from pipeline_lib.training.signals import EXIT_INTERRUPTED, stop_requests
+from pipeline_lib.training.optimizers import describe_lr
 from pipeline_lib.training.trainer import Losses, Runtime, Trainer
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.errors import UserError, gpu_is_full
+
+# GPU memory headroom for fragmentation and for batches with more boxes than the dry run.
+_SPARE_FRACTION = 0.05
+# Per trainable parameter: the gradient, up to two optimizer moments, and the EMA.
+_STATE_COPIES = 4
+
+
+@contextmanager
+def _no_bn_update(block: nn.Module) -> Iterator[None]:
+    """Keep BatchNorm running statistics from being updated again during recomputation."""
+    norms = batch_norms(block)
+    saved = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
+    try:
+        for norm in norms:
+            norm.momentum = 0.0
+        yield
+    finally:
+        for norm, (momentum, num_batches) in zip(norms, saved, strict=True):
+            norm.momentum = momentum
+            cast(torch.Tensor, norm.num_batches_tracked).copy_(num_batches)
+
+
+def _run(block: nn.Module, forward: Callable[..., Any], *inputs: Any) -> Any:
+    if not torch.is_grad_enabled():
+        return forward(*inputs)
+
+    def contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
+        return nullcontext(), _no_bn_update(block)
+
+    return checkpoint(forward, *inputs, use_reentrant=False, context_fn=contexts)
+
+
+def apply_activation_checkpointing(module: nn.Module) -> None:
+    """Enable activation checkpointing on every block of every ``VideoNetwork`` in a module. Keeps state dict keys."""
+    for network in module.modules():
+        if isinstance(network, VideoNetwork):
+            for block in network.blocks():
+                block.__dict__["forward"] = partial(_run, block, block.forward)
+
+
+def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
+    """Return True if a forward and backward pass fits in device memory without activation checkpointing.
+
+    Args:
+        module: Model in train mode. Its weights and buffers are preserved. It must not use SyncBatchNorm, because a
+            rank that runs out of memory would deadlock the others.
+        total_loss: Computes the loss of the largest micro-batch.
+        device: Device to test. CPU always returns True, because running out of RAM kills the process instead of raising
+            an error.
+    """
+    if device.type == "cpu":
+        return True
+    _, total_bytes = torch.cuda.mem_get_info(device)
+    does_fit = fits(module, total_loss, int(_SPARE_FRACTION * total_bytes), device)
+    # The headroom must not count as the training's peak memory.
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats(device)
+    return does_fit
+
+
+def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:
+    """Return True if a forward and backward pass leaves memory for the training state plus ``spare_bytes``."""
+    saved_buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
+    weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
+    state_bytes = _STATE_COPIES * sum(weight.numel() * weight.element_size() for weight in weights)
+    reserved = None
+    try:
+        reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
+        torch.autograd.backward(total_loss())
+    except RuntimeError as error:
+        if not gpu_is_full(error):
+            raise
+        return False
+    finally:
+        del reserved
+        for weight in weights:
+            weight.grad = None
+        with torch.no_grad():
+            for buffer, saved in saved_buffers:
+                buffer.copy_(saved)
+    return True
 
 
 def train(
@@ -81,9 +170,6 @@ def train(
 
     Returns:
         0, or ``EXIT_INTERRUPTED`` after a signal. In that case a checkpoint is saved and the same command resumes.
-
-    Raises:
-        UserError: If an input is missing or incompatible, or the loss is not finite.
     """
     layout = Layout(root)
     device = choose_device(specification.hardware.device)
@@ -269,11 +355,7 @@ def reuse_weights(
     lists: Mapping[str, ClipIndex],
     device: torch.device,
 ) -> bool:
-    """Set the training's provenance, and return whether matching weights already exist.
-
-    Raises:
-        UserError: If the teacher's weights or the initial weights are missing.
-    """
+    """Set the training's provenance, and return whether matching weights already exist."""
     parameters = specification.identity | {name: index.digest for name, index in lists.items()}
     inputs = {}
     further = further_starts(specification, layout).values()
@@ -307,11 +389,7 @@ def further_starts(specification: TrainingSpec, layout: Layout) -> dict[str, Pat
 
 
 def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> nn.Module:
-    """Build the model and load its initial weights, if the spec names any.
-
-    Raises:
-        UserError: If the weights are for another architecture or would leave part of the model uninitialized.
-    """
+    """Build the model and load its initial weights, if the spec names any."""
     torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
     network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
     if specification.objective.copies_teacher and (path := teacher_path(specification, layout)):
@@ -385,11 +463,7 @@ def keeps_activations(
 def load_teacher(
     specification: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device
 ) -> nn.Module:
-    """Load the teacher, frozen and in eval mode.
-
-    Raises:
-        UserError: If its weights are missing, or its logits are distilled and its classes differ from the student's.
-    """
+    """Load the teacher, frozen and in eval mode."""
     path = teacher_path(specification, layout)
     assert path is not None and specification.teacher is not None
     network, config = load_network(path)

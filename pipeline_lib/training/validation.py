@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.tasks import eval_modalities
+from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import VALIDATION, generator

@@ -107,9 +107,6 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5, max_count
             call a different GPU 0.
         poll_seconds: Polling interval.
         max_count: Lock up to this many, if more than ``count`` are free.
-
-    Raises:
-        UserError: If the machine has fewer GPUs.
     """
     if count > len(of):
         raise UserError(

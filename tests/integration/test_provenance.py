@@ -11,9 +11,8 @@ import pytest
 from small_project import Project
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts.digest import file_digest
-from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
+from pipeline_lib.artifacts.sealing import file_digest, write_sealed_json
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 
 pytestmark = pytest.mark.slow
 

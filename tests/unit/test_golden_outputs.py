@@ -47,7 +47,7 @@ from pipeline_lib.config.job_specs import (
     TrainingSpec,
 )
 from pipeline_lib.config.training import Colors
-from pipeline_lib.data.loading.color_jitter import augment_colors, sample_colors
+from pipeline_lib.data.loading.augmentations import augment_colors, sample_colors
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.synthetic.videos import render, sample_scene

@@ -13,10 +13,9 @@ import yaml
 
 from pipeline_lib import create_model, list_models, load_model, plugins
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.plugin_registry import PLUGINS, SOURCES
+from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES
 from pipeline_lib.config.training import merged
 from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.models.io import save_weights

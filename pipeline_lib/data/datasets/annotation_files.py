@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.data.manifest.schema import TEST, Listing
 from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
@@ -70,9 +70,6 @@ def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[s
     """Yield ``(line number, row)`` from a CSV with a header, delimited by commas, semicolons or tabs.
 
     Column names are lowercased, and Windows backslashes in ``path`` are converted to slashes.
-
-    Raises:
-        UserError: If the file is not text, one of ``columns`` is missing, or a row has more cells than the header.
     """
     try:
         lines = csv_lines(path)
@@ -154,11 +151,7 @@ def all_sources(dataset: DatasetConfig) -> dict[str, Path]:
 
 
 def class_list(dataset: DatasetConfig) -> list[str] | None:
-    """Read the class names from ``annotations.labels`` in file order, or return None if it is not set.
-
-    Raises:
-        UserError: If the file is not text or is empty.
-    """
+    """Read the class names from ``annotations.labels`` in file order, or return None if it is not set."""
     if not dataset.annotations.get(CLASS_LIST):
         return None
     path = annotation(dataset, CLASS_LIST)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.errors import nearest
-from pipeline_lib.config.plugin_registry import PLUGINS
+from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.data.datasets.annotation_files import (
     DOCUMENT,
     SUBSET_NAMES,
@@ -23,7 +23,7 @@ from pipeline_lib.data.datasets.annotation_files import (
 from pipeline_lib.data.manifest.content import printable
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
 from pipeline_lib.data.manifest.schema import TEST, UNLABELED, ListedVideo, Listing, subset_columns
-from pipeline_lib.data.manifest.source_groups import group_of
+from pipeline_lib.data.manifest.split import group_of
 from pipeline_lib.utils.errors import UserError
 
 SUBSET_ALIASES = SUBSET_NAMES | dict.fromkeys(("eval", "evaluation", "dev"), "validation")
@@ -91,9 +91,6 @@ def read_table(dataset: DatasetConfig) -> Listing:
     source), and ``start`` and ``end`` (seconds; each segment of a file is a separate video). Without a subset column,
     the subset is the CSV's key in ``annotations`` (``train``, ``validation``, ``test`` or ``unlabeled``). Without
     either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
-
-    Raises:
-        UserError: If a column is missing or a value is invalid.
     """
     videos: list[ListedVideo] = []
     columns = subset_columns(dataset.num_splits)
@@ -171,9 +168,6 @@ def read_folder(dataset: DatasetConfig) -> Listing:
 
     Subset directories (see :func:`class_folders`) define the subsets. Otherwise a fraction of each class is held out.
     Files at other depths or with unknown suffixes are counted as skipped.
-
-    Raises:
-        UserError: If no class directory contains a video.
     """
     videos: list[ListedVideo] = []
     names: dict[str, str] = {}
@@ -229,9 +223,6 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
     class list in index order; otherwise the indices are the class names. The keys ``train``, ``validation`` (or
     ``val``), ``test`` and ``unlabeled`` give the subset, and a lone ``train`` file is split automatically. Class
     directories may be nested in ``train`` and ``validation``.
-
-    Raises:
-        UserError: If a line is malformed or no video is found.
     """
     paths = annotation_paths(dataset)
     classes = class_list(dataset)

@@ -31,7 +31,7 @@ from pipeline_lib.data.download.session import (
     UnreachableError,
     relative_path,
 )
-from pipeline_lib.data.video.formats import reading_arguments
+from pipeline_lib.data.video.ffmpeg import reading_arguments
 from pipeline_lib.utils.errors import NO_ROOM, UserError, is_full
 
 COMPRESSIONS: dict[bytes, Any] = {b"\x1f\x8b": gzip.open, b"BZh": bz2.open, b"\xfd7zXZ": lzma.open}

@@ -1,13 +1,19 @@
 """On-device preprocessing that turns uint8 batches into model inputs."""
 
+import re
 from collections.abc import Mapping
 
 import torch
 
-from pipeline_lib.config.tasks import streams
-from pipeline_lib.data.loading.augmentations import Mixture, erase, mix
-from pipeline_lib.data.loading.color_jitter import augment_colors
-from pipeline_lib.data.loading.gpu_decoding import decoded
+from pipeline_lib.config.registry import streams
+from pipeline_lib.data.loading.augmentations import Mixture, augment_colors, erase, mix
+from pipeline_lib.data.loading.decoding import decoded
+
+
+def as_words(name: str) -> str:
+    """Split a CamelCase name into lowercase words, e.g. ``SwipeLeft`` to ``swipe left``."""
+    return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).lower()
+
 
 CHANNELS = {"rgb": 3, "flow": 2}
 """Number of input channels per modality."""

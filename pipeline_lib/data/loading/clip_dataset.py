@@ -12,7 +12,7 @@ from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import input_clip, to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader

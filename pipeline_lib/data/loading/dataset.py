@@ -19,12 +19,23 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler, get_worker_info
 
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
-from pipeline_lib.data.loading.augmentations import rand_augment, sample_erasing, sample_mixup
-from pipeline_lib.data.loading.class_names import as_words
-from pipeline_lib.data.loading.color_jitter import mix_colors, sample_colors
+from pipeline_lib.data.loading.augmentations import (
+    mix_colors,
+    rand_augment,
+    sample_colors,
+    sample_erasing,
+    sample_mixup,
+)
+from pipeline_lib.data.loading.batches import as_words
 from pipeline_lib.data.loading.columns import shared_folder
-from pipeline_lib.data.loading.decoding import Encoded, FrameCache, decode_frames, decode_motion, read_encoded
-from pipeline_lib.data.loading.gpu_decoding import EncodedClips
+from pipeline_lib.data.loading.decoding import (
+    Encoded,
+    EncodedClips,
+    FrameCache,
+    decode_frames,
+    decode_motion,
+    read_encoded,
+)
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
@@ -83,9 +94,6 @@ class ClipReader:
             - ``labels``, ``videos`` (index rows), ``samples``: int64 (B,).
 
             With ``decodes=False``, the output of ``EncodedClips.tensors`` replaces ``rgb`` and ``flow``.
-
-        Raises:
-            UserError: If a shard is unreadable.
         """
         index = self.index
         batch: dict[str, torch.Tensor] = {
@@ -209,15 +217,6 @@ class TrainingClips(Dataset[Batch]):
 
     Sample g is a pure function of (seed, g) and the index, regardless of the number of workers, the world size or
     resuming.
-
-    Args:
-        reader: Reader for the training subset.
-        sampling: Temporal and spatial sampling options.
-        seed: Random seed.
-        horizontal_flip: Whether to flip clips at random.
-        no_flip_labels: Labels whose clips are never flipped (see ``directional_labels``).
-        mixup: MixUp and CutMix options, or None to disable them.
-        global_batch_size: Global batch size, used for ``mixup``.
     """
 
     def __init__(

@@ -12,16 +12,15 @@ import numpy as np
 import pandas as pd
 import pyarrow.parquet as pq
 
-from pipeline_lib.artifacts.digest import canonical_json, digest
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.records import contents_digest
+from pipeline_lib.artifacts.sealing import canonical_json, digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.columns import Labels, SharedArrays, Texts
 from pipeline_lib.data.loading.keyframes import Keyframes, read_keyframes
-from pipeline_lib.data.loading.motion_strength import Strengths, read_strengths
-from pipeline_lib.data.loading.sampling import StoredVideo
+from pipeline_lib.data.loading.sampling import StoredVideo, Strengths, read_strengths
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.utils.errors import UserError
 

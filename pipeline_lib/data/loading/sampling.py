@@ -1,11 +1,15 @@
-"""Temporal and spatial clip sampling as pure functions of seed, epoch and sample index."""
+"""Temporal and spatial clip sampling as pure functions of seed, epoch, sample index and motion strength."""
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
+from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.utils.errors import UserError
@@ -69,9 +73,6 @@ def stored_stride(stride: int, fps: float | None, video: StoredVideo) -> float:
     """Convert a stride at ``fps`` to a possibly fractional stride in stored frames.
 
     If ``fps`` is None, the stride counts frames of the frame format.
-
-    Raises:
-        UserError: If ``fps`` is set and the video's frame rate is unknown.
     """
     if fps is None:
         return stride * (video.fps / video.format_fps) if video.format_fps else float(stride)
@@ -335,9 +336,6 @@ def random_request(
         sample: Global sample index.
         label: Class index, or −1 for none.
         mirrored: Whether the clip may be flipped.
-
-    Raises:
-        UserError: If ``sampling.fps`` is set and the video's frame rate is unknown.
     """
     no_augment = sampling.augmentation == "none"
     if sampling.spacing == "segments":
@@ -372,3 +370,94 @@ def random_request(
         frames=frames,
         frame_offset=pair_offset(sampling, video),
     )
+
+
+@dataclass(frozen=True)
+class Strengths:
+    """Per-frame motion strength of all videos in one array shared by workers (300 MB for 240,000 videos)."""
+
+    values: np.ndarray
+    """Mean absolute motion as a fraction of the quantization bound, float32 in [0, 1]."""
+    first: np.ndarray
+    """Offset of each video in ``values``, int64 (N,)."""
+
+    def of_video(self, video: int, video_frames: int) -> np.ndarray:
+        """Return the strengths of one video, float32 (video_frames,)."""
+        first = int(self.first[video])
+        return self.values[first : first + video_frames]
+
+
+class MotionStarts(NamedTuple):
+    """Candidate start frames for the motion clips of a video.
+
+    Attributes:
+        starts: int64 (S,) with S ≥ 1, ascending, in [0, latest_start].
+        num_allowed: Number of starts that pass the threshold γ. If 0, ``starts`` holds the strongest clips instead.
+    """
+
+    starts: np.ndarray
+    num_allowed: int
+
+
+def strong_starts(
+    strengths: np.ndarray,
+    num_frames: int,
+    stride: float,
+    threshold: float,
+    every_frame: bool = True,
+    pad_mode: PadMode = "loop",
+) -> MotionStarts:
+    """Return the starts of the clips whose motion exceeds a threshold, falling back to the two strongest.
+
+    MoDist samples only "temporal regions with strong motion cues", i.e. frames with Σ P_i / K > γ (section 3.1), and
+    does not say how it handles videos without any. Dropping them would shrink the dataset, so we use the clips with the
+    highest mean strength. Two are returned so that the two motion views can differ.
+
+    Args:
+        strengths: (T,) per-frame strengths of the video.
+        num_frames: Clip length.
+        stride: Clip stride in stored frames.
+        threshold: γ, in the same unit as ``strengths``. 0 allows every start.
+        every_frame: If True, every frame of the clip must exceed γ. Otherwise only the mean must.
+        pad_mode: Padding mode for videos shorter than the clip.
+    """
+    # Comparing in float32 would round γ.
+    strengths = strengths.astype(np.float64)
+    video_frames = len(strengths)
+    starts = np.arange(latest_start(num_frames, stride, video_frames) + 1)
+    if threshold <= 0.0:
+        return MotionStarts(starts, len(starts))
+    if len(starts) == 1:
+        indices = frame_indices(0, num_frames, stride, video_frames, pad_mode)
+        clips = strengths[indices[indices != PADDING]][None]
+    else:
+        clips = strengths[starts[:, None] + frame_offsets(num_frames, stride)]
+    means = clips.mean(axis=1)
+    strong = np.flatnonzero((clips.min(axis=1) if every_frame else means) > threshold)
+    if len(strong):
+        return MotionStarts(strong, len(strong))
+    return MotionStarts(np.sort(np.argsort(-means, kind="stable")[:2]), 0)
+
+
+def read_strengths(
+    paths: Sequence[Path], ids: Sequence[str], shards: np.ndarray, video_frames: np.ndarray
+) -> tuple[Strengths, list[str]]:
+    """Load the motion strengths of the videos in an index.
+
+    Returns:
+        The strengths and the content digests of the tables that were read.
+    """
+    first = np.concatenate([[0], np.cumsum(video_frames)[:-1]]).astype(np.int64)
+    values = np.zeros(int(video_frames.sum()), np.float32)
+    digests = []
+    for shard in sorted(set(shards.tolist())):
+        path = paths[shard]
+        table = read_table(path, maker="the rule motion_strength makes it from its motion shard")
+        rows = {id: row.values.to_numpy() for id, row in zip(table["id"].to_pylist(), table["strength"], strict=True)}
+        digests.append(content_digest(path))
+        for video in np.flatnonzero(shards == shard).tolist():
+            strengths = rows.get(ids[video])
+            if strengths is None or len(strengths) != int(video_frames[video]):
+                raise UserError(f"{path} does not fit its motion shard ({ids[video]}): delete it and run again")
+            values[first[video] : first[video] + len(strengths)] = strengths
+    return Strengths(values, first), digests

@@ -14,33 +14,33 @@ from typing import Any
 import av
 import pyarrow as pa
 
-from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SPLIT, SUMMARY, SYNTHETIC, Layout, shard_names
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest, read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
-from pipeline_lib.config.data import DatasetConfig, Filter
-from pipeline_lib.config.formats import FORMATS
+from pipeline_lib.config.data import DatasetConfig, Filter, check_data
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.config.path_checks import check_data
+from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.datasets.annotation_files import composed, read_listing
-from pipeline_lib.data.manifest.cache import ProbeCache
-from pipeline_lib.data.manifest.checks import footage_findings, manifest_findings
-from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable
-from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
-from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
-from pipeline_lib.data.manifest.findings import Finding, findings_text, first_few
+from pipeline_lib.data.manifest.checks import check_flips, footage_findings, manifest_findings
+from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable, write_shard_list
+from pipeline_lib.data.manifest.filters import apply_filter, filter_identity, listed_inputs, manifest_parameters
+from pipeline_lib.data.manifest.findings import (
+    Finding,
+    check_fraction,
+    count_by_subset,
+    counted_reasons,
+    findings_text,
+    first_few,
+)
 from pipeline_lib.data.manifest.groups import Grouping, group_videos
-from pipeline_lib.data.manifest.keyframes import write_keyframes
 from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
-from pipeline_lib.data.manifest.mirror import check_flips
-from pipeline_lib.data.manifest.parameters import listed_inputs, manifest_parameters
 from pipeline_lib.data.manifest.probe import Probe, unreadable
-from pipeline_lib.data.manifest.probe_pool import probe_each
+from pipeline_lib.data.manifest.probe_pool import ProbeCache, probe_each
 from pipeline_lib.data.manifest.schema import (
     ACCEPTED,
     MISSING,
@@ -52,10 +52,10 @@ from pipeline_lib.data.manifest.schema import (
     manifest_schema,
     reject_unusable,
     subset_columns,
+    write_keyframes,
 )
-from pipeline_lib.data.manifest.shard_lists import write_shard_list
 from pipeline_lib.data.manifest.split import pool_ids, split_videos
-from pipeline_lib.data.video.formats import SOURCE_KEYS
+from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -340,11 +340,7 @@ def _check_synthetic(dataset: DatasetConfig) -> None:
 
 
 def list_videos(name: str, dataset: DatasetConfig) -> tuple[Listing, list[ListedVideo]]:
-    """Read the annotations, mark unusable videos, apply the filter and sort by id.
-
-    Raises:
-        UserError: If the annotations or videos are not configured, missing or malformed.
-    """
+    """Read the annotations, mark unusable videos, apply the filter and sort by id."""
     check_data(f"The manifest of {name}", [name], {name: dataset})
     _check_synthetic(dataset)
     if dataset.cross_validation:
@@ -401,17 +397,7 @@ def _group_and_split(
 
 
 def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
-    """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary.
-
-    Args:
-        specification: The dataset.
-        output: The folder ``manifests/{dataset}``. Probes are cached there in ``.probes.sqlite``.
-        num_workers: Number of probing processes.
-
-    Raises:
-        UserError: If the annotations or videos are not configured, missing or malformed, or the unusable videos exceed
-            ``max_reject_fraction``.
-    """
+    """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary."""
     name, dataset = specification.name, specification.dataset
     with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
         # With `prefer_usable` the filter needs the status of every video.

@@ -1,12 +1,85 @@
-"""Content digests of videos, which the manifest records and the frames stage verifies.
+"""What the manifest shares with the frames stage: content digests of videos, folders of frames, and shard lists.
 
 This module imports no decoder, because it is part of the frames stage's fingerprint.
+
+Layouts of a folder of frames: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow,
+MMAction2 rawframes); ``x_00001.jpg`` and ``y_00001.jpg``, or subdirectories ``u`` and ``v`` (older TSN layouts); and
+``00001.jpg`` (Something-Something). Later stages also use this module, so it imports no decoder.
 """
 
 import hashlib
+import json
 import re
 import stat
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
+
+from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
+from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.sealing import CHECKSUM, digest, read_sealed_json, sealed
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
+
+
+def videos_digest(videos: Sequence[Mapping[str, Any]]) -> str:
+    """Digest everything in a shard list that determines its frames.
+
+    Videos are identified by content, so moving files does not recompute their frames. Without probing there are no
+    content digests, and paths are used instead.
+    """
+    return digest(
+        [
+            [video["id"], video.get("digest") or video["path"], video.get("start"), video.get("end")]
+            + [{name: video[name]} for name in ("fps", "images_per_second", *SOURCE_KEYS) if name in video]
+            for video in videos
+        ]
+    )
+
+
+def eval_only(videos: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the sorted ids of a shard's videos that are in no training subset."""
+    return sorted(video["id"] for video in videos if video.get("eval_only"))
+
+
+def manifest_digests(folder: Path) -> dict[str, str]:
+    """Digest the parts of a manifest that jobs depend on: the videos of each shard, and those of each subset."""
+    summary = read_summary(folder / SUMMARY)
+    digests = {}
+    for path in (folder / SHARD_LISTS).glob("*.json"):
+        videos = read_shard_list(path)
+        digests[f"videos of {path.stem}"] = videos_digest(videos)
+        digests[f"training videos of {path.stem}"] = digest([videos_digest(videos), eval_only(videos)])
+    for column, subsets in summary.subsets.items():
+        table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
+        rows = list(zip(table["id"], table["labels"], table["status"], table[column], strict=True))
+        for subset in subsets:
+            # Boxes lie in tables of their own, which only the digest of the whole manifest covers.
+            content = summary.digest if summary.keyframes else [row for row in rows if row[-1] == subset]
+            digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
+                [summary.classes, content, summary.is_flip_safe]
+            )
+    return digests
+
+
+def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapping[str, Any]]) -> None:
+    """Write a shard list, one video per line."""
+    lines = ",\n".join(json.dumps(video, sort_keys=True, ensure_ascii=False) for video in videos)
+    about = {"dataset": dataset, "shard": shard, "content": videos_digest(videos)}
+    seal = sealed(about | {"videos": list(videos)})[CHECKSUM]
+    head = json.dumps(about | {CHECKSUM: seal}, ensure_ascii=False)
+    text = f'{head[:-1]}, "videos": [\n{lines}\n]}}\n'
+    write_bytes(path, text.encode())
+
+
+def read_shard_list(path: Path) -> list[dict[str, Any]]:
+    """Read the videos in ``shards/{shard}.json`` and verify the checksum."""
+    content = read_sealed_json(path, "`job manifest` makes it")
+    videos: list[dict[str, Any]] = content["videos"]
+    return videos
+
 
 HEAD_BYTES = 1 << 16
 JPEG_START = b"\xff\xd8"
@@ -96,3 +169,73 @@ def digest_as(recorded: str, path: Path) -> str:
     if path.is_dir():
         return frames_digest(path)
     return content_digest(path, path.stat().st_size, whole=not recorded.startswith(_SAMPLED))
+
+
+_NAME = re.compile(r"(?:(img|image|frame|flow_x|flow_y|x|y)_?)?(\d+)", re.IGNORECASE)
+_X, _Y, _FRAMES = "flow x", "flow y", "frames"
+_IMAGE_KINDS = {"flow_x": _X, "x": _X, "flow_y": _Y, "y": _Y}
+_FLOW_FOLDERS = {"u": _X, "v": _Y}
+
+
+@dataclass(frozen=True)
+class FrameFolder:
+    """The image paths of one video, in frame order.
+
+    ``flow_x`` and ``flow_y`` have equal length and are empty if there is no flow. If the directory is unusable,
+    ``problem`` is ``reason: detail`` and the paths must be ignored.
+    """
+
+    frames: list[Path] = field(default_factory=list)
+    flow_x: list[Path] = field(default_factory=list)
+    flow_y: list[Path] = field(default_factory=list)
+    problem: str = ""
+
+    @property
+    def images(self) -> list[Path]:
+        """All frame and flow images."""
+        return [*self.frames, *self.flow_x, *self.flow_y]
+
+
+def read_frame_folder(folder: Path) -> FrameFolder:
+    """List the frames and flow images in a video's directory.
+
+    Errors are reported in ``problem``: ``empty``, ``unnumbered images``, ``missing frames`` (a gap in the numbering),
+    ``missing flow`` (an unpaired component or a gap) or ``unmatched flow`` (numbering starts at a different index).
+    """
+    by_stream: dict[str, dict[int, Path]] = {_FRAMES: {}, _X: {}, _Y: {}}
+    for image in image_files(folder):
+        match = _NAME.fullmatch(image.stem)
+        if match is None:
+            return FrameFolder(problem=f"unnumbered images: {image.name} is named as no frame of a video")
+        stream = _IMAGE_KINDS.get((match[1] or "").lower(), _FRAMES)
+        if image.parent != folder:
+            stream = _FLOW_FOLDERS[image.parent.name]
+        number = int(match[2])
+        if number in by_stream[stream]:
+            duplicate = by_stream[stream][number].name
+            return FrameFolder(problem=f"unnumbered images: {duplicate} and {image.name} have the same number")
+        by_stream[stream][number] = image
+    frames, flow_x, flow_y = by_stream[_FRAMES], by_stream[_X], by_stream[_Y]
+    if not frames:
+        return FrameFolder(problem="empty: the folder holds no images" + (" but flow" if flow_x or flow_y else ""))
+    for axis, (present, other) in {"y": (flow_x, flow_y), "x": (flow_y, flow_x)}.items():
+        unpaired = sorted(present.keys() - other.keys())
+        if unpaired:
+            return FrameFolder(problem=f"missing flow: {present[unpaired[0]].name} has no flow along {axis}")
+    for images, description in ((frames, "frames"), (flow_x, "flow")):
+        gap = _gap(images)
+        if gap is not None:
+            return FrameFolder(problem=f"missing {description}: there is no number {gap}")
+    if flow_x and min(flow_x) != min(frames):
+        first, first_flow = frames[min(frames)].name, flow_x[min(flow_x)].name
+        return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
+    in_order = [[images[number] for number in sorted(images)] for images in (frames, flow_x, flow_y)]
+    return FrameFolder(in_order[0], in_order[1], in_order[2])
+
+
+def _gap(images: dict[int, Path]) -> int | None:
+    """Return the first gap in the numbering, or None."""
+    numbers = sorted(images)
+    return next(
+        (number + 1 for number, successor in zip(numbers, numbers[1:], strict=False) if successor != number + 1), None
+    )

@@ -1,14 +1,82 @@
-"""Data checks: what a user should know about a dataset, and how the terminal and the report show it."""
+"""Summarize a manifest: counts of usable and rejected videos, and data checks for the terminal and the report."""
 
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from html import escape
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-from pipeline_lib.artifacts.layout import SUMMARY
+import pyarrow.compute as pc
+
+from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
+from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.manifest.schema import ACCEPTED, MISSING, REJECTED, subset_columns
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.text import text_table
+
+
+def reason_code(reason: str) -> str:
+    """Return the category of a reason, e.g. ``too short`` for ``too short: 1 frame, 8 are needed``."""
+    return reason.partition(":")[0]
+
+
+def count_by_subset(columns: dict[str, list[Any]], num_splits: int) -> dict[str, dict[str, dict[str, int]]]:
+    """Count the videos of a manifest as split → subset → status → count."""
+    counts: dict[str, dict[str, dict[str, int]]] = {}
+    for name in subset_columns(num_splits):
+        tally = Counter(zip(columns[name], columns["status"], strict=True))
+        counts[name] = {
+            subset or "none": {status: tally[subset, status] for status in (ACCEPTED, REJECTED, MISSING)}
+            for subset in sorted({subset for subset, _ in tally})
+        }
+    return counts
+
+
+def counted_reasons(columns: Mapping[str, Sequence[str]]) -> dict[str, int]:
+    """Count the unusable videos by reason category."""
+    return dict(sorted(Counter(reason_code(reason) for reason in columns["reason"] if reason).items()))
+
+
+def _check_lists(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]]) -> None:
+    """Fail if a whole subset is missing, which can stay below the reject threshold if the subset is small."""
+    if dataset.max_reject_fraction == 1.0 or ACCEPTED not in columns["status"]:
+        return
+    for column in subset_columns(dataset.num_splits):
+        by_subset: dict[str, set[str]] = {}
+        for subset, status in zip(columns[column], columns["status"], strict=True):
+            by_subset.setdefault(subset, set()).add(status)
+        for subset in sorted(subset for subset, statuses in by_subset.items() if subset and statuses == {MISSING}):
+            raise UserError(
+                f"{name}: no video of the subset `{subset}` was found in {', '.join(dataset.videos) or 'no folder'}. "
+                "Is its folder missing, or its disk not mounted? To continue without it, set "
+                f"datasets.{name}.max_reject_fraction: 1."
+            )
+
+
+def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], there: str = "") -> None:
+    """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing."""
+    _check_lists(name, dataset, columns)
+    reasons = Counter(reason_code(reason) for reason in columns["reason"] if reason)
+    total, accepted = len(columns["id"]), columns["status"].count(ACCEPTED)
+    fraction = 1 - accepted / total if total else 1.0
+    if accepted and fraction <= dataset.max_reject_fraction:
+        return
+    example = {
+        reason_code(reason): f"{id}: {reason}" for id, reason in zip(columns["id"], columns["reason"], strict=True)
+    }
+    lines = [f"  - {count} × {code}, e.g. {example[code]}" for code, count in reasons.most_common()]
+    searched = ", ".join(dataset.videos) or "no folder"
+    raise UserError(
+        f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
+        f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
+        + "\n".join(lines)
+        + f"\nLooked in {searched}{there and f': {there}'}. docs/manifests.md explains the reasons."
+    )
+
 
 SPLIT = "split"
 """The check that says how the split was made. It comes first, and is a warning if the split cannot be trusted."""
@@ -84,3 +152,58 @@ def findings_html(findings: Sequence[Finding]) -> str:
             f'<td class="left">{escape(finding.done)}</td><td class="left">{escape(finding.advice)}</td></tr>'
         )
     return '<div class="scroll"><table class="wide">\n' + "\n".join(rows) + "\n</table></div>"
+
+
+def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
+    """Format a manifest's counts by subset and status, its warnings and its rejection reasons as text.
+
+    Args:
+        folder: ``manifests/{dataset}``, or the manifest.parquet in it.
+        reason: If given, list all videos with this rejection reason instead.
+        limit: Number of examples per reason.
+    """
+    folder = folder.parent if folder.name == MANIFEST else folder
+    if not (folder / SUMMARY).is_file():
+        nested = sorted(
+            str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}")
+        )
+        if nested:
+            raise UserError(
+                f"{folder} is not a manifest folder, but there are manifests below it: {', '.join(nested)}."
+            )
+    summary = read_summary(folder / SUMMARY)
+    table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
+    unusable = table.filter(pc.not_equal(table["reason"], "")).to_pylist()
+    if reason is not None:
+        matching = [row for row in unusable if reason_code(row["reason"]) == reason]
+        if not matching:
+            known = ", ".join(sorted(summary.reasons)) or "none"
+            raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
+        return "\n".join("\t".join(map(one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
+    lines = [
+        f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes",
+        f"digest {summary.digest}",
+        "",
+    ]
+    statuses = ["accepted", "rejected", "missing"]
+    rows = []
+    for split, subsets in summary.subsets.items():
+        for subset, counts in subsets.items():
+            rows.append([f"{split} {subset}", *(str(counts[status]) for status in statuses)])
+    lines.append(text_table(["list", *statuses], rows))
+    if summary.keyframes:
+        breakdown = ", ".join(
+            f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count
+        )
+        lines += ["", f"keyframes: {breakdown}; {summary.num_boxes} boxes"]
+    lines += ["", findings_text(read_findings(folder))]
+    if unusable:
+        reasons = [[code, str(count)] for code, count in summary.reasons.items()]
+        lines += ["", text_table(["reason", "videos"], reasons), ""]
+        num_examples: dict[str, int] = {}
+        for row in unusable:
+            code = reason_code(row["reason"])
+            num_examples[code] = num_examples.get(code, 0) + 1
+            if num_examples[code] <= limit:
+                lines.append(one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
+    return "\n".join(lines)

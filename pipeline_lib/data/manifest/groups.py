@@ -15,7 +15,7 @@ from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.manifest.signatures import decode_signatures, similar_pairs
-from pipeline_lib.data.manifest.source_groups import SOURCE_PATTERNS, group_of
+from pipeline_lib.data.manifest.split import SOURCE_PATTERNS, group_of
 
 # Cosine similarities of signatures. docs/manifests.md has their precision and recall on real datasets.
 _SAME_SCENE, _NEAR_IDENTICAL = 0.45, 0.96

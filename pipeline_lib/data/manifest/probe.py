@@ -24,6 +24,7 @@ from pipeline_lib.data.manifest.content import (
     content_digest,
     frames_digest,
     not_regular,
+    read_frame_folder,
     read_through,
 )
 from pipeline_lib.data.manifest.corruption import (
@@ -34,9 +35,8 @@ from pipeline_lib.data.manifest.corruption import (
     is_mp4,
     mp4_boxes,
 )
-from pipeline_lib.data.manifest.frame_folders import read_frame_folder
 from pipeline_lib.data.manifest.signatures import SignatureBuilder
-from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
+from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, measure_timing, new_pictures, picture_change
 from pipeline_lib.utils.errors import NO_ANSWER
 

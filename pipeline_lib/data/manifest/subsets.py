@@ -18,12 +18,10 @@ from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.manifest.build import rows_digest
 from pipeline_lib.data.manifest.checks import manifest_findings
-from pipeline_lib.data.manifest.counts import check_fraction, count_by_subset, counted_reasons
-from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
-from pipeline_lib.data.manifest.findings import read_findings
-from pipeline_lib.data.manifest.parameters import manifest_parameters
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
+from pipeline_lib.data.manifest.filters import apply_filter, filter_identity, manifest_parameters
+from pipeline_lib.data.manifest.findings import check_fraction, count_by_subset, counted_reasons, read_findings
 from pipeline_lib.data.manifest.schema import ACCEPTED, ListedVideo, subset_columns
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
 
 
 def _kept_ids(table: pa.Table, specification: ManifestSpec) -> list[str]:
@@ -43,9 +41,6 @@ def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
     """Write the same files as ``build_manifest`` for a subset of another dataset, and return the summary.
 
     ``output`` is ``manifests/{dataset}``, and the parent's manifest must be in a sibling folder.
-
-    Raises:
-        UserError: If the parent has no manifest, the filter leaves nothing, or too many videos are unusable.
     """
     name, dataset = specification.name, specification.dataset
     assert dataset.subset_of is not None

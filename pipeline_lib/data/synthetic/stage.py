@@ -13,11 +13,10 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import SYNTHETIC
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import distribution_versions
-from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.sealing import file_digest, read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.videos import HEADER, SUBSETS, Scene, keyframe_rows, render, sample_scene, true_flow

@@ -19,9 +19,8 @@ import ffmpeg
 import numpy as np
 
 from pipeline_lib.config.data import FrameFormat
-from pipeline_lib.data.manifest.frame_folders import read_frame_folder
-from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.formats import FORMATS, PROTOCOLS, SOURCE_KEYS, SQUARE_TOLERANCE
+from pipeline_lib.data.manifest.content import read_frame_folder
+from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SOURCE_KEYS, SQUARE_TOLERANCE, ffmpeg_executable
 from pipeline_lib.data.video.timing import measure_timing
 from pipeline_lib.utils.errors import UserError
 

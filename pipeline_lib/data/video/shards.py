@@ -12,6 +12,9 @@ Layout of ``{shard}.h5``:
 Shards use no HDF5 compression and contain no timestamps, so equal frames give equal bytes. All reads are
 verified. Frames have individual checksums because training reads only a few per video, and the tables are checked
 against the content digest in the provenance.
+
+The layout of a motion frame is the only code that motion writers and clip readers share, so editing flow code does not
+invalidate RGB models.
 """
 
 import hashlib
@@ -28,11 +31,23 @@ import h5py
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import named_faults, publish
-from pipeline_lib.artifacts.digest import digest
 from pipeline_lib.artifacts.journal import FIRST_BLOCK_BYTES, Entry, Part, new_hdf5
 from pipeline_lib.artifacts.records import Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, sealed, unsealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, digest, sealed, unsealed
 from pipeline_lib.utils.errors import UserError
+
+JPEG_BLOCK = 8
+
+
+def padded(size: int) -> int:
+    """Round ``size`` up to whole JPEG blocks, so that no block spans two channels."""
+    return -(-size // JPEG_BLOCK) * JPEG_BLOCK
+
+
+def unstack_channels(image: np.ndarray, height: int) -> np.ndarray:
+    """Convert a uint8 (C · padded(H), W) image to (C, H, W), where H is the unpadded ``height``."""
+    return image.reshape(-1, padded(height), image.shape[-1])[:, :height]
+
 
 _COPY_BYTES = 1 << 24
 _FRAMES_AT_A_TIME = 64

@@ -29,8 +29,7 @@ from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
-from pipeline_lib.evaluation.evaluate import load_evaluator
-from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.evaluation.evaluate import TrainedNetwork, load_evaluator
 from pipeline_lib.inference.gradcam.maps import GradCam, GradCamVideo, Over, read_gradcams, write_gradcams
 from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs

@@ -43,11 +43,7 @@ _TF_DTYPES = {1: "<f4", 2: "<f8", 3: "<i4", 9: "<i8", 19: "<f2"}
 
 
 def checkpoint_file(path: Path) -> Path:
-    """Return the ``.index`` file of a TensorFlow checkpoint given by folder, prefix or any of its files, else ``path``.
-
-    Raises:
-        UserError: If a folder does not hold exactly one TensorFlow checkpoint.
-    """
+    """Return the ``.index`` file of a TensorFlow checkpoint (its folder, prefix or any file), else ``path``."""
     if path.is_dir():
         indexes = sorted(path.glob("*.index"))
         if len(indexes) != 1:

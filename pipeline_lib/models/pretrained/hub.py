@@ -42,9 +42,6 @@ def fetch(model: str) -> Path:
     """Return the folder of ``model`` (``OWNER/NAME[@REVISION]`` or a local folder), downloading it if necessary.
 
     A cached model is never updated, so it cannot change between stages.
-
-    Raises:
-        UserError: If the model does not exist, or is not cached and cannot be downloaded.
     """
     folder = Path(model).expanduser()
     if folder.is_dir():

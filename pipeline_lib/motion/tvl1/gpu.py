@@ -9,8 +9,13 @@ from dataclasses import dataclass
 import torch
 
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.motion.tvl1.parameters import FLT_EPSILON, has_large_motion, iteration_bounds
-from pipeline_lib.motion.tvl1.torch_solver import pyramid, resize_linear
+from pipeline_lib.motion.tvl1.torch_solver import (
+    FLT_EPSILON,
+    has_large_motion,
+    iteration_bounds,
+    pyramid,
+    resize_linear,
+)
 from pipeline_lib.motion.tvl1.triton_solver import iterate_tiles, prepare_warp
 
 

@@ -15,8 +15,7 @@ from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.base import pair_indices
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.motion.tvl1.cpu import TVL1
-from pipeline_lib.motion.tvl1.parameters import MIN_SIDE, level_sizes
-from pipeline_lib.motion.tvl1.torch_solver import pyramid, tvl1_from_pyramids
+from pipeline_lib.motion.tvl1.torch_solver import MIN_SIDE, level_sizes, pyramid, tvl1_from_pyramids
 from pipeline_lib.utils.errors import UserError
 
 

@@ -279,11 +279,7 @@ class MotionDistillationObjective:
         )
 
     def attach(self, network: nn.Module) -> TrainModule:
-        """Remove the classifier and add the motion pathway, projection heads, momentum encoders and memory banks.
-
-        Raises:
-            UserError: If the motion pathway's name or options are invalid.
-        """
+        """Remove the classifier and add the motion pathway, projection heads, momentum encoders and memory banks."""
         assert isinstance(network, VideoNetwork)
         motion = None
         if self.settings.reads_motion:

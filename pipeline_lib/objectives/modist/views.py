@@ -15,19 +15,20 @@ import torch
 from torch.utils.data import Dataset
 
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.color_jitter import sample_colors
+from pipeline_lib.data.loading.augmentations import sample_colors
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders
-from pipeline_lib.data.loading.motion_strength import MotionStarts, strong_starts
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
     COLORS,
     MOTION_VIEW,
     ClipRequest,
+    MotionStarts,
     generator,
     latest_start,
     num_uniform,
     random_request,
     stored_stride,
+    strong_starts,
 )
 
 NUM_VIEWS = 2

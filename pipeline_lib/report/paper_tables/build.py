@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 
 from pipeline_lib.config.job_specs import ReportedExperiment
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.paper_tables.config import METRICS, Cell, PaperTable, TableRow
 from pipeline_lib.report.results_table import Marks, decimals, differences_from_paper

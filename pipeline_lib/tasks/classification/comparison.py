@@ -78,9 +78,6 @@ def paired_difference(
         names: experiment names, for error messages.
         paired: whether run k of both experiments has the same seed.
         groups: video id → group. Videos in a group are resampled together.
-
-    Raises:
-        UserError: the files have different manifests or no video in common.
     """
     if not first or not second or (paired and len(first) != len(second)):
         raise ValueError(f"{len(first)} runs beside {len(second)}")
@@ -161,11 +158,7 @@ class Distance:
 
 
 def student_teacher_distance(student: Scores, teacher: Scores) -> Distance:
-    """Compute the distance between two score files with the same clips and classes.
-
-    Raises:
-        UserError: the manifests, clips or classes differ, or there is no video in common.
-    """
+    """Compute the distance between two score files with the same clips and classes."""
     student, teacher = on_common_videos([student, teacher], ("the student", "the teacher"))
     if student.classes != teacher.classes:
         raise UserError("the student and the teacher have different classes.")

@@ -36,8 +36,7 @@ from pipeline_lib.tasks.results import (
     signed,
 )
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.templates import templates
-from pipeline_lib.utils.text import text_table
+from pipeline_lib.utils.text import templates, text_table
 
 TOP_CLASSES = 25
 """Number of classes shown at each end of the ranking, as in the paper."""

@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
-from pipeline_lib.config.formats import EXCLUDED, UNNAMED
+from pipeline_lib.config.registry import EXCLUDED, UNNAMED
 from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, Positions, firsts, overlap, pairs, serve, sorting
 
 _BLOCK = 1 << 20

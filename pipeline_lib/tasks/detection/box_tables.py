@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.config.formats import EMPTY, EXCLUDED, UNNAMED
+from pipeline_lib.config.registry import EMPTY, EXCLUDED, UNNAMED
 from pipeline_lib.data.datasets.annotation_files import (
     DOCUMENT,
     WHOLE_NUMBER,
@@ -25,7 +25,7 @@ from pipeline_lib.data.datasets.annotation_files import (
 from pipeline_lib.data.datasets.custom import SUBSET_ALIASES, subset_for_key
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
-from pipeline_lib.data.manifest.source_groups import group_of
+from pipeline_lib.data.manifest.split import group_of
 from pipeline_lib.utils.errors import UserError
 
 # Minutes 15 to 30 of each video are annotated (AVA, section 3). Keyframes are seconds 902 to 1798, and the margin
@@ -41,11 +41,7 @@ _ID = re.compile(rf"\b(?:label_)?id:\s*({WHOLE_NUMBER})")
 
 
 def read_action_list(path: Path) -> dict[int, str]:
-    """Read an AVA label map (v2.1 ``item {name id}``, v2.2 ``label {name label_id}``) as ID → action name.
-
-    Raises:
-        UserError: If the file has no such entry.
-    """
+    """Read an AVA label map (v2.1 ``item {name id}``, v2.2 ``label {name label_id}``) as ID → action name."""
     actions = {}
     for item in _ITEM.findall(read_text(path)):
         name, identifier = _NAME.search(item), _ID.search(item)
@@ -75,9 +71,6 @@ def read_ava(dataset: DatasetConfig) -> Listing:
     All 80 actions are kept. Those missing from the label map (the 2018 challenge lists only the 60 evaluated ones) get
     names like ``action 16``. Boxes at the timestamps in ``annotations.excluded_train`` and ``excluded_validation`` are
     dropped. Video files are named by YouTube ID and may be full length or trimmed to the annotated 15 minutes.
-
-    Raises:
-        UserError: If a file is malformed.
     """
     actions_path = annotation(dataset, "actions")
     actions = read_action_list(actions_path)
@@ -149,9 +142,6 @@ def read_boxes_table(dataset: DatasetConfig) -> Listing:
 
     Optional columns are ``person`` (an integer track ID), and ``subset`` and ``group`` as in the ``table`` format.
     ``annotations.labels`` may point to a class list.
-
-    Raises:
-        UserError: If a column is missing, a value is invalid, or the rows of a video conflict.
     """
     csv_paths = annotation_paths(dataset)
     boxes: list[Box] = []

@@ -10,11 +10,11 @@ import torch
 from torchvision.ops import box_iou
 
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.formats import EXCLUDED, KEYFRAME_STATUSES
+from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
+from pipeline_lib.data.loading.decoding import with_frames
 from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips, eval_resize
-from pipeline_lib.data.loading.gpu_decoding import with_frames
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, People, window
 from pipeline_lib.data.loading.sampling import (

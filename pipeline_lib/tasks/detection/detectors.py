@@ -8,7 +8,7 @@ import torch
 import torchvision
 
 import pipeline_lib.models.pretrained.hub as hub
-from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.models.pretrained.torchvision_weights import fetch
 from pipeline_lib.tasks.detection.boxes import Doubles
 from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector
@@ -23,9 +23,6 @@ class TorchvisionModel:
 
     Attributes:
         digest: SHA-256 of the weights file.
-
-    Raises:
-        UserError: the weights are missing or do not match the model.
     """
 
     def __init__(self, settings: TorchvisionDetector, device: str) -> None:
@@ -71,9 +68,6 @@ class HubModel:
 
     Attributes:
         digest: SHA-256 of the weights file.
-
-    Raises:
-        UserError: the model is missing, is not a detector, or lacks a category.
     """
 
     def __init__(self, settings: HubDetector, device: str) -> None:

@@ -8,7 +8,7 @@ from torchvision.models.detection._utils import BalancedPositiveNegativeSampler,
 from torchvision.ops import box_iou
 
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.sampling import ANCHORS, generator
 from pipeline_lib.models.base import VideoNetwork

@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.models.base import LOGITS, VideoNetwork

@@ -14,13 +14,12 @@ from PIL import Image, ImageDraw, ImageFont
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.formats import EMPTY, KEYFRAME_STATUSES
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import EMPTY, KEYFRAME_STATUSES, streams
 from pipeline_lib.data.datasets.annotation_files import number, sniff_rows
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, frame_of
 from pipeline_lib.data.manifest.matching import split_suffix
-from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.inference.predictor import Predictor, top_classes
 from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.motion.visualize import write_video

@@ -20,8 +20,7 @@ from pipeline_lib.tasks.detection.predictions import paired_boxes
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.tasks.results import Column, PredictionComparison, Presentation, Result, Section, signed
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.templates import templates
-from pipeline_lib.utils.text import text_table
+from pipeline_lib.utils.text import templates, text_table
 
 NUM_IMAGES = 6
 """Number of keyframes in each of the best and worst galleries."""

@@ -11,15 +11,14 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
-from pipeline_lib.artifacts.digest import digest, file_digest
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, SUMMARY
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
-from pipeline_lib.config.formats import EXCLUDED
 from pipeline_lib.config.job_specs import ProposalsSpec
+from pipeline_lib.config.registry import EXCLUDED
 from pipeline_lib.config.stage_modules import proposal_modules
 from pipeline_lib.data.loading.keyframes import frame_of
 from pipeline_lib.data.video.shards import Shard

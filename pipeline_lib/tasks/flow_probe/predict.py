@@ -3,12 +3,12 @@
 import torch
 
 from pipeline_lib.config.experiments import EvalConfig
-from pipeline_lib.config.tasks import eval_modalities
+from pipeline_lib.config.registry import eval_modalities
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
-from pipeline_lib.evaluation.trained import TrainedNetwork
+from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.flow_probe.head import FlowHead, predicted_flow
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow

@@ -16,10 +16,9 @@ import h5py
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.digest import canonical_json
 from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, sealed, unsealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, corruption_named, sealed, unsealed
 from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
 

@@ -26,8 +26,8 @@ from pipeline_lib.artifacts.atomic import atomic_path, named_faults, write_bytes
 from pipeline_lib.artifacts.journal import Journal, new_hdf5
 from pipeline_lib.artifacts.stage import Stage, read_sidecar
 from pipeline_lib.artifacts.store import artifact_lock
-from pipeline_lib.data.manifest.cache import ProbeCache
 from pipeline_lib.data.manifest.probe import Probe
+from pipeline_lib.data.manifest.probe_pool import ProbeCache
 from pipeline_lib.utils import caches
 from pipeline_lib.utils.errors import UserError, file_of, is_full, machine_fault
 

@@ -12,7 +12,6 @@ import torch
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts import records
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.records import (
     ContentDigest,
     content_digest,
@@ -21,12 +20,12 @@ from pipeline_lib.artifacts.records import (
     read_record,
     torch_versions,
 )
-from pipeline_lib.artifacts.sealing import CorruptFileError, sealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, file_digest, sealed
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, check_table, read_table, write_table
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import UserError
 
-MODULES = ["pipeline_lib.artifacts.digest"]
+MODULES = ["pipeline_lib.artifacts.sealing"]
 
 
 def test_versions_name_cuda_where_it_computes() -> None:

@@ -10,12 +10,11 @@ import pytest
 import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import sealed, write_sealed_json
+from pipeline_lib.artifacts.sealing import file_digest, sealed, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage, read_sidecar, sidecar_path
 
-MODULES = ["pipeline_lib.artifacts.digest"]
+MODULES = ["pipeline_lib.artifacts.sealing"]
 
 
 def _make(

@@ -23,8 +23,8 @@ from packaging.utils import canonicalize_name
 
 from pipeline_lib.artifacts.fingerprint import module_file, source_hashes
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.formats import FORMATS
 from pipeline_lib.config.motions import METHODS
+from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import (
     REPORT,
     ensemble_modules,

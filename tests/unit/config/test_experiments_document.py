@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pipeline_lib.report.paper_tables.summary import with_tables
+from pipeline_lib.report.paper_tables.fidelity import with_tables
 
 
 def document(repository: Path) -> str:

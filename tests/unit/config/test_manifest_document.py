@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import yaml
 
-from pipeline_lib.config.formats import FORMATS
-from pipeline_lib.config.path_checks import missing_data
+from pipeline_lib.config.data import missing_data
+from pipeline_lib.config.registry import FORMATS
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import warm
 
-from pipeline_lib.config.path_checks import DOCUMENT, check_data, missing_data
+from pipeline_lib.config.data import DOCUMENT, check_data, missing_data
 from pipeline_lib.config.validate import RULES
 from pipeline_lib.utils.errors import UserError
 

@@ -105,7 +105,7 @@ def test_every_stage_has_a_version_and_every_version_names_a_stage_or_module() -
 def test_frames_know_neither_flow_nor_networks(closures: dict[str, list[str]]) -> None:
     assert packages(closures["frames"]) <= {"artifacts", "data.manifest", "data.video"}
     known = [name for name in closures["frames"] if name.startswith("data.manifest")]
-    assert known == [f"data.manifest.{name}" for name in ("content", "frame_folders", "shard_lists")]
+    assert known == ["data.manifest.content"]
     assert "data.video.shards" in closures["frames"]
 
 
@@ -116,9 +116,9 @@ def test_manifests_know_neither_frames_nor_flow_nor_networks(closures: dict[str,
         "ava": "tasks.detection.box_tables",
     }
     for name, modules in of_kind(closures, "manifest").items():
-        assert packages(modules) <= {"artifacts", "data.manifest", "data.datasets", "data.video", "tasks"}
+        assert packages(modules) <= {"artifacts", "data.manifest", "data.datasets", "data.video", "tasks", "utils"}
         assert [module for module in modules if module.startswith("data.video")] == [
-            "data.video.formats",
+            "data.video.ffmpeg",
             "data.video.timing",
         ]
         assert importers[name.split()[1]] in modules

@@ -15,7 +15,7 @@ from pipeline_lib.data.loading.dataset import Batch, ClipReader, TrainingClips
 from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 from pipeline_lib.objectives.base import batch_top1, cross_entropy
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError

@@ -13,9 +13,8 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import named_sources, read_listing, source_digests
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.keyframes import all_keyframes
-from pipeline_lib.data.manifest.parameters import listed_inputs
-from pipeline_lib.data.manifest.schema import Box, Keyframe
+from pipeline_lib.data.manifest.filters import listed_inputs
+from pipeline_lib.data.manifest.schema import Box, Keyframe, all_keyframes
 from pipeline_lib.utils.errors import UserError
 
 

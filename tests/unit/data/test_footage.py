@@ -25,17 +25,23 @@ from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec, MotionSpec
 from pipeline_lib.data.loading.sampling import stored_stride
 from pipeline_lib.data.manifest import probe as probing
 from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 from pipeline_lib.data.manifest.findings import read_findings
 from pipeline_lib.data.manifest.probe import probe_file
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.data.video.motion_frames import unstack_channels
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.data.video.shards import Shard, unstack_channels
 from pipeline_lib.data.video.timing import new_pictures
-from pipeline_lib.evaluation.trained import load_trained
-from pipeline_lib.inference.stream import read_stdin
-from pipeline_lib.inference.video import JpegFlow, JpegVideo, decode_file, encode_frames, memory_index, read_video
+from pipeline_lib.evaluation.evaluate import load_trained
+from pipeline_lib.inference.video import (
+    JpegFlow,
+    JpegVideo,
+    decode_file,
+    encode_frames,
+    memory_index,
+    read_stdin,
+    read_video,
+)
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import decode_frame, extract_motion
 from pipeline_lib.utils.errors import UserError

@@ -17,10 +17,10 @@ import simplejpeg
 from real_processes import run_command, start
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 from pipeline_lib.data.video import extract_frames as extraction
 from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video
 from pipeline_lib.data.video.extract_frames import extract_frames, extract_video

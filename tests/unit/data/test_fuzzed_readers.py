@@ -18,10 +18,10 @@ from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.session import read_items
 from pipeline_lib.data.download.stage import _text_of
 from pipeline_lib.data.manifest.build import _columns, list_videos, rows_digest
+from pipeline_lib.data.manifest.content import read_shard_list
 from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.matching import FileIndex, match
 from pipeline_lib.data.manifest.schema import ListedVideo, manifest_schema
-from pipeline_lib.data.manifest.shard_lists import read_shard_list
 from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
 from pipeline_lib.orchestration.limits import Limits
 from pipeline_lib.report.collect import read_curve

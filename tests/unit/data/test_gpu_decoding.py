@@ -15,8 +15,8 @@ from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.training import Colors, Erasing, MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader, MicroBatchSampler, TrainingClips, clip_loader
+from pipeline_lib.data.loading.decoding import EncodedClips, decoded
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
-from pipeline_lib.data.loading.gpu_decoding import EncodedClips, decoded
 from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.data.loading.sampling import ClipRequest
 from pipeline_lib.utils.errors import UserError

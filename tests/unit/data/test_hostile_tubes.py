@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from pipeline_lib.data.manifest.probe_pool import run_in_subprocess
-from pipeline_lib.tasks.detection import tube_files as tubes
-from pipeline_lib.tasks.detection.tube_files import load_tubes
+from pipeline_lib.tasks.detection import box_files as tubes
+from pipeline_lib.tasks.detection.box_files import load_tubes
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 

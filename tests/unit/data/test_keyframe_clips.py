@@ -14,7 +14,7 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.gpu_decoding import decoded
+from pipeline_lib.data.loading.decoding import decoded
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.tasks.detection.clips import KeyframeClips, TrainingKeyframes, keyframes_of
 from pipeline_lib.tasks.detection.proposals_config import BoxJitter, TrainingBoxes

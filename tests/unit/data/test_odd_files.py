@@ -19,11 +19,11 @@ from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.data.manifest import build
 from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.findings import check_table
 from pipeline_lib.data.manifest.matching import videos_fingerprint
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.probe_pool import probe_each
 from pipeline_lib.data.manifest.schema import ListedVideo, reject_unusable
-from pipeline_lib.data.manifest.summary import check_table
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import Shard

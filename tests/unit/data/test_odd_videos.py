@@ -18,12 +18,12 @@ import pytest
 import simplejpeg
 from video_corpus import Video, corpus, level
 
-from pipeline_lib.artifacts.digest import file_digest
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 from pipeline_lib.data.manifest.probe import probe_file
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
 from pipeline_lib.data.video import decode as decoder
 from pipeline_lib.data.video import extract_frames as frames_stage
 from pipeline_lib.data.video.decode import DecodingError, DecodingOptions, decode_video

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from hostile_decoder import hostile_probe
 
-from pipeline_lib.data.manifest.cache import ProbeCache
 from pipeline_lib.data.manifest.probe import Probe, probe_file
-from pipeline_lib.data.manifest.probe_pool import probe_each
+from pipeline_lib.data.manifest.probe_pool import ProbeCache, probe_each
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 
 

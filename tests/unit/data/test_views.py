@@ -14,8 +14,7 @@ from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import ClipIndex, build_index, kept_fraction
-from pipeline_lib.data.loading.motion_strength import Strengths, strong_starts
-from pipeline_lib.data.loading.sampling import frame_indices, latest_start
+from pipeline_lib.data.loading.sampling import Strengths, frame_indices, latest_start, strong_starts
 from pipeline_lib.objectives.modist.views import MotionViews, PairedClips, StartCounts
 from pipeline_lib.utils.errors import UserError
 

@@ -15,7 +15,7 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Hardware
-from pipeline_lib.evaluation.trained import load_run
+from pipeline_lib.evaluation.evaluate import load_run
 from pipeline_lib.models import io as weights
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.tasks.detection.config import JointDetection

@@ -19,8 +19,8 @@ from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
+from pipeline_lib.inference.export import window_weights
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.models.tracing import window_weights
 from pipeline_lib.training.build_model import build_network
 
 

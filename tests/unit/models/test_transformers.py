@@ -31,7 +31,7 @@ from pipeline_lib.models.registry import resolve
 from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.training.build_model import build_network, initialize, load_network
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import build_objective, train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError

@@ -6,7 +6,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pipeline_lib.data.video.motion_frames import padded, unstack_channels
+from pipeline_lib.data.video.shards import padded, unstack_channels
 from pipeline_lib.motion.quantize import (
     Quantization,
     decode_image,

@@ -18,10 +18,17 @@ from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.data.synthetic.videos import render, sample_scene, true_flow
 from pipeline_lib.motion.tvl1.cpu import TVL1
-from pipeline_lib.motion.tvl1.kernels import median_5x5 as median_network
+from pipeline_lib.motion.tvl1.cpu import median_5x5 as median_network
 from pipeline_lib.motion.tvl1.method import opencv_object
-from pipeline_lib.motion.tvl1.parameters import MAX_ITERATIONS, level_sizes
-from pipeline_lib.motion.tvl1.torch_solver import median_5x5, pyramid, resize_linear, tvl1_from_pyramids, warp_cubic
+from pipeline_lib.motion.tvl1.torch_solver import (
+    MAX_ITERATIONS,
+    level_sizes,
+    median_5x5,
+    pyramid,
+    resize_linear,
+    tvl1_from_pyramids,
+    warp_cubic,
+)
 from pipeline_lib.motion.visualize import endpoint_error, summarize
 
 OPENCV, FIXED = TVL1Parameters(mode="opencv"), TVL1Parameters()

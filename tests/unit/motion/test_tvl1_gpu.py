@@ -23,7 +23,7 @@ from pipeline_lib.motion.tvl1 import gpu as tvl1_gpu
 from pipeline_lib.motion.tvl1 import triton_solver as tvl1_triton
 from pipeline_lib.motion.tvl1.gpu import BLOCK, TILES, Tile
 from pipeline_lib.motion.tvl1.method import TVL1OnGPU
-from pipeline_lib.motion.tvl1.parameters import MAX_ITERATIONS, MIN_ITERATIONS
+from pipeline_lib.motion.tvl1.torch_solver import MAX_ITERATIONS, MIN_ITERATIONS
 
 # Triton decides at import whether it compiles or interprets: the interpreter needs a process of its own.
 _SCRIPT = """

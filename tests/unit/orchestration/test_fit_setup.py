@@ -9,9 +9,8 @@ import simplejpeg
 import torch
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.data.video.motion_crop import crop_to_motion
-from pipeline_lib.fit.scan import look, measure
-from pipeline_lib.fit.setup import config_text, has_small_subject
+from pipeline_lib.data.video.extract_frames import crop_to_motion
+from pipeline_lib.fit.setup import config_text, has_small_subject, look, measure
 from pipeline_lib.inference.video import JpegFlow, decode_file
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.quantize import decode_image

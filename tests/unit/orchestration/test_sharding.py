@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from pipeline_lib.artifacts.ledger import State, write_state
 from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.store import State, write_state
 from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.orchestration.reruns import Reruns
 

@@ -10,18 +10,17 @@ import torch
 from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.digest import file_digest
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import sealed, write_sealed_json
+from pipeline_lib.artifacts.sealing import file_digest, sealed, write_sealed_json
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
-from pipeline_lib.data.manifest.shard_lists import read_shard_list, write_shard_list
+from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 from pipeline_lib.evaluation.ensemble import evaluate_ensemble
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import retrieve
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.report.provenance import chain_of
+from pipeline_lib.report.verify import chain_of
 from pipeline_lib.utils.errors import UserError
 
 pytestmark = pytest.mark.slow

@@ -28,8 +28,8 @@ from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.build import _tiles, page, write_report
 from pipeline_lib.report.collect import Curve, Report, collect, run_records
 from pipeline_lib.report.compare import compare, mean_distance, pair_labels, teacher_distances
-from pipeline_lib.report.provenance import chain_of
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
+from pipeline_lib.report.verify import chain_of
 from pipeline_lib.tasks.classification import presentation
 from pipeline_lib.tasks.classification.comparison import paired_difference
 from pipeline_lib.tasks.classification.metrics import Evaluation

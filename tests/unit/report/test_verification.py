@@ -21,7 +21,7 @@ from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.data.manifest.build import build_manifest, list_videos
-from pipeline_lib.data.manifest.shard_lists import read_shard_list
+from pipeline_lib.data.manifest.content import read_shard_list
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard

@@ -27,8 +27,8 @@ from pipeline_lib.tasks.detection import predict as detection
 from pipeline_lib.tasks.detection.rcnn_head import detect
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.training.batch_norm import freeze
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.inputs import open_train_index, training_clips
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
 from pipeline_lib.training.train import first_network, train
 from pipeline_lib.training.trainer import Trainer
 

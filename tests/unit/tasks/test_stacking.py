@@ -7,7 +7,7 @@ from sklearn.linear_model import LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from pipeline_lib.fit.stacking import bootstrap_interval, fit_classifier, fusion_weights, metrics
+from pipeline_lib.fit.fuse import bootstrap_interval, fit_classifier, fusion_weights, metrics
 
 RNG = np.random.default_rng(0)
 LABELS = RNG.integers(5, size=3000)

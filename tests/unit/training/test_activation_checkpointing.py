@@ -14,10 +14,9 @@ from torch import nn
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.training.activation_checkpointing import apply_activation_checkpointing, fits
 from pipeline_lib.training.batch_norm import batch_norms
 from pipeline_lib.training.distributed import DistContext
-from pipeline_lib.training.train import train
+from pipeline_lib.training.train import apply_activation_checkpointing, fits, train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError
 

@@ -25,9 +25,7 @@ from pipeline_lib.models.io import load_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training import validation
 from pipeline_lib.training.build_model import load_network
-from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
-from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.training.validation import Score

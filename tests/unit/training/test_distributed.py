@@ -16,8 +16,7 @@ from real_processes import free_port, train_as_rank, train_in_processes
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.objectives.base import Outputs
-from pipeline_lib.training.checkpoints import Checkpoints
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, Checkpoints
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 

@@ -9,7 +9,7 @@ import yaml
 from markers import slow_except
 
 from pipeline_lib.config.experiments import Experiment
-from pipeline_lib.config.tasks import streams
+from pipeline_lib.config.registry import streams
 from pipeline_lib.config.training import Recipe, SamplingConfig
 from pipeline_lib.data.loading.batches import CHANNELS
 from pipeline_lib.training.build_model import build_network, build_pathway

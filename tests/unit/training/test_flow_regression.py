@@ -13,8 +13,7 @@ from pipeline_lib.orchestration.run import Run
 from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective, build, flow_loss
 from pipeline_lib.training.build_model import build_network
-from pipeline_lib.training.optimizers import build_optimizer
-from pipeline_lib.training.schedules import learning_rate, scaled
+from pipeline_lib.training.optimizers import build_optimizer, learning_rate, scaled
 from pipeline_lib.utils.errors import UserError
 
 NETWORK = ModelConfig(name="s3dg_slim", options={"depth_multiplier": 0.0625, "min_depth": 4})

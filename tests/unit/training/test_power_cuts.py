@@ -23,7 +23,7 @@ from pipeline_lib.data.download.stage import run_download
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
-from pipeline_lib.training.checkpoint_policy import CheckpointPolicy
+from pipeline_lib.training.checkpoints import CheckpointPolicy
 from pipeline_lib.training.metrics_log import MetricsLog
 from pipeline_lib.training.train import train
 

@@ -4,8 +4,8 @@ import pytest
 import yaml
 
 from pipeline_lib.config.training import Colors, Recipe
-from pipeline_lib.training.batch_plan import plan_batches
-from pipeline_lib.training.schedules import learning_rate, scaled
+from pipeline_lib.training.inputs import plan_batches
+from pipeline_lib.training.optimizers import learning_rate, scaled
 
 RECIPES = Path(__file__).resolve().parents[3] / "workflow" / "recipes"
 # All but the one of networks that stay as they are published.

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.training import Recipe, Schedule
-from pipeline_lib.training.batch_plan import BatchPlan, plan_batches
-from pipeline_lib.training.schedules import describe_lr, learning_rate, scaled
+from pipeline_lib.training.inputs import BatchPlan, plan_batches
+from pipeline_lib.training.optimizers import describe_lr, learning_rate, scaled
 from pipeline_lib.utils.errors import UserError
 
 

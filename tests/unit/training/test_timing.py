@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from pipeline_lib.training.timing import PhaseTimes, cpu_seconds
+from pipeline_lib.training.metrics_log import PhaseTimes, cpu_seconds
 
 
 class Event:

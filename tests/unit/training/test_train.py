@@ -21,7 +21,7 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.data.loading import decoding
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.build_model import autocast, load_network
-from pipeline_lib.training.signals import EXIT_INTERRUPTED
+from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer
 from pipeline_lib.utils.errors import UserError

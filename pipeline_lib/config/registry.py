@@ -1,6 +1,14 @@
-"""Registry of dataset annotation formats, and the statuses of keyframes in those with boxes."""
+"""Registries of annotation formats, evaluation tasks and loaded plug-ins.
 
-from typing import NamedTuple
+Other code never branches on a task's name; it reads these entries. Each task has a package in ``pipeline_lib/tasks``.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from pipeline_lib.config.base import Section
+
+SHAPES_NO_ARTIFACT = True
 
 LABELED = "labeled"
 """Annotated with boxes."""
@@ -96,13 +104,13 @@ FORMATS: dict[str, Format] = {
         has_boxes=True,
     ),
     "jhmdb": Format(
-        "pipeline_lib.tasks.detection.tube_files:read_jhmdb",
+        "pipeline_lib.tasks.detection.box_files:read_jhmdb",
         any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`: docs/manifests.md)"},
         has_boxes=True,
         seconds_per_video=1.1,
     ),
     "ucf101_24": Format(
-        "pipeline_lib.tasks.detection.tube_files:read_ucf101_24",
+        "pipeline_lib.tasks.detection.box_files:read_ucf101_24",
         {"boxes": "UCF101v2-GT.pkl, the ground-truth tubes, or pyannot.pkl (with `splits`)"},
         has_boxes=True,
         seconds_per_video=7.0,
@@ -116,3 +124,63 @@ FORMATS: dict[str, Format] = {
         seconds_per_video=336.0,
     ),
 }
+
+
+class TaskEntry(NamedTuple):
+    """Registry entry of an evaluation task."""
+
+    compares_with: tuple[str, ...] = ()
+    """Modalities loaded as ground truth, in addition to the model's input."""
+    averages: bool = True
+    """Whether the saved predictions can be averaged by an ensemble."""
+    needs_keyframes: bool = False
+    """Whether the task requires a dataset with keyframes and boxes."""
+    needs_render_parameters: bool = False
+    """Whether the task reads a synthetic dataset's rendering parameters to derive ground-truth motion."""
+
+
+TASKS: dict[str, TaskEntry] = {
+    "classification": TaskEntry(),
+    "detection": TaskEntry(needs_keyframes=True),
+    "flow": TaskEntry(compares_with=("flow",), averages=False, needs_render_parameters=True),
+}
+
+
+def task_package(task: str) -> str:
+    """Return the name of the package that implements a task."""
+    return "pipeline_lib.tasks." + {"flow": "flow_probe"}.get(task, task)
+
+
+def streams(seen: str) -> tuple[str, ...]:
+    """Split a modality such as ``rgb+flow`` into its streams."""
+    return tuple(seen.split("+"))
+
+
+def eval_modalities(task: str, seen: str) -> tuple[str, ...]:
+    """Return the modalities to load for evaluation: the model's input ``seen`` and the task's ground truth."""
+    return tuple(dict.fromkeys((*streams(seen), *TASKS[task].compares_with)))
+
+
+class Plugin(NamedTuple):
+    """A registered function. ``module`` stands for its code in ``code_identity``; the last two describe objectives."""
+
+    module: str
+    function: Callable[..., Any]
+    options: type[Section] = Section
+    modalities: tuple[str, ...] = ()
+    needs_teacher: bool = False
+
+
+PLUGINS: dict[str, dict[str, Plugin]] = {"model": {}, "objective": {}, "distance": {}, "dataset": {}}
+SOURCES: dict[str, str] = {}
+"""The file or module that was loaded to import each ``Plugin.module``."""
+
+
+def plugin_modules(kind: str, name: str) -> list[str]:
+    """Return the module that registered ``name``, or nothing if it is built in."""
+    return [PLUGINS[kind][name].module] if name in PLUGINS[kind] else []
+
+
+def plugin_sources(*modules: str) -> tuple[str, ...]:
+    """Return what another process has to load to get the plug-ins among ``modules``."""
+    return tuple(dict.fromkeys(SOURCES[module] for module in modules if module in SOURCES))
