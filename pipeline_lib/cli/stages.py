@@ -232,7 +232,7 @@ def explain(
 
 def embed(backbone: str, frames: Path, output: Path, device: str = "auto", threads: PositiveInt = 1) -> None:
     """Compute a pretrained backbone's frozen features of one frames shard."""
-    from pipeline_lib.fit.embed import embed
+    from pipeline_lib.fit.model import embed
 
     embed(backbone, frames, output, device, threads)
 

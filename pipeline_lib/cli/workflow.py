@@ -137,8 +137,7 @@ def estimate(
     config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
-    from pipeline_lib.orchestration.estimate import Speeds, gpu_speeds, workload
-    from pipeline_lib.orchestration.limits import Limits
+    from pipeline_lib.orchestration.estimate import Limits, Speeds, gpu_speeds, workload
     from pipeline_lib.utils.text import text_table
 
     for option, value in {"cores": cores, "core-gigaflops": core_gigaflops}.items():

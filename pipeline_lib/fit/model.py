@@ -2,6 +2,7 @@
 
 import json
 import os
+import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
@@ -9,10 +10,17 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pyarrow as pa
 import torch
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.stage import Stage
+from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.errors import parsed
@@ -23,6 +31,7 @@ from pipeline_lib.data.loading.batches import normalize_rgb
 from pipeline_lib.data.loading.dataset import Batch, ClipReader
 from pipeline_lib.data.loading.eval_clips import video_requests
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.inference.predictor import Prediction
 from pipeline_lib.inference.video import (
     JpegVideo,
@@ -33,7 +42,9 @@ from pipeline_lib.inference.video import (
     memory_index,
     probe_video,
 )
+from pipeline_lib.models.backbone import Backbone
 from pipeline_lib.models.io import load_weights
+from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.training.build_model import build_network, load_state, place
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
@@ -177,3 +188,44 @@ class FusedPredictor:
             if not error < 1e-3:
                 raise UserError(f"Cannot write {path}: onnxruntime's probabilities differ by {error:.1e}.")
         return error
+
+
+def embed(name: str, frames: Path, output: Path, device: str, num_threads: int) -> None:
+    """Write a table with each video's ``id`` and float32 ``features``, resuming after the last finished video.
+
+    Args:
+        name: The backbone, as ``Backbone`` takes it.
+        frames: A frames shard.
+        output: The ``.parquet`` file.
+        device: ``auto``, ``cpu`` or ``cuda``.
+        num_threads: CPU threads, which determine the rounding.
+    """
+    torch.set_num_threads(num_threads)
+    torch_device, shard = choose_device(device), Shard(frames)
+    inputs = {frames: content_digest(frames)} | {path: file_digest(path) for path in local_files(name)}
+    versions = torch_versions(torch_device.type) | distribution_versions(["transformers", "timm"])
+    with Stage("embed", [__name__], output) as stage:
+        if stage.reuse({"backbone": name}, inputs, versions):
+            return
+        backbone = Backbone(name).to(torch_device).eval()
+        _, num_frames, side, _ = backbone.clip_shape
+        sampling, seconds = whole_frames(num_frames, side), []
+        with (
+            Journal(output, stage.record["digest"]) as journal,
+            Progress(f"features {output.stem}", len(shard.videos), "videos", journal.num_resumed) as progress,
+            torch.inference_mode(),
+        ):
+            for position, video in list(enumerate(shard.videos))[journal.num_resumed :]:
+                start = time.perf_counter()
+                jpegs = [bytes(jpeg) for jpeg in shard.read(position, 0, video.num_frames)]
+                clip = rgb_clips(JpegVideo.from_jpegs(jpegs, video.fps), sampling).to(torch_device)
+                journal.append({"id": video.id}, [backbone(normalize_rgb(clip)).cpu().numpy().tobytes()])
+                seconds.append(time.perf_counter() - start)
+                progress.advance()
+            ids = [video.id for video in shard.videos]
+            features = np.split(np.fromfile(journal.blob, np.float32), len(ids)) if ids else []
+            table = pa.table({"id": pa.array(ids, pa.string()), "features": pa.array(features, pa.list_(pa.float32()))})
+            preprocessing = {"sampling": sampling.model_dump(), "frame_format": shard.record["parameters"]["frames"]}
+            write_table(output, table, stage.record | preprocessing)
+            journal.remove()
+        stage.finish({"videos": len(ids), "seconds_per_video": float(np.median(seconds)) if seconds else None})

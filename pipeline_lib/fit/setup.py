@@ -266,7 +266,8 @@ def has_small_subject(stats: VideoStats) -> bool:
     for path in stats.short_files[:8]:
         video = decode_file(path, FrameFormat(short_side=48, jpeg_quality=95, normalize_contrast=stats.is_flat), 1)
         motion = motion_map([video.jpeg(position) for position in range(video.num_frames)])
-        inside = motion[motion_square(motion, *motion.shape, MOTION_CROP)].sum()
+        height, width = motion.shape
+        inside = motion[motion_square(motion, height, width, MOTION_CROP)].sum()
         fits.append((motion > 0).mean() < 0.15 and inside > 0.9 * motion.sum())
     return bool(fits) and np.mean(fits) >= 0.75
 

@@ -192,7 +192,7 @@ class Jobs:
         backbone, hardware = str(self.config.fusions[fusion].backbone), self.config.hardware
         frames = self.layout.frames(dataset, frame_format, shard)
         files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
-        job = Job(name, "embed", ("pipeline_lib.fit.embed",), {"backbone": backbone}, (*self._inputs([frames]),), files)
+        job = Job(name, "embed", ("pipeline_lib.fit.model",), {"backbone": backbone}, (*self._inputs([frames]),), files)
         options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
         return job, _command("embed", None, backbone=backbone, **options, threads=hardware.num_threads)
 

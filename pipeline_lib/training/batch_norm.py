@@ -96,7 +96,7 @@ class _AllReduce(torch.autograd.Function):
         dist.all_reduce(total)
         return total
 
-    backward = forward
+    backward = forward  # type: ignore[assignment]
 
 
 _sum_over_ranks: Callable[[torch.Tensor], torch.Tensor] = _AllReduce.apply

@@ -62,7 +62,8 @@ class DistContext:
                 weight.grad = torch.zeros_like(weight)
             # A view in memory order, because `flatten` would copy a channels-last kernel.
             gradients.append(weight.grad.as_strided((weight.numel(),), (1,)))
-        torch._foreach_copy_(gradients, self.sum(torch.cat(gradients)).split([len(flat) for flat in gradients]))
+        sizes = [len(flat) for flat in gradients]
+        torch._foreach_copy_(gradients, torch.split(self.sum(torch.cat(gradients)), sizes))
 
     def gather(self, values: torch.Tensor) -> torch.Tensor:
         """All-gather equally shaped tensors (…) into (world_size, …), in rank order."""

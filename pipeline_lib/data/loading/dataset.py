@@ -408,7 +408,7 @@ def clip_loader(
         batch_sampler=batches,
         multiprocessing_context=context,
         num_workers=num_workers,
-        collate_fn=shared if num_workers else _identity,
+        collate_fn=shared if num_workers else _identity,  # type: ignore[arg-type]
         pin_memory=pin_memory,
         persistent_workers=False,
         prefetch_factor=max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes))) if num_workers else None,

@@ -65,10 +65,10 @@ def _share(tensor: torch.Tensor) -> bool:
     torch would otherwise do the move in a background thread, where a failure is silent and hangs the main process.
     """
     try:
-        tensor.share_memory_()
+        tensor.share_memory_()  # type: ignore[no-untyped-call]
     except RuntimeError:
         _warn_of_pipes()
-    return tensor.is_shared()
+    return bool(tensor.is_shared())  # type: ignore[no-untyped-call]
 
 
 @cache

@@ -23,7 +23,7 @@ from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.matching import FileIndex, match
 from pipeline_lib.data.manifest.schema import ListedVideo, manifest_schema
 from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
-from pipeline_lib.orchestration.limits import Limits
+from pipeline_lib.orchestration.estimate import Limits
 from pipeline_lib.report.collect import read_curve
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError

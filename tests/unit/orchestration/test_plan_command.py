@@ -15,6 +15,7 @@ from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.orchestration.estimate import (
+    Limits,
     Speeds,
     StageCost,
     frames_per_video,
@@ -22,7 +23,6 @@ from pipeline_lib.orchestration.estimate import (
     required_trainings,
     workload,
 )
-from pipeline_lib.orchestration.limits import Limits
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.paper_tables.complexity import count
 
