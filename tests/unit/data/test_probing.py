@@ -136,9 +136,9 @@ def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> N
     path = tmp_path / "probes.sqlite"
     probe = Probe(5, 25.0, 48, 64, "abc", "", True)
     script = (
-        "import json, os, sys; from pathlib import Path; from pipeline_lib.data.manifest import cache, probe\n"
-        "cache._COMMIT_SECONDS = -1\n"
-        "table = cache.ProbeCache(Path(sys.argv[1]), 'code')\n"
+        "import json, os, sys; from pathlib import Path; from pipeline_lib.data.manifest import probe, probe_pool\n"
+        "probe_pool._COMMIT_SECONDS = -1\n"
+        "table = probe_pool.ProbeCache(Path(sys.argv[1]), 'code')\n"
         "table.store('a.mp4', 10, 20, probe.Probe(**json.loads(sys.argv[2]))); os._exit(9)\n"
     )
     subprocess.run([sys.executable, "-c", script, str(path), json.dumps(probe.to_json())])
