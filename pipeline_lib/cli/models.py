@@ -105,9 +105,9 @@ def _export_fused(path: Path, output: Path) -> None:
 
     _check_folder(output)
     predictor = FusedPredictor(path, "cpu")
-    card = render("model_card.md.j2", *read_results(path), config=predictor.config)
+    model_card = render("model_card.md.j2", *read_results(path), config=predictor.config)
     error = predictor.export(output / "model.onnx")
-    write_bytes(output / "README.md", card.encode())
+    write_bytes(output / "README.md", model_card.encode())
     print(f"{output}: model.onnx (max error {error:.1e}), README.md")
 
 

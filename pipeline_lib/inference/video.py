@@ -39,7 +39,7 @@ from pipeline_lib.data.video.decode import (
     DecodingOptions,
     decode_video,
     expand_range,
-    picture_filters,
+    image_filters,
     yuv_planes,
 )
 from pipeline_lib.data.video.extract_frames import crop_to_motion, extract_video
@@ -113,7 +113,7 @@ class FrameEncoder:
         graph.threads = 1
         graph.link_nodes(
             graph.add_buffer(width=width, height=height, format="rgb24", time_base=Fraction(1)),  # type: ignore[arg-type]
-            *(graph.add(name, **options) for name, options in picture_filters(DecodingOptions.of({}, frame_format))),
+            *(graph.add(name, **options) for name, options in image_filters(DecodingOptions.of({}, frame_format))),
             graph.add("buffersink"),
         ).configure()
 

@@ -16,7 +16,7 @@ import torch
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.data.video.timing import new_pictures, picture_change
+from pipeline_lib.data.video.timing import distinct_frames, frame_change
 from pipeline_lib.motion.quantize import Quantization
 
 
@@ -104,7 +104,7 @@ def all_motion(
 class FramePairs:
     """The frames between which a video's motion is computed.
 
-    Repeated frames are skipped, and the motion is spread evenly over the time that a picture stays. So it is always the
+    Repeated frames are skipped, and the motion is spread evenly over the time that a frame is held. So it is always the
     displacement in ``frame_offset`` frames of the frame format, however slow the camera was.
 
     Attributes:
@@ -126,8 +126,8 @@ class FramePairs:
             frame_offset: Motion is computed from frame t to t + frame_offset.
             speed: Its frame rate divided by that of the frame format.
         """
-        changes, reach = [picture_change(*pair) for pair in pairwise(thumbnails)], abs(frame_offset)
-        frames, every_frame = new_pictures(changes), np.arange(len(changes) + 1)
+        changes, reach = [frame_change(*pair) for pair in pairwise(thumbnails)], abs(frame_offset)
+        frames, every_frame = distinct_frames(changes), np.arange(len(changes) + 1)
         frames = frames if len(frames) > reach else every_frame
         rows = np.searchsorted(frames, every_frame, "right") - 1 + min(frame_offset, 0)
         return cls(frames, speed * reach / (frames[reach:] - frames[:-reach]), rows.clip(0, len(frames) - reach - 1))

@@ -170,7 +170,7 @@ def _split_finding(columns: Columns, num_splits: int, origin: str, doubt: str) -
 
 
 def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Finding]:
-    """Describe what is unusual in the timing and the pictures of the accepted videos. ``probes`` is by path."""
+    """Describe what is unusual in the timing and the pixels of the accepted videos. ``probes`` is by path."""
     videos = {id: probes[path] for id, path in _accepted(columns, "id", "path") if path in probes}
     findings = []
 

@@ -37,7 +37,7 @@ from pipeline_lib.data.manifest.corruption import (
 )
 from pipeline_lib.data.manifest.signatures import SignatureBuilder
 from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
-from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, measure_timing, new_pictures, picture_change
+from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, distinct_frames, frame_change, measure_timing
 from pipeline_lib.utils.errors import NO_ANSWER
 
 # Demuxers for text, subtitles and still images. They are allowed because they open no other files and give a better
@@ -100,7 +100,7 @@ class Probe:
         hdr_primaries: ITU-T H.273 code of its color primaries, else 0.
         unused_bits: High bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
         contrast: Range of the gray levels over all frames, out of 255. None if the video was not fully decoded.
-        num_repeats: Number of frames that repeat the picture before them.
+        num_repeats: Number of frames that repeat the previous one.
         signature: What the video shows (``SignatureBuilder.encode``). Empty if it was not fully decoded.
     """
 
@@ -138,7 +138,7 @@ class Probe:
         return asdict(self)
 
 
-class _Pictures:
+class _FrameStats:
     """Statistics of a video's decoded frames."""
 
     def __init__(self) -> None:
@@ -168,7 +168,7 @@ class _Pictures:
         gray = small.to_ndarray().astype(np.float32) / 257
         self._darkest, self._brightest = min(self._darkest, gray.min()), max(self._brightest, gray.max())
         if self._previous is not None:
-            self._changes.append(picture_change(gray, self._previous))
+            self._changes.append(frame_change(gray, self._previous))
         self._previous = gray
         self._signature.add(np.rot90(gray, round(frame.rotation / 90)))
 
@@ -180,7 +180,7 @@ class _Pictures:
         return {
             "unused_bits": unused,
             "contrast": round(float(self._brightest - self._darkest) * 2**unused, 1) if changes else None,
-            "num_repeats": len(changes) + 1 - len(new_pictures(changes)),
+            "num_repeats": len(changes) + 1 - len(distinct_frames(changes)),
             "signature": self._signature.encode(),
         }
 
@@ -255,7 +255,7 @@ def probe_frames(path: Path, decode: bool) -> Probe:
     if empty:
         return Probe(content_digest=digest, problem=f"damaged packet: {empty[0]} is empty")
     size: tuple[int, int] | None = None
-    pictures = _Pictures()
+    stats = _FrameStats()
     for images in (folder.frames, folder.flow_x, folder.flow_y):
         for image in images:
             try:
@@ -268,11 +268,11 @@ def probe_frames(path: Path, decode: bool) -> Probe:
                 sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
                 return Probe(content_digest=digest, problem=f"unequal sizes: {sizes}")
             if images is folder.frames:
-                pictures.add(frame)
-            if not decode and not pictures.has_16_bits:
+                stats.add(frame)
+            if not decode and not stats.has_16_bits:
                 break
     assert size is not None
-    summary = pictures.summary() if decode or pictures.has_16_bits else {}
+    summary = stats.summary() if decode or stats.has_16_bits else {}
     return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=len(folder.flow_x) or None, **summary)
 
 
@@ -362,7 +362,7 @@ def _decode(
     last_end, last_dts = 0.0, None
     transient = False
     first: av.VideoFrame | None = None
-    pictures, sizes = _Pictures(), set()
+    stats, sizes = _FrameStats(), set()
     frame_ticks: list[int | None] = []
     packet_ticks: list[int | None] = []
     has_jumps = bool(container.format.flags & cast("int", av.format.Flags.ts_discont.value))
@@ -398,8 +398,8 @@ def _decode(
                 first = first or frame
                 sizes.add((frame.height, frame.width))
                 frame_ticks.append(getattr(frame, clock))
-                pictures.add(frame)
-                decode |= pictures.has_16_bits
+                stats.add(frame)
+                decode |= stats.has_16_bits
                 num_frames += 1
     except av.FFmpegError as error:
         transient |= is_transient(error, path)
@@ -456,7 +456,7 @@ def _decode(
         interlaced=bool(first.interlaced_frame),
         hdr_transfer=int(context.color_trc) * is_hdr,
         hdr_primaries=int(context.color_primaries if context.color_primaries in _HDR_PRIMARIES else _BT2020) * is_hdr,
-        **(pictures.summary() if decode else {}),
+        **(stats.summary() if decode else {}),
     )
 
 

@@ -147,7 +147,7 @@ def _input(path: Path, options: DecodingOptions, **arguments: object) -> "ffmpeg
     return ffmpeg.input(pattern, start_number=int(digits), **arguments).filter("setsar", 1)
 
 
-def picture_filters(options: DecodingOptions) -> list[Filter]:
+def image_filters(options: DecodingOptions) -> list[Filter]:
     """Return the filters that make a frame look as a player shows it, at most ``short_side`` high or wide."""
     side = options.short_side
     # Non-square pixels are stretched, never squeezed. The probe computes the same size.
@@ -263,7 +263,7 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     elif fps and source_fps and fps < source_fps:
         ratio = fps / source_fps
         stream = stream.filter("select", f"gt(ceil((n+1-{NEAREST})*{ratio!r}),ceil((n-{NEAREST})*{ratio!r}))")
-    for name, arguments in picture_filters(options):
+    for name, arguments in image_filters(options):
         stream = stream.filter(name, **arguments)
     if options.max_frames is not None:
         timing["vframes"] = options.max_frames

@@ -1,4 +1,4 @@
-"""When a video's pictures change: its frame rate from the timestamps, and the frames that only repeat a picture."""
+"""Measure a video's frame rate from its timestamps, and find its duplicate frames."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 THUMBNAIL_SIDE = 64
-"""Approximate size, in pixels, of the images that :func:`picture_change` compares."""
+"""Approximate size, in pixels, of the images that :func:`frame_change` compares."""
 
 # Resampling fills a pause with one frame, so a video is rejected if a pause exceeds both limits.
 _GAP_SECONDS, _GAP_FRAMES = 600.0, 1000
@@ -66,7 +66,7 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
     return Timing(fps, min_fps)
 
 
-def picture_change(first: np.ndarray, second: np.ndarray) -> float:
+def frame_change(first: np.ndarray, second: np.ndarray) -> float:
     """Return the mean absolute difference of two (H, W) thumbnails in the 4 × 4 block where it is largest.
 
     A mean over the whole image would miss a small subject.
@@ -76,14 +76,14 @@ def picture_change(first: np.ndarray, second: np.ndarray) -> float:
     return float(difference.reshape(rows, 4, columns, 4).sum(axis=(1, 3)).max(initial=0)) / 16
 
 
-def new_pictures(changes: Sequence[float]) -> np.ndarray:
+def distinct_frames(changes: Sequence[float]) -> np.ndarray:
     """Return the ascending indices of the frames that do not repeat their predecessor.
 
     Repeats are a run of small changes between two large ones. A still scene is none, so a long run counts only if
     the changes around it are single steps, not the end or start of a continuous motion.
 
     Args:
-        changes: The :func:`picture_change` between consecutive frames, in 8-bit levels.
+        changes: The :func:`frame_change` between consecutive frames, in 8-bit levels.
     """
     runs = []
     # A run may reach either end of the video.

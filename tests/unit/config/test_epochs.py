@@ -22,7 +22,7 @@ def test_epochs_give_the_same_recipe_as_steps(planned: Any, debug_scale: float) 
         planned(overlay(overrides), {"debug_scale": debug_scale}).run("baseline_demo").training
         for overrides in ({"epochs": 10, "schedule": SCHEDULE}, IN_STEPS)
     )
-    assert in_epochs.subset == "train"
+    assert in_epochs.subsets == ("train",)
     assert type(in_epochs).model_validate_json(in_epochs.model_dump_json()).identity == in_epochs.identity
     assert in_epochs.recipe.in_steps(480) == in_steps.recipe
 

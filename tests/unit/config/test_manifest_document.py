@@ -33,7 +33,10 @@ def test_every_format_is_there_or_in_the_configuration(settings: dict[str, Any],
 
 
 def test_every_annotation_named_is_one_that_the_importer_reads(settings: dict[str, Any], repository: Path) -> None:
-    importers = "".join(path.read_text() for path in sorted((repository / "pipeline_lib").glob("**/datasets/*.py")))
+    paths = (repository / "pipeline_lib").rglob("*.py")
+    importers = "".join(
+        path.read_text() for path in paths if "datasets" in path.as_posix().rpartition("pipeline_lib")[2]
+    )
     for name, dataset in settings["datasets"].items():
         for key in dataset.get("annotations", {}):
             if dataset.get("format") != "table" and key not in ("train", "validation"):

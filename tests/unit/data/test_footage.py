@@ -31,7 +31,7 @@ from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import Shard, unstack_channels
-from pipeline_lib.data.video.timing import new_pictures
+from pipeline_lib.data.video.timing import distinct_frames
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.inference.video import (
     JpegFlow,
@@ -194,12 +194,12 @@ def test_a_segment_starts_at_its_exact_frame(tmp_path: Path, name: str, options:
     ],
 )
 def test_repeats_are_told_from_a_still_scene(changes: list[float], repeats: list[int]) -> None:
-    assert sorted(set(range(len(changes) + 1)) - set(new_pictures(changes).tolist())) == repeats
+    assert sorted(set(range(len(changes) + 1)) - set(distinct_frames(changes).tolist())) == repeats
 
 
 @pytest.mark.parametrize(("repeats", "frame_offset"), [(3, 1), (3, -2), (1, 2)])
 def test_a_slow_camera_gives_its_speed_in_every_flow_field(tmp_path: Path, repeats: int, frame_offset: int) -> None:
-    """It takes 10 pictures a second of a motion of 30 px/s, and may be exported at 30 fps."""
+    """It takes 10 frames a second of a motion of 30 px/s, and may be exported at 30 fps."""
     path = write(tmp_path / "a.mp4", np.repeat(panning(8, 3), repeats, 0), 10 * repeats)
     assert probe_file(path, decode=True).num_repeats == 8 * (repeats - 1)
     frame_format = NATIVE.model_copy(update={"fps": 30.0})
@@ -243,7 +243,7 @@ def test_rates_that_the_training_had_are_kept() -> None:
     assert [config.frame_format_for(fps).fps for fps in (10, 15, 29.97, 60)] == [25, None, None, 25]
 
 
-# Pictures
+# Pixels
 
 
 @pytest.mark.parametrize(("size", "aspect"), [("90:72", "64/45"), ("128:36", "1/2")])
