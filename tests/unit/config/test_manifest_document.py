@@ -9,6 +9,7 @@ import yaml
 
 from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.registry import FORMATS
+from pipeline_lib.data.datasets import annotation_files
 
 
 @pytest.fixture
@@ -33,10 +34,8 @@ def test_every_format_is_there_or_in_the_configuration(settings: dict[str, Any],
 
 
 def test_every_annotation_named_is_one_that_the_importer_reads(settings: dict[str, Any], repository: Path) -> None:
-    paths = (repository / "pipeline_lib").rglob("*.py")
-    importers = "".join(
-        path.read_text() for path in paths if "datasets" in path.as_posix().rpartition("pipeline_lib")[2]
-    )
+    modules = {entry.module for entry in FORMATS.values() if entry.importer} | {annotation_files.__name__}
+    importers = "".join((repository / f"{module.replace('.', '/')}.py").read_text() for module in modules)
     for name, dataset in settings["datasets"].items():
         for key in dataset.get("annotations", {}):
             if dataset.get("format") != "table" and key not in ("train", "validation"):
