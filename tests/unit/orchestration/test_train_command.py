@@ -117,7 +117,7 @@ def test_a_trial_leaves_the_runs_own_folder_alone(repository: Path, tmp_path: Pa
     overlay = {
         "output": str(root),
         "hardware": {"device": "cpu"},
-        "datasets": {packed.name: {"format": "table", "num_shards": packed.num_shards}},
+        "datasets": {packed.name: {"format": "table", "num_shards": packed.num_shards, "horizontal_flip": "allowed"}},
         "frame_formats": {"short36": {"short_side": 36}},
         "experiments": {"squares": experiment},
     }
