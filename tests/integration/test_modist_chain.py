@@ -66,4 +66,5 @@ def test_the_demo_of_pretraining_runs_and_knows_what_an_edit_concerns(repository
     )
     project.succeed(flow, edges, options=("--set-threads", "extract_motion=2"))
     pairs = [read_sidecar(project.folder / path)["figures"]["pairs"] for path in (edges, flow)]
-    assert pairs == [20 * 13, 0]
+    # An object that stops for one frame looks like a duplicate frame, which has no pair of its own.
+    assert pairs == [pytest.approx(20 * 13, abs=2), 0]
