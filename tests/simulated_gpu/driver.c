@@ -20,6 +20,7 @@ static __thread int muted, device, last_error;
 void mute_copies(int on) { muted = on; }
 static int fail(int error) { return last_error = error; }
 int cudaGetLastError(void) { int error = last_error; last_error = 0; return error; }
+int cudaPeekAtLastError(void) { return last_error; }
 const char *cudaGetErrorString(int error) {
   return error == cudaErrorMemoryAllocation ? "out of memory"
        : error >= cudaErrorStreamCaptureUnsupported ? "operation not permitted when stream is capturing" : "invalid argument";
