@@ -1,8 +1,7 @@
 """Phase 1 of two-phase distillation: teach an RGB stem to give a flow teacher's early features.
 
 The student is a copy of the teacher with a new stem. All other layers stay frozen, BatchNorm statistics included, so
-they can read the stem's output as soon as it matches. No labels are used. docs/fit.md compares this with D3D's joint
-training from random weights.
+they can read the stem's output as soon as it matches. No labels are used.
 """
 
 from typing import Self
