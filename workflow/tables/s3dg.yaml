@@ -247,7 +247,7 @@ s3dg_figure4:
       The figure's points are not printed. The numbers here stand in section 4.4, footnote 5 and Table 3 for the same
       network and dataset.
     - >-
-      Our plot shows our own count of multiply-adds for one clip of 64 × 224², not the paper's. For S3D as the text
+      Our plot shows our own count of MACs for one clip of 64 × 224², not the paper's. For S3D as the text
       describes it we count 75.92 G (paper: 66.38), for Fast-S3D 37.51 G (43.47). The variant closest to the paper's count is
       TF-slim's S3D (s3d_slim, a 3 × 7 × 7 stem) with temporal_branches: 4, at 68.18 G.
     - >-

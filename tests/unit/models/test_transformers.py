@@ -71,7 +71,8 @@ def test_equal_weights_give_torchvisions_logits(name: str, size: tuple[int, int,
         "model": {"name": name, "options": SMALL[name]},
         "two_dimensional": False,
         "num_classes": 5,
-        "in_channels": 3,
+        "modality": "rgb",
+        "trained_on": "rgb",
     }
     network = built(name, **SMALL[name]).eval()
     network.load_state_dict(state)

@@ -181,7 +181,7 @@ def probe(folder: Path, init_from: str, endpoint: str, errors: list[dict[str, fl
 
 def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -> None:
     errors = {
-        ("baseline", "MaxPool_3a_3x3"): [{"a": 1.5, "b": 1.7}, {"a": 1.3, "b": 1.5}],
+        ("baseline", "MaxPool_3a_3x3"): [{"a": 1.5, "b": 1.7}, {"a": 1.3, "b": 1.5}, {"a": 1.4, "b": 1.6}],
         ("baseline", "Mixed_4f"): [{"a": 1.0, "b": 1.2}],
         ("student", "MaxPool_3a_3x3"): [{"a": 0.5, "b": 0.7}],
         ("student", "Mixed_4f"): [{"a": 0.4, "b": 0.6}],
@@ -192,9 +192,9 @@ def test_the_plot_has_a_line_per_network_and_a_point_per_layer(tmp_path: Path) -
     assert endpoints == ["MaxPool_3a_3x3", "Mixed_4f"]
     assert [(line.name, line.tuned) for line in lines] == [("baseline", False), ("student", False)]
     mean, low, high = lines[0].points["MaxPool_3a_3x3"]
-    # Two runs with 1.6 and 1.4: Student's quantile of one degree of freedom makes the interval wide.
+    # Student's interval over three runs with a standard deviation of 0.1, combined with ±0.1 over the two videos.
     assert mean == pytest.approx(1.5) and mean - low == pytest.approx(high - mean) == pytest.approx(
-        12.7 * 0.1, rel=0.02
+        np.hypot(4.303 * 0.1 / 3**0.5, 0.1), rel=0.02
     )
     (drawn,) = draw(TaskResults(results, []))
     axes = drawn.figure.axes[0]
