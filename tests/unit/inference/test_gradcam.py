@@ -202,6 +202,7 @@ def test_colors_lie_over_gray_frames_from_dark_to_light() -> None:
     assert (np.diff(shown @ (0.299, 0.587, 0.114)) > 0).all()
 
 
+@pytest.mark.slow
 @pytest.mark.media
 def test_what_cannot_be_explained_is_refused_in_one_sentence(root: Path, video: Path) -> None:
     student = load_model("student", root, device="cpu")

@@ -41,7 +41,7 @@ def test_config_keys_change_only_with_the_format_version() -> None:
         "task two_dimensional",
         "crop fps frame_offset num_frames pad_mode resize short_side spacing stride",
         "fps jpeg_quality motion_crop normalize_contrast short_side",
-        "bound frame_offset jpeg_quality method parameters",
+        "bound compress frame_offset jpeg_quality method parameters subtract_median",
         "decoder decoder_width endpoint unit",
         "activation aligned anchor_sizes class_agnostic_boxes endpoint image_depth image_width pool_size temporal_pool",
     ]
