@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pyarrow.parquet as pq
 import pytest
 import torch
 from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
@@ -77,7 +78,10 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
     assert record is not None and record["stage"] == "features" and "content" in record
     check_table(path)
     whole = bytearray(path.read_bytes())
-    whole[len(whole) // 3] ^= 1
+    # The middle of the largest column holds values, whereas a page's header has statistics that nothing reads.
+    group = pq.read_metadata(path).row_group(0)
+    column = max(map(group.column, range(group.num_columns)), key=lambda column: column.total_compressed_size)
+    whole[(column.dictionary_page_offset or column.data_page_offset) + column.total_compressed_size // 2] ^= 1
     again.write_bytes(whole)
     with pytest.raises(CorruptFileError):
         check_table(again)

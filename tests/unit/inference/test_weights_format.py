@@ -68,7 +68,7 @@ def test_training_keys_of_another_version_do_not_break_loading(tmp_path: Path) -
 @pytest.mark.parametrize(
     ("change", "named"),
     [
-        (None, "version 2"),
+        (None, f"version {FORMAT_VERSION + 1}"),
         ({"model": {"name": "videomae"}}, "videomae"),
         ({"model": {"name": "s3dg_slim", "options": {"wings": 2}}}, "wings"),
         ({"head": {"name": "os.system"}}, "os.system"),

@@ -153,7 +153,7 @@ def test_a_file_that_says_how_frames_were_scaled_needs_no_frames_shards_for_its_
     weights = Layout(tmp_path).weights("d3d", "1", "0")
     tensors, metadata = load_weights(weights)
     frames = FrameFormat(short_side=HEIGHT, fps=8.0)
-    metadata["config"]["frame_format"] = frames.model_dump(mode="json")
+    metadata["config"] |= {"frame_format": frames.model_dump(mode="json"), "fps": frames.fps}
     save_weights(weights, tensors, metadata)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
     model_card = (tmp_path / "exports" / "d3d" / "1-0" / "README.md").read_text()

@@ -106,7 +106,7 @@ def test_the_named_networks_take_the_public_weights(name: str, normalization: An
 @pytest.mark.parametrize("name", [MVIT, SWIN])
 def test_public_weights_start_a_network_for_other_classes_and_for_flow(name: str, tmp_path: Path) -> None:
     reference = theirs(name, 400)
-    flow, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name], in_channels=2)
+    flow, _ = convert(SOURCES[name], reference.state_dict(), options=SMALL[name], modality="flow")
     save_weights(tmp_path / "start.safetensors", flow, {})
     network = built(name, 7, 2, **SMALL[name])
     assert initialize(network, tmp_path / "start.safetensors") == ["head.fc.bias", "head.fc.weight"]

@@ -67,11 +67,11 @@ def test_a_network_learns_and_its_file_says_all(packed, teacher):
     network, config = load_network(folder / "weights.safetensors")
     _, metadata = load_weights(folder / "weights.safetensors")
     assert config.classes == ("down", "left", "right", "up")
-    assert config.motion.bound == 4.0
-    assert config.frame_format.model_dump() == FRAME_FORMAT
+    assert config.motion == teacher.motion_kind
+    assert config.frame_format.model_dump(include=set(FRAME_FORMAT)) == FRAME_FORMAT
     assert TrainingSpec.model_validate(metadata["specification"]) == teacher
     assert json.loads((folder / "specification.json").read_text()) == metadata["specification"]
-    inputs = sorted(metadata["provenance"]["inputs"])
+    inputs = sorted(key for key in metadata["provenance"]["beside"] if not key.startswith("manifests/"))
     assert [key.partition("/")[0] for key in inputs] == ["frames", "motion"]
     assert all(key.endswith("/*.h5") for key in inputs)
     assert not network.training
@@ -270,8 +270,9 @@ def test_distillation_nears_the_teacher_and_leaves_it_as_it_is(packed, teacher, 
     # So small a teacher is extreme on single videos, which a mean would follow.
     early, late = (median(line["distillation"] for line in part) for part in (log[:15], log[-15:]))
     assert late < 0.9 * early
-    inputs = read_metadata(tmp_path / "d3d" / "weights.safetensors")["provenance"]["inputs"]
-    assert [key.partition("/")[0] for key in sorted(inputs)] == ["experiments", "frames", "motion"]
+    provenance = read_metadata(tmp_path / "d3d" / "weights.safetensors")["provenance"]
+    folders = [key.partition("/")[0] for key in sorted(provenance["inputs"] | provenance["beside"])]
+    assert folders == ["experiments", "frames", "manifests", "motion"]
 
 
 def test_fine_tuning_starts_from_the_sources_weights(packed, teacher, tmp_path):
