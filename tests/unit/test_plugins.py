@@ -112,7 +112,7 @@ def test_an_objectives_options_are_part_of_the_training(example: Example) -> Non
         ({"objective": {"wieght": 1}}, "objective.wieght"),
         ({"objective": {"name": "attention"}}, "objective.name"),
         ({"objective": {"name": "distillation", "distance": "cosin"}}, "objective.distance"),
-        ({"objective": {"name": "distillation", "endpoint": "stage9"}}, "objective.endpoint"),
+        ({"features": ["stage9"]}, "features"),
         ({"overrides": {"mixup": {"mixup_alpha": 0.2}}}, "overrides.mixup"),
         ({"teacher": None}, "teacher"),
     ],
