@@ -122,21 +122,20 @@ def interval(differences: pd.Series, groups: pd.Series) -> list[float]:
 def measure(media: Path, dataset: str, output: Path) -> dict:
     """Return the top-1 accuracy of the reference and of every model of `fit`, and their CPU seconds."""
     tables = listings(media, dataset)
+    # The splits share a folder, so that only the first one pays for frames, flow and features.
+    runs, seconds = zip(*(run_fit(table, output / dataset) for table in tables), strict=True)
     features, reference_seconds = reference_features(sorted(tables[0]["path"]), output / f"{dataset}.npz")
-    parts, seconds = [], []
-    for table in tables:
-        # The splits share a folder, so that only the first one pays for frames, flow and features.
-        videos, spent = run_fit(table, output / dataset)
-        groups = table.set_index("path")["group"]
-        parts.append(videos.assign(reference=reference_predictions(table, features), group=groups))
-        seconds.append(round(spent))
+    parts = [
+        videos.assign(reference=reference_predictions(table, features), group=table.set_index("path")["group"])
+        for table, videos in zip(tables, runs, strict=True)
+    ]
     videos = pd.concat(parts, ignore_index=True)
     correct = videos.drop(columns=["id", "label", "group"]).eq(videos["label"], axis=0).astype(int)
     return {
         "top1": (100 * correct.mean()).round(1).to_dict(),
         "ahead_by": interval(correct["appearance + student"] - correct["reference"], videos["group"]),
         "student_ahead_by": interval(correct["student"] - correct["baseline"], videos["group"]),
-        "cpu_seconds": seconds,
+        "cpu_seconds": [round(spent) for spent in seconds],
         "reference_cpu_seconds": round(reference_seconds),
     }
 

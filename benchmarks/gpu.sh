@@ -43,7 +43,6 @@ measure training_step_eager 150 training_step --no-compile
 measure training_step 420 training_step --sizes 16x112 --loss-steps 0
 measure training_step_64x224 420 training_step --sizes 64x224 --loss-steps 0
 measure loader 90 loader --seconds 5
-measure gpu_decoding 60 gpu_decoding
 for name in "${wanted[@]}"; do
     case "$known" in *" $name "*) ;; *) failed+=("$name (there are$known)") ;; esac
 done

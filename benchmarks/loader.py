@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 import av
+import imageio_ffmpeg
 import numpy as np
 import simplejpeg
 import torch
@@ -31,9 +32,6 @@ NUM_CLIPS = 10
 
 
 def small_mp4(source: Path, target: Path) -> None:
-    # Only here, because gpu_decoding needs no ffmpeg, and machines with GPUs often have none.
-    import imageio_ffmpeg
-
     scale = f"scale='if(lt(iw,ih),{SHORT_SIDE},-2)':'if(lt(iw,ih),-2,{SHORT_SIDE})'"
     command = [imageio_ffmpeg.get_ffmpeg_exe(), "-v", "error", "-y", "-i", str(source), "-an", "-vf", scale]
     subprocess.run([*command, "-c:v", "libx264", "-crf", "23", "-pix_fmt", "yuv420p", str(target)], check=True)

@@ -56,11 +56,6 @@ class Hardware(Section):
 
     ``auto`` enables it if the GPU would otherwise run out of memory.
     """
-    decode_on_gpu: bool = False
-    """Decode frames on the GPU (nvJPEG) instead of in loader workers. Useful with few CPU cores per GPU.
-
-    Ignored on the CPU and for recipes with RandAugment.
-    """
 
     @model_validator(mode="after")
     def _one_of_both(self) -> Self:
@@ -69,10 +64,6 @@ class Hardware(Section):
                 "activation_checkpointing: it does not work with `compile: true`; set never, or compile: false"
             )
         return self
-
-    def processes_decode(self, device: str) -> bool:
-        """Return whether the loader workers decode frames for a model on ``device`` (``cpu`` or ``cuda``)."""
-        return device != "cuda" or not self.decode_on_gpu
 
 
 def _kind(value: Any) -> str:

@@ -161,10 +161,7 @@ class Evaluator:
     def outputs(self, index: ClipIndex, forward: Forward, done: set[str] | None = None) -> Iterator[VideoOutputs]:
         """Yield the outputs of ``forward`` on the protocol's clips, for each video not in ``done``."""
         known, training = done or set(), self.specification.training
-        decodes = training.hardware.processes_decode(self.trained.device.type)
-        clips = self.task.clips(
-            index, self.specification.protocol, training.recipe.sampling, self.modalities, decodes=decodes
-        )
+        clips = self.task.clips(index, self.specification.protocol, training.recipe.sampling, self.modalities)
         return video_outputs(
             clips,
             self.trained.computed(forward),

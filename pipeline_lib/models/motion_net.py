@@ -27,6 +27,15 @@ def _temporal(in_channels: int, out_channels: int, stride: int) -> list[nn.Modul
     return [conv, nn.BatchNorm3d(out_channels)]
 
 
+class HalfSize(nn.Module):
+    """Averages 2 × 2 pixels. ``AvgPool3d`` would copy the clip to another memory format and back."""
+
+    def forward(self, clip_BCTHW: Tensor) -> Tensor:
+        """Map (B, C, T, H, W) to (B, C, T, H // 2, W // 2)."""
+        rows = clip_BCTHW[..., :-1:2, :] + clip_BCTHW[..., 1::2, :]
+        return (rows[..., :-1:2] + rows[..., 1::2]) / 4
+
+
 class PairStem(nn.Module):
     """Estimates motion features from the mean and the difference of each frame pair."""
 
@@ -56,9 +65,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     config = parsed(MotionNetOptions, options, "model.options")
     width, takes_pairs = config.width, in_channels == 3
     stages = {
-        "stem": PairStem(width)
-        if takes_pairs
-        else nn.Sequential(nn.AvgPool3d((1, 2, 2)), *_spatial(in_channels, 3 * width, 4, 2)),
+        "stem": PairStem(width) if takes_pairs else nn.Sequential(HalfSize(), *_spatial(in_channels, 3 * width, 4, 2)),
         # The stem's output is distilled before this ReLU, so it must not be in place.
         "block1": nn.Sequential(nn.ReLU(), *_spatial(3 * width, 6 * width, 3, 2), nn.ReLU(inplace=True)),
         "block2": nn.Sequential(*_temporal(6 * width, 8 * width, 2), nn.ReLU(inplace=True)),

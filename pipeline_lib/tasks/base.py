@@ -17,7 +17,6 @@ from torch import nn
 from pipeline_lib.artifacts.records import Record
 from pipeline_lib.config.registry import task_package
 from pipeline_lib.data.loading.batches import to_model_input
-from pipeline_lib.data.loading.decoding import decoded
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import ClipRequest
@@ -60,7 +59,7 @@ def video_outputs(
     """
     pending: dict[int, dict[int, Any]] = {}
     for keys, loaded in clips.loader(num_workers, device, is_done):
-        for computed, batch in clips.passes(keys, decoded(loaded, device)):
+        for computed, batch in clips.passes(keys, loaded):
             outputs = forward(to_model_input(batch, device))
             for (row, clip), output in zip(computed, outputs, strict=True):
                 pending.setdefault(row, {})[clip] = output

@@ -251,20 +251,15 @@ class KeyframeObjective(TrainingObjective, Protocol):
         ...
 
 
-def training_clips(
-    index: ClipIndex, objective: TrainingObjective, specification: TrainingSpec, decodes: bool = True
-) -> Dataset[Batch]:
+def training_clips(index: ClipIndex, objective: TrainingObjective, specification: TrainingSpec) -> Dataset[Batch]:
     """Build the training dataset, indexed by global sample index.
 
-    Each sample is one clip, or two views of a video for contrastive objectives. ``decodes`` is passed to
-    ``ClipReader``, but is forced on with RandAugment, which needs pixels.
+    Each sample is one clip, or two views of a video for contrastive objectives.
     """
     sampling, seed = specification.recipe.sampling, specification.seed
     if specification.hardware.local_disk is not None:
         index = stage_shards(index, objective.modalities, specification.hardware.local_disk)
-    reader = ClipReader(
-        index, objective.modalities, decodes or sampling.color_mixing or sampling.rand_augment is not None
-    )
+    reader = ClipReader(index, objective.modalities)
     flip_mode = specification.horizontal_flip
     if objective.views is not None:
         # Without labels we cannot tell which clips are safe to flip, so flip only if all are.

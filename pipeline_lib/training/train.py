@@ -226,8 +226,7 @@ def train(
         )
         losses = partial(objective.losses, teacher=teacher)
         workers = loader_workers(num_workers, device, ranks.local_world_size)
-        decodes = specification.hardware.processes_decode(device.type)
-        clips = training_clips(index, objective, specification, decodes)
+        clips = training_clips(index, objective, specification)
         starts = motion_start_counts(clips) if ranks.is_main else None
         if starts is not None:
             ranks.say(
@@ -256,7 +255,6 @@ def train(
                 plan.micro_batch,
                 ranks,
                 workers,
-                decodes,
             )
 
         # What is written on the way.

@@ -75,7 +75,6 @@ class Validation:
         batch: Batch size.
         ranks: Distributed context. Videos are sharded across ranks.
         num_workers: Number of loader workers.
-        decodes: Passed to ``ClipReader``.
     """
 
     def __init__(
@@ -88,7 +87,6 @@ class Validation:
         batch: int,
         ranks: DistContext,
         num_workers: int,
-        decodes: bool = True,
     ) -> None:
         self.index, self.task, self.modality = index, task, modality
         self.ranks, self.num_workers = ranks, num_workers
@@ -99,7 +97,7 @@ class Validation:
         self.num_videos = len(rows)
         local_rows = rows[ranks.rank :: ranks.world_size].tolist()
         modalities = eval_modalities(task.name, modality)
-        self.clips = task.clips(index, CENTER_CLIP, recipe.sampling, modalities, local_rows, batch, decodes)
+        self.clips = task.clips(index, CENTER_CLIP, recipe.sampling, modalities, local_rows, batch)
 
     def is_due(self, step: int, num_steps: int) -> bool:
         """Return True every ``self.steps`` steps and at the last step."""

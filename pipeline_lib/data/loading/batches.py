@@ -3,11 +3,11 @@
 import re
 from collections.abc import Mapping
 
+import cv2
 import torch
 
 from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.augmentations import Mixture, augment_colors, erase, mix
-from pipeline_lib.data.loading.decoding import decoded
 
 
 def as_words(name: str) -> str:
@@ -42,7 +42,10 @@ def normalize_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> tor
     """
     flow = clip.permute(0, 4, 1, 2, 3).to(torch.float32).sub_(128.0).mul_(1 / 127.0)
     if scale is not None:
-        flow.mul_(scale.view(-1, 2, 1, 1, 1)).clamp_(-1.0, 1.0)
+        # Broadcasting over whole rows vectorizes, whereas the innermost dimension has only two elements.
+        rows = flow.movedim(1, -1).flatten(3)
+        rows = rows.mul_(scale.repeat(1, clip.shape[3])[:, None, None]).clamp_(-1.0, 1.0)
+        flow = rows.view(clip.shape).movedim(-1, 1)
     return flow
 
 
@@ -58,9 +61,15 @@ def normalize_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
     return values.sub_(float(zero)).mul_(1 / scale).clamp_(-1.0 if zero else 0.0, 1.0)
 
 
-def flip_clips(clip: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
-    """Horizontally flip the (B, C, T, H, W) clips for which ``flip`` (B,) is True."""
-    return torch.where(flip.view(-1, 1, 1, 1, 1), clip.flip(-1), clip)
+def flip_clips(clips: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
+    """Horizontally flip the uint8 (B, T, H, W, C) clips for which ``flip`` (B,) is True."""
+    if not clips.is_cpu:
+        return torch.where(flip.view(-1, 1, 1, 1, 1), clips.flip(3), clips)
+    # torch does not vectorize this for so few channels, and would spend a fifth of a small network's step on it.
+    flipped = clips.clone(memory_format=torch.contiguous_format)
+    for rows in (flipped[position].flatten(0, 1).numpy() for position in flip.nonzero()[:, 0].tolist()):
+        cv2.flip(rows, 1, rows)
+    return flipped
 
 
 def blank(clip: torch.Tensor, padding: torch.Tensor) -> torch.Tensor:
@@ -83,7 +92,6 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         ``videos`` and ``samples`` are passed through. MixUp and CutMix add ``other_labels`` (B,) and the scalar
         ``share``, the weight λ of ``labels``.
     """
-    batch = decoded(batch, device)
     inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items()}
     erased, mixup, partners = (inputs.pop(name, None) for name in ("erased", "mixup", "partners"))
     flip = inputs.pop("flip")
@@ -97,20 +105,16 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
     if "rgb" in inputs:
         if colors is not None:
             inputs["rgb"] = augment_colors(inputs["rgb"], batch["colors"])
-        clip = normalize_rgb(inputs["rgb"])
-        inputs["rgb"] = flip_clips(clip, flip) if any_flip else clip
+        inputs["rgb"] = normalize_rgb(flip_clips(inputs["rgb"], flip) if any_flip else inputs["rgb"])
     if "flow" in inputs:
         assert scale is not None
         is_flow = "flow_stored" not in batch
+        clip = flip_clips(inputs["flow"], flow_flip) if any_flow_flip else inputs["flow"]
         if is_flow:
-            clip = normalize_flow(inputs["flow"], scale)
+            u_scale = torch.where(flow_flip, -scale[:, 0], scale[:, 0])
+            inputs["flow"] = normalize_flow(clip, torch.stack([u_scale, scale[:, 1]], dim=1))
         else:
-            clip = normalize_motion(inputs["flow"], *batch["flow_stored"].tolist())
-        if any_flow_flip:
-            clip = flip_clips(clip, flow_flip)
-            if is_flow:
-                clip[:, 0] *= torch.where(flow_flip, -1.0, 1.0).view(-1, 1, 1, 1)
-        inputs["flow"] = clip
+            inputs["flow"] = normalize_motion(clip, *batch["flow_stored"].tolist())
     for name, padding in paddings.items():
         if padding is not None:
             inputs[name] = blank(inputs[name], padding)

@@ -11,7 +11,6 @@ import signal
 import sys
 import threading
 from collections.abc import Iterator, Sequence
-from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -29,8 +28,6 @@ from pipeline_lib.data.loading.augmentations import (
 from pipeline_lib.data.loading.batches import as_words
 from pipeline_lib.data.loading.columns import shared_folder
 from pipeline_lib.data.loading.decoding import (
-    Encoded,
-    EncodedClips,
     FrameCache,
     decode_frames,
     decode_motion,
@@ -66,11 +63,10 @@ class ClipReader:
     Args:
         index: Video index.
         modalities: ``rgb``, ``flow`` or both. They share frame indices, crop and flip.
-        decodes: If False, return JPEGs for ``to_model_input`` to decode on the GPU.
     """
 
-    def __init__(self, index: ClipIndex, modalities: Sequence[str], decodes: bool = True) -> None:
-        self.index, self.decodes = index, decodes
+    def __init__(self, index: ClipIndex, modalities: Sequence[str]) -> None:
+        self.index = index
         self.modalities = tuple(modalities)
         self._shards = index.in_memory or OpenShards()
         self.cache: FrameCache | None = None
@@ -92,8 +88,6 @@ class ClipReader:
             - ``flip``: bool (B,).
             - ``rgb_padding``, ``flow_padding``: bool (B, T), only if ``pad_mode: pad`` padded any frame.
             - ``labels``, ``videos`` (index rows), ``samples``: int64 (B,).
-
-            With ``decodes=False``, the output of ``EncodedClips.tensors`` replaces ``rgb`` and ``flow``.
         """
         index = self.index
         batch: dict[str, torch.Tensor] = {
@@ -125,39 +119,17 @@ class ClipReader:
         return int(self.index.heights[video]), int(self.index.widths[video])
 
     def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Batch:
-        """Read one modality, as pixels or as JPEGs for GPU decoding."""
+        """Read one modality, and fill in ``padding``."""
         index, num_frames, size = self.index, requests[0].num_frames, requests[0].size
         paths, first = index.frames_paths, index.frames_first
         if name == "flow":
             assert index.motion_first is not None, "the index was built without motion"
             paths, first = index.motion_paths, index.motion_first
-        videos = self._encoded(paths, first, requests, padding)
-        if not self.decodes:
-            encoded = EncodedClips(len(requests), num_frames, size)
-            for video, batch_indices, video_requests, clips, source in videos:
-                encoded.add(batch_indices, clips, video_requests, self._shape(video), source)
-            return encoded.tensors(name)
         tensor = empty_clips((len(requests), num_frames, *size, num_channels))
         pixels = tensor.numpy()
         # Each worker would hold its own copy.
         cache = None if get_worker_info() else self.cache
-        for video, batch_indices, video_requests, clips, source in videos:
-            out = [pixels[i] for i in batch_indices]
-            if name == "flow":
-                decode_motion(clips, *self._shape(video), video_requests, out, source, cache)
-            else:
-                decode_frames(clips, video_requests, out, source, cache)
-        pixels[padding] = 0
-        return {name: tensor}
-
-    def _encoded(
-        self, paths: Sequence[Path], first: np.ndarray, requests: Sequence[ClipRequest], padding: np.ndarray
-    ) -> Iterator[tuple[int, list[int], list[ClipRequest], list[Encoded], str]]:
-        """Yield (row, batch indices, requests, JPEGs, name for errors) per video, and fill in ``padding``.
-
-        Grouping by video lets overlapping clips share decoded frames.
-        """
-        index = self.index
+        # Grouping by video lets overlapping clips share decoded frames.
         by_video: dict[int, list[int]] = {}
         for position, request in enumerate(requests):
             by_video.setdefault(request.video, []).append(position)
@@ -165,7 +137,14 @@ class ClipReader:
             path, video_requests = paths[index.shards[video]], [requests[i] for i in batch_indices]
             clips = read_encoded(self._shards[path], int(first[video]), int(index.video_frames[video]), video_requests)
             padding[batch_indices] = [[frame is None for frame in clip] for clip in clips]
-            yield video, batch_indices, video_requests, clips, f"{path}: {index.ids[video]}"
+            source = f"{path}: {index.ids[video]}"
+            out = [pixels[i] for i in batch_indices]
+            if name == "flow":
+                decode_motion(clips, *self._shape(video), video_requests, out, source, cache)
+            else:
+                decode_frames(clips, video_requests, out, source, cache)
+        pixels[padding] = 0
+        return {name: tensor}
 
 
 def directional_labels(classes: Sequence[str]) -> frozenset[int]:

@@ -136,7 +136,6 @@ class ProtocolClips(Dataset[Batch]):
         modalities: Modalities to read.
         rows: Videos to evaluate. Defaults to all.
         clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
-        decodes: See ``ClipReader``.
     """
 
     passes_per_read: ClassVar[int] = 4
@@ -150,13 +149,12 @@ class ProtocolClips(Dataset[Batch]):
         modalities: Sequence[str],
         rows: Sequence[int] | None = None,
         clips_per_pass: int = CLIPS_PER_PASS,
-        decodes: bool = True,
     ) -> None:
         self.index, self.protocol, self.sampling = index, protocol, sampling
         self.rows = range(len(index)) if rows is None else rows
         self.clips_per_pass = clips_per_pass
         self.num_crops = protocol.num_crops
-        self._reader = ClipReader(index, modalities, decodes)
+        self._reader = ClipReader(index, modalities)
         self._last: tuple[int, list[ClipRequest], list[int]] = (-1, [], [])
 
     def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
@@ -210,7 +208,7 @@ class ProtocolClips(Dataset[Batch]):
             yield group
 
     def passes(self, places: Sequence[Place], read: Batch) -> Iterator[tuple[Sequence[Place], Batch]]:
-        """Split a group from ``reads`` and its decoded batch into (places, batch) pairs, one per forward pass."""
+        """Split a group from ``reads`` and its batch into (places, batch) pairs, one per forward pass."""
         parts, first = split_evenly(places, self._limit(*places[0])), 0
         if len(parts) == 1:
             yield places, read

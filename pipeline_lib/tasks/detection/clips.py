@@ -13,7 +13,6 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.decoding import with_frames
 from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips, eval_resize
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, People, window
@@ -247,7 +246,6 @@ class KeyframeClips(ProtocolClips):
         modalities: Modalities to read.
         rows: Videos to evaluate. Defaults to all.
         clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
-        decodes: See ``ClipReader``.
     """
 
     # Boxes carry batch indices, so a read cannot be split across forward passes.
@@ -261,9 +259,8 @@ class KeyframeClips(ProtocolClips):
         modalities: Sequence[str],
         rows: Sequence[int] | None = None,
         clips_per_pass: int = CLIPS_PER_PASS,
-        decodes: bool = True,
     ) -> None:
-        super().__init__(index, protocol, sampling, modalities, rows, clips_per_pass, decodes)
+        super().__init__(index, protocol, sampling, modalities, rows, clips_per_pass)
         self.num_crops = 1
 
     def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
@@ -303,7 +300,7 @@ class KeyframeClips(ProtocolClips):
         positions = torch.from_numpy(inverse.reshape(frames.shape))
         first = replace(requests[0], frames=tuple(unique_frames.tolist()), num_frames=len(unique_frames))
         union = self._reader.read([first])
-        batch: Batch = with_frames(union, positions)
+        batch: Batch = {name: union[name][0][positions] for name in self._reader.modalities}
         if "flow_scale" in union:
             batch["flow_scale"] = union["flow_scale"].repeat(len(requests), 1)
         if "flow_stored" in union:

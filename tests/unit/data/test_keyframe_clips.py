@@ -14,7 +14,6 @@ from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.decoding import decoded
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.tasks.detection.clips import KeyframeClips, TrainingKeyframes, keyframes_of
 from pipeline_lib.tasks.detection.proposals_config import BoxJitter, TrainingBoxes
@@ -123,10 +122,6 @@ def test_whole_frames_are_evaluated_at_all_keyframes_but_the_excluded_ones(index
     # The same frames as one clip alone has.
     alone = clips.__getitems__([(1, 2)])
     assert torch.equal(alone["rgb"][0], batch["rgb"][2])
-    # And those that a GPU would decode.
-    sent = KeyframeClips(index, protocol, SAMPLING, ("rgb",), clips_per_pass=2, decodes=False)
-    found = decoded(sent.__getitems__([(1, 0), (1, 1), (1, 2)]), torch.device("cpu"))["rgb"]
-    assert (found.int() - batch["rgb"].int()).abs().max() <= 1
     assert len(KeyframeClips(index, EvalConfig(num_clips=1), SAMPLING, ("rgb",)).of(0)) == 1
 
 

@@ -16,7 +16,7 @@ case "$1 $2" in
     "-m json.tool") exec python3 "$@" ;;
     */raft.py*) echo '{"half": ' ; exit 3 ;;
     */flow_stage.py*) echo "no figure" ;;
-    */gpu_decoding.py*) echo "{\\"path\\": \\"$PYTHONPATH\\"}" ;;
+    */loader.py*) echo "{\\"path\\": \\"$PYTHONPATH\\"}" ;;
     *) echo "a remark"; echo "{\\"name\\": \\"$*\\"}" ;;
 esac
 """
@@ -32,13 +32,13 @@ def test_one_failing_benchmark_does_not_stop_the_others(repository: Path, tmp_pa
     outcome = subprocess.run([script], env=environment, capture_output=True, text=True)
     assert outcome.returncode == 1
     assert "failed: raft raft_eager flow_stage" in outcome.stderr
-    kept = {"tvl1", "training_step_eager", "training_step", "training_step_64x224", "loader", "gpu_decoding"}
+    kept = {"tvl1", "training_step_eager", "training_step", "training_step_64x224", "loader"}
     assert {path.name for path in results.iterdir()} == {f"{name}_some_gpu.json" for name in kept}
     large = json.loads((results / "training_step_64x224_some_gpu.json").read_text())
     assert large == {"name": "benchmarks/training_step.py --sizes 64x224 --loss-steps 0"}
     # An interpreter that does not have the project installed finds it.
-    decoding = json.loads((results / "gpu_decoding_some_gpu.json").read_text())
-    assert decoding["path"].split(os.pathsep)[0] == str(repository)
+    loader = json.loads((results / "loader_some_gpu.json").read_text())
+    assert loader["path"].split(os.pathsep)[0] == str(repository)
     outcome = subprocess.run([script, "loader"], env=environment, capture_output=True, text=True)
     assert outcome.returncode == 0 and outcome.stderr == "== loader\n"
     outcome = subprocess.run([script, "lodaer"], env=environment, capture_output=True, text=True)
