@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from pipeline_lib.inference.video import compute_flow
     from pipeline_lib.models.registry import list_models
     from pipeline_lib.plugins import Video, register_dataset, register_distance, register_model, register_objective
+    from pipeline_lib.tasks.timeline.model import predict_timeline
 
 __all__ = [
     "ClipDataset",
@@ -22,6 +23,7 @@ __all__ = [
     "create_model",
     "list_models",
     "load_model",
+    "predict_timeline",
     "register_dataset",
     "register_distance",
     "register_model",
@@ -38,6 +40,7 @@ _MODULES = {
     "create_model": "inference.load",
     "list_models": "models.registry",
     "load_model": "inference.load",
+    "predict_timeline": "tasks.timeline.model",
     "Video": "plugins",
     "register_dataset": "plugins",
     "register_distance": "plugins",

@@ -153,7 +153,7 @@ def source_hashes(modules: Iterable[str]) -> dict[str, str]:
             hashes[f"{module}:{key}" if key else module] = sources[key][0]
             queue += sources[key][1]
         for file in analysis["data_files"]:
-            hashes[f"{module}:{file}"] = file_digest(PACKAGE.joinpath(*module.split(".")[1:]).with_name(file))
+            hashes[f"{module}:{file}"] = file_digest(PACKAGE.joinpath(*module.split(".")[1:]).parent / file)
     return {name: hashes[name][:_HASH_LENGTH] for name in sorted(hashes)}
 
 

@@ -12,6 +12,7 @@ SCORES, METRICS, RETRIEVAL, PREDICTIONS = "scores.h5", "metrics.json", "retrieva
 FEATURES, GRADCAM = "features.parquet", "gradcam.json"
 SUMMARY, MANIFEST, SHARD_LISTS, SPLIT = "summary.json", "manifest.parquet", "shards", "split.json"
 KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
+EVENTS, WINDOWS = "events.parquet", "windows.parquet"
 SYNTHETIC = "synthetic.json"
 FUSION, FUSION_RESULTS, FUSION_REPORT = "model.safetensors", "results.json", "report.html"
 

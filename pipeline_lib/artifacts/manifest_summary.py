@@ -34,6 +34,8 @@ class ManifestSummary:
     keyframes: Mapping[str, int] = field(default_factory=dict)
     """Status → number of keyframes, for detection datasets."""
     num_boxes: int = 0
+    tables: Sequence[str] = ()
+    """File names of further tables of annotations, such as the events of long recordings."""
     mean_seconds: float | None = None
     """Mean duration of the accepted videos; None if no file was probed."""
     shard_owner: str | None = None

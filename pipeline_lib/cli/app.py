@@ -13,7 +13,7 @@ app = common.App(add_completion=False, no_args_is_help=True, context_settings={"
 
 _PANELS: dict[str, list[Any]] = {
     "Workflow": [workflow.fit, workflow.run, workflow.doctor, workflow.estimate, workflow.results, listing.app],
-    "Models": [predict.predict, models.train, models.evaluate, models.export, models.weights],
+    "Models": [predict.predict, predict.features, models.train, models.evaluate, models.export, models.weights],
     "Data and storage": [maintenance.gc, maintenance.verify, maintenance.provenance, maintenance.data],
     "Analysis": [analysis.visualize, analysis.analyze],
 }

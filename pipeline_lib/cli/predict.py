@@ -4,7 +4,9 @@ import csv
 import glob
 import json
 import math
+import shutil
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -32,6 +34,10 @@ class Result:
     second: float | None = None
     problem: str = ""
 
+    def ranked(self, k: int) -> list[tuple[str, float]]:
+        """Return the ``k`` most probable classes or, for 0, those that are present."""
+        return [] if self.prediction is None else self.prediction.topk(k) if k else self.prediction.labels
+
     def to_json(self, models: Sequence[str], k: int) -> str:
         """Format the result as a JSON object."""
         data: dict[str, Any] = {"video": self.video}
@@ -42,23 +48,23 @@ class Result:
         else:
             data["experiments"] = list(models)
             data["num_frames"], data["num_clips"] = self.prediction.num_frames, self.prediction.num_clips
-            data["classes"] = [{"label": name, "probability": round(p, 6)} for name, p in self.prediction.topk(k)]
+            data["classes"] = [{"label": name, "probability": round(p, 6)} for name, p in self.ranked(k)]
         return json.dumps(data, ensure_ascii=False)
 
     def to_rows(self, k: int) -> list[tuple[object, ...]]:
         """Format the result as CSV rows with ``COLUMNS``, one per class. A stream's rows also have the ``second``."""
         second = () if self.second is None else (f"{self.second:.3f}",)
-        if self.prediction is None:
-            return [(self.video, "", "", "")]
-        ranked = enumerate(self.prediction.topk(k), 1)
-        return [(self.video, rank, name, f"{p:.6f}", *second) for rank, (name, p) in ranked]
+        ranked = enumerate(self.ranked(k), 1)
+        return [(self.video, rank, name, f"{p:.6f}", *second) for rank, (name, p) in ranked] or [
+            (self.video, "", "", "")
+        ]
 
     def to_text(self, models: Sequence[str], k: int) -> str:
         """Format the prediction as a table for a video, or as one line for a stream window."""
         from pipeline_lib.utils.text import text_table
 
         assert self.prediction is not None
-        rows = [[name, f"{100 * p:.1f} %"] for name, p in self.prediction.topk(k)]
+        rows = [[name, f"{100 * p:.1f} %"] for name, p in self.ranked(k)] or [["none", ""]]
         if self.second is not None:
             return f"{self.second:8.2f} s  " + ", ".join(map(" ".join, rows))
         num_clips, num_frames = self.prediction.num_clips, self.prediction.num_frames
@@ -95,15 +101,33 @@ def predict(
             "a person detector on the Hugging Face Hub, or a CSV."
         ),
     ] = None,
-    top: Annotated[int | None, Option(min=1, help="Classes to show.", show_default="5; 3 per box")] = None,
-    output: Annotated[Path | None, common.output_option("A .csv or .json file; with --boxes an .mp4.")] = None,
+    top: Annotated[
+        int | None, Option(min=1, help="Classes to show.", show_default="5; 3 per box; if multi-label, those present")
+    ] = None,
+    timeline: Annotated[
+        bool, Option("--timeline", help="Find events in long videos, with a model from `fit`.")
+    ] = False,
+    probabilities: Annotated[
+        Path | None, Option(help="With --timeline: a .csv with each frame's probabilities.")
+    ] = None,
+    outputs: Annotated[
+        list[Path] | None,
+        common.output_option(
+            "A .csv or .json file. With --boxes: .mp4. With --timeline, repeatable: .csv, .boris, .vtt, .html."
+        ),
+    ] = None,
     as_json: common.AsJson = False,
     *,
     options: common.ModelOptions,
 ) -> int:
     """Classify videos or detect actions with trained or pretrained models."""
     models = [*(experiment or ()), *(weights or ())]
-    if output is not None:
+    output = outputs[0] if outputs else None
+    if timeline:
+        common.reject_options("--timeline", experiment=experiment, weights=weights, top=top, json=as_json)
+    elif probabilities or len(outputs or ()) > 1:
+        raise UserError("--probabilities and a second --output need --timeline.")
+    elif output is not None:
         common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
         common.reject_options("--output, whose suffix selects the format", json=as_json)
     if not models:
@@ -116,8 +140,14 @@ def predict(
             raise UserError(f"Give video files or folders after {run}. A fused model does not take a stream.")
         unused = {"average": average != "scores", "root": options.root != common.DEFAULT_ROOT}
         common.reject_options(run, clips=clips, crops=crops, every=every, window=window, boxes=boxes, **unused)
+        if timeline:
+            return _timelines(run, videos, outputs or [], probabilities, options)
         fused = options.load_any(run)
-        return _report(_predict_files(fused.predict, videos), [run], top or 5, output, as_json, is_stream=False)
+        if getattr(fused, "temporal", None):
+            raise UserError(f"{run} was trained on recordings with events. Add --timeline.")
+        # A multi-label model lists the classes above their thresholds.
+        k = top or (0 if fused.config.multi_label else 5)
+        return _report(_predict_files(fused.predict, videos), [run], k, output, as_json, is_stream=False)
     if every is not None and not every > 0:
         raise UserError(f"--every {every:g}: expected a positive number.")
     is_stream, is_single = STDIN in videos, len(videos) == len(models) == 1
@@ -171,6 +201,84 @@ def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
             matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
             problem = "no file matches this pattern"
         yield from [(match, "") for match in matches] or [(pattern, problem)]
+
+
+def _each_video(patterns: Sequence[str], work: Callable[[str], None]) -> int:
+    """Call ``work`` on each distinct video. One that fails does not stop the others, but makes the status 1."""
+    status = 0
+    for video, problem in dict.fromkeys(expand_videos(patterns)):
+        try:
+            if problem:
+                raise UserError(f"{video}: {problem}.")
+            work(video)
+        except UserError as error:
+            print(error, file=sys.stderr, flush=True)
+            status = 1
+    return status
+
+
+def _timelines(
+    run: str, videos: Sequence[str], outputs: Sequence[Path], probabilities: Path | None, options: common.ModelOptions
+) -> int:
+    from pipeline_lib.tasks.timeline import write
+    from pipeline_lib.tasks.timeline.model import Timeline, predict_timeline
+
+    paths = [*outputs, *filter(None, [probabilities])]
+    for path in paths:
+        common.check_output(path, (".csv",) if path is probabilities else tuple(write.WRITERS))
+    if len(set(paths)) < len(paths):
+        raise UserError("Give each --output and --probabilities its own file.")
+    if any(path.suffix == ".vtt" for path in paths) and len(set(expand_videos(videos))) > 1:
+        raise UserError("A .vtt file holds the subtitles of one video, but several were given.")
+    predictor, timelines = options.load_any(run), list[Timeline]()
+    # Finished windows stay here until the outputs are written, so that the same command resumes.
+    cache = paths[0].with_name(f".{paths[0].name}.part") if paths else None
+    status = _each_video(videos, lambda video: timelines.append(predict_timeline(predictor, video, cache)))  # type: ignore[arg-type]
+    if not paths:
+        write.write_events(sys.stdout, timelines, Path())
+    for path in paths if timelines else ():
+        write.write(path, timelines, write.write_probabilities if path is probabilities else None)
+    if cache and timelines:
+        print(f"{', '.join(map(str, paths))}: {sum(len(timeline.events) for timeline in timelines)} events")
+    if cache and not status:
+        shutil.rmtree(cache)
+    return status
+
+
+def features(
+    model: Annotated[
+        str, Argument(help="The output folder of `fit`, a trained or pretrained model, or a Hub backbone.")
+    ],
+    videos: Annotated[list[str], Argument(help="Files, folders or globs.")],
+    output: Annotated[Path, common.output_option("Folder for one NAME.npy per video.")],
+    stride: Annotated[int, Option(min=1, help="Frames between two feature vectors.")] = 16,
+    flow: Annotated[
+        str | None, Option(help="A flow model whose features follow, or `none`.", show_default="the teacher of a `fit`")
+    ] = None,
+    window: Annotated[
+        float | None,
+        Option(min=0.1, help="Seconds per window, unless the model has a fixed clip.", show_default="the fit's, or 1"),
+    ] = None,
+    layout: Annotated[
+        Literal["actionformer", "ms-tcn"], Option(help="Arrays of shape (T, D), or (D, T) for MS-TCN.")
+    ] = "actionformer",
+    *,
+    options: common.ModelOptions,
+) -> int:
+    """Write RGB and flow features over time, for ActionFormer, MS-TCN and others. The same command resumes."""
+    from pipeline_lib.tasks.timeline.features import Extractor, load_parts
+
+    files = Counter(Path(video).stem for video, problem in set(expand_videos(videos)) if not problem)
+    if repeated := [name for name, count in files.items() if count > 1]:
+        raise UserError(f"Several videos are called {repeated[0]}, and would share one .npy file. Extract them apart.")
+    models, default_window = load_parts(model, flow, options.load_any)
+    extractor = Extractor(models, stride, window, default_window, layout == "ms-tcn", options.device, options.threads)
+    extractor.claim(output)
+
+    def extract(video: str) -> None:
+        print(extractor.write(Path(video), output / f"{Path(video).stem}.npy"), flush=True)
+
+    return _each_video(videos, extract)
 
 
 def _detect(predictor: "Predictor", video: Path, boxes: str, output: Path | None, every: float, k: int) -> int:

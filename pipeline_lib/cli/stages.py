@@ -230,18 +230,26 @@ def explain(
         print(f"{video.id}, {', '.join(video.labels)}: {prediction}")
 
 
-def embed(backbone: str, frames: Path, output: Path, device: str = "auto", threads: PositiveInt = 1) -> None:
+def embed(
+    backbone: str,
+    frames: Path,
+    output: Path,
+    device: str = "auto",
+    threads: PositiveInt = 1,
+    window: float | None = None,
+) -> None:
     """Compute a pretrained backbone's frozen features of one frames shard."""
     from pipeline_lib.fit.model import embed
 
-    embed(backbone, frames, output, device, threads)
+    embed(backbone, frames, output, device, threads, window)
 
 
 def fuse(specification: Json[FusionSpec], root: Path) -> None:
     """Evaluate a fusion of appearance and motion, and write its final model and its report."""
-    from pipeline_lib.fit.fuse import fuse
+    from pipeline_lib.fit.fuse import Branches, fuse
+    from pipeline_lib.tasks.timeline.fuse import TimelineBranches
 
-    fuse(specification, root)
+    fuse(specification, root, TimelineBranches if specification.window else Branches)
 
 
 def report(specification: Json[specs.ReportSpec], root: Path, output: Path | None = None) -> None:

@@ -24,7 +24,8 @@ logger = logging.getLogger(__name__)
 
 def fit(
     videos: Annotated[
-        Path, Argument(help="A folder with a subfolder per class, or a CSV (path, label, group, subset).")
+        Path,
+        Argument(help="A folder per class; a CSV (path, label[, start, end][, group][, subset]); or a BORIS file."),
     ],
     output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
     backbone: Annotated[
@@ -36,17 +37,18 @@ def fit(
     ] = None,
     crop_to_motion: Annotated[bool, Option("--crop-to-motion", help="For a fixed camera and a small subject.")] = False,
     large: Annotated[bool, Option("--large", help="Use the large motion network at 112 px; for a GPU.")] = False,
+    clips: Annotated[bool, Option("--clips", help="Take rows with start and end as clips, not as events.")] = False,
     force: Annotated[bool, Option("--force", help="Rewrite the config. Results that still apply are reused.")] = False,
     dry_run: Annotated[bool, Option("--dry-run", "-n", help="Only write the config and check the data.")] = False,
     cores: Annotated[int | None, Option(min=1, help="CPU cores to use.", show_default="all")] = None,
 ) -> int:
-    """Train and evaluate a classifier on your own videos. The same command resumes."""
+    """Train and evaluate a model on your own clips or long recordings. The same command resumes."""
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.layout import FUSION_REPORT
     from pipeline_lib.config.load import find_project
     from pipeline_lib.data.manifest.findings import findings_text, read_findings
     from pipeline_lib.fit.config import HEADER, NAME
-    from pipeline_lib.fit.report import read_results, results_text
+    from pipeline_lib.fit.report import next_commands, read_results, results_text
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.terminal import run_workflow
 
@@ -56,7 +58,7 @@ def fit(
         *["--backbone", str(backbone)] * bool(backbone),
         *["--folds", str(folds)] * bool(folds),
     ]
-    options += ["--crop-to-motion"] * crop_to_motion + ["--large"] * large
+    options += ["--crop-to-motion"] * crop_to_motion + ["--large"] * large + ["--clips"] * clips
     header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
     previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
     if output.is_file() or not previous.startswith(HEADER):
@@ -68,7 +70,7 @@ def fit(
         from pipeline_lib.models.options import DEFAULT_BACKBONE
 
         text = config_text(
-            videos, None if backbone == "none" else backbone or DEFAULT_BACKBONE, folds, crop_to_motion, large
+            videos, None if backbone == "none" else backbone or DEFAULT_BACKBONE, folds, crop_to_motion, large, clips
         )
         write_bytes(config, f"{header}\n{text}".encode())
         logger.info(f"Wrote {output / config.name}")
@@ -83,9 +85,10 @@ def fit(
         print(findings_text(read_findings(plan.layout.manifest_folder(dataset))), end="\n\n", flush=True)
         if dry_run or (status := run_workflow(project, ["fit"], arguments)):
             return status
-        print(f"\n{results_text(*read_results(model))}")
+        results, milliseconds = read_results(model)
+        print(f"\n{results_text(results, milliseconds)}")
     print(f"\nReport: {output / model.with_name(FUSION_REPORT)}")
-    print(f"Next:   flowdistill predict {shlex.quote(str(output))} VIDEO...")
+    print(f"Next:   {next_commands(results, shlex.quote(str(output)))[0]}")
     return 0
 
 

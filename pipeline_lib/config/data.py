@@ -137,6 +137,8 @@ class DatasetConfig(Section):
     the duration, up to one hour."""
     max_seconds: float | None = Field(default=None, gt=0)
     """Trim longer videos to this many seconds around their center. The other frames are neither stored nor used."""
+    window: float | None = Field(default=None, ge=0.2)
+    """For the format ``events``: seconds that a network sees at once, about the duration of a typical event."""
     min_frames: int = Field(default=8, ge=1)
     min_short_side: int = Field(default=32, ge=1)
     max_reject_fraction: float = Field(default=0.5, ge=0.0, le=1.0)
@@ -182,9 +184,11 @@ class DatasetConfig(Section):
 
     @model_validator(mode="after")
     def _check_max_seconds(self) -> Self:
+        if self.subset_of is None and (self.window is None) == (self.format == "events"):
+            raise ValueError("window: the format `events` needs it, and no other format takes it")
         if self.max_seconds is not None:
-            if self.has_boxes:
-                raise ValueError("max_seconds: keyframes may lie outside the middle of a video; remove the key")
+            if self.has_boxes or self.window:
+                raise ValueError("max_seconds: annotations may lie outside the middle of a video; remove the key")
             if FORMATS[self.format].folders_of_frames:
                 raise ValueError("max_seconds: frame folders cannot be trimmed; remove the key")
             if self.probe == "none":

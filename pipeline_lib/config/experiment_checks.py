@@ -47,6 +47,8 @@ class _ExperimentChecks:
             name: entry for name, entry in configuration.experiments.items() if isinstance(entry, Experiment)
         }
         self.recipe, self.recipe_problems = self._recipe()
+        has_events = getattr(configuration.datasets.get(experiment.dataset), "window", None)
+        self._is_for_fusion = has_events or getattr(self.objective, "multi_label", False)
 
     def _recipe(self) -> tuple[Recipe | None, list[Problem]]:
         base = self.configuration.recipes.get(self.experiment.recipe)
@@ -90,7 +92,7 @@ class _ExperimentChecks:
         experiment = self.experiment
         for field in ("splits", "seeds", "protocols"):
             values = getattr(experiment, field)
-            may_be_empty = field == "protocols" and self.objective.task is None
+            may_be_empty = field == "protocols" and (self.objective.task is None or self._is_for_fusion)
             if len(set(values)) != len(values) or not (values or may_be_empty):
                 yield (field,), f"{values!r}: give at least one, and each only once."
         if any(seed < 0 for seed in experiment.seeds):
@@ -240,6 +242,8 @@ class _ExperimentChecks:
         if experiment.modality not in objective.modalities:
             supported = " or ".join(objective.modalities)
             yield ("modality",), f"the objective `{objective.name}` needs the modality {supported}."
+        if self._is_for_fusion and experiment.protocols:
+            yield ("protocols",), "multi-label models and models of events are evaluated by a fusion; write []."
         if objective.task is None and experiment.protocols:
             yield ("protocols",), f"the objective `{objective.name}` trains no classifier to evaluate; write []."
         if objective.needs_teacher and experiment.teacher is None:

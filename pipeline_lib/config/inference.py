@@ -47,6 +47,8 @@ class InferenceConfig(Section):
     """What the model was trained to predict. None for a backbone that only provides features."""
     has_classifier: bool = True
     """False if the backbone outputs pooled features instead of logits."""
+    multi_label: bool = False
+    """Whether each class has its own sigmoid, instead of a softmax over all."""
     head: ModelConfig | None = None
     """An additional detection head or flow decoder."""
     num_classes: int | None = None
@@ -96,6 +98,7 @@ class InferenceConfig(Section):
             modality=spec.modality,
             task=objective.task,
             has_classifier=objective.has_classifier,
+            multi_label=getattr(objective, "multi_label", False),
             head=head,
             num_classes=len(classes),
             classes=classes,

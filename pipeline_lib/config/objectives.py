@@ -33,6 +33,8 @@ class Classification(ObjectiveSettings):
     label_smoothing: float = Field(default=0.0, ge=0, lt=1)
     class_weights: bool = False
     """Weight each class by the inverse of its number of training videos."""
+    multi_label: bool = False
+    """Train a sigmoid per class with binary cross-entropy. Such a model is evaluated by a fusion, with mAP and F1."""
     freeze_backbone: bool = False
     """Linear probing: freeze the backbone in eval mode and train only the classifier."""
     normalize_features: bool = False
@@ -43,6 +45,8 @@ class Classification(ObjectiveSettings):
     def _check_standardized(self) -> "Classification":
         if self.normalize_features and not self.freeze_backbone:
             raise ValueError("normalize_features: it needs a frozen backbone; set freeze_backbone to true too")
+        if self.multi_label and self.class_weights:
+            raise ValueError("class_weights: with multi_label, per-class thresholds take their place; remove the key")
         return self
 
     @property
@@ -53,6 +57,8 @@ class Classification(ObjectiveSettings):
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Also reject feature normalization over a micro-batch of one clip."""
         yield from super().recipe_problems(recipe)
+        if self.multi_label and recipe.mixup is not None:
+            yield "mixup", "it does not apply to `multi_label`; set it to null"
         micro_batch_size = recipe.micro_batch_size or recipe.global_batch_size
         if self.normalize_features and 1 in (micro_batch_size, recipe.global_batch_size % micro_batch_size):
             yield (

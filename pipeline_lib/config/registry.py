@@ -73,6 +73,12 @@ FORMATS: dict[str, Format] = {
         any_list={"train": "a CSV with path,label[,subset]"},
         is_custom=True,
     ),
+    "events": Format(
+        "pipeline_lib.tasks.timeline.events:read_events",
+        {"events": "a CSV with path,label,start,end[,group][,subset], or a BORIS project or export"},
+        seconds_per_video=60.0,
+        is_custom=True,
+    ),
     "something_v1": Format(
         "pipeline_lib.data.datasets.official:read_something_v1",
         {"train": "something-something-v1-train.csv", "validation": "something-something-v1-validation.csv"},

@@ -53,7 +53,7 @@ class Fusion(Section):
     """The experiment that is the motion branch. Its dataset must set ``cross_validation``."""
     teacher: str
     """The flow experiment that the student learned from, for comparison."""
-    baseline: str
+    baseline: str | None = None
     """An RGB experiment without a teacher, for comparison."""
     num_clips: int = Field(default=2, ge=1)
     """Clips per video that these three are averaged over."""
@@ -65,7 +65,8 @@ class Fusion(Section):
     @property
     def members(self) -> dict[str, str]:
         """The experiments by role."""
-        return {"teacher": self.teacher, "baseline": self.baseline, "student": self.student}
+        roles = {"teacher": self.teacher, "baseline": self.baseline, "student": self.student}
+        return {role: name for role, name in roles.items() if name is not None}
 
     def problems(self, config: "Config") -> Iterator[tuple[str, str]]:
         """Yield ``(key, reason)`` for each reference that does not fit."""
@@ -97,6 +98,9 @@ class FusionSpec(Section):
     runs: dict[str, tuple[int, list[int]]]
     frames: dict[str, tuple[str, str | None]]
     """Each role's frame format and, if it takes flow, its motion."""
+    window: float | None = None
+    """The dataset's ``window``, if it consists of recordings with events."""
+    multi_label: bool = False
     device: str
     num_threads: int
 
@@ -128,11 +132,12 @@ class FusionSpec(Section):
         evaluated = held_out[:1] or folds
         needed = {
             "teacher": folds + evaluated,
-            "baseline": evaluated,
+            # Thresholds come from the folds.
+            "baseline": folds * self.multi_label + evaluated,
             "student": [*folds, *evaluated, self.final_split],
         }
-        for role, splits in needed.items():
-            if missing := sorted(set(splits) - set(self.runs[role][1])):
+        for role, (_, trained) in self.runs.items():
+            if missing := sorted(set(needed[role]) - set(trained)):
                 raise UserError(
                     f"experiments.{self.fusion.members[role]}.splits: with the subsets that {self.dataset} has now, "
                     f"the fusion also needs {missing}. Add them, or let `flowdistill fit --force` rewrite the config."

@@ -1,13 +1,15 @@
 """The fused model: its preprocessing, its weights file, prediction and ONNX export."""
 
 import json
+import logging
+import math
 import os
 import time
 import warnings
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -42,12 +44,13 @@ from pipeline_lib.inference.video import (
     memory_index,
     probe_video,
 )
-from pipeline_lib.models.backbone import Backbone
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.training.build_model import build_network, load_state, place
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 
 class Branch(Section):
@@ -67,6 +70,20 @@ class FusedConfig(Section):
     """``appearance``, ``motion`` or both."""
     backbone: str | None = None
     student: InferenceConfig | None = None
+    window: float = 1.0
+    """Seconds per window of a timeline: the dataset's ``window``, or the median duration of the training clips."""
+    thresholds: tuple[float, ...] | None = None
+    """The probability from which each class is present. None if classes exclude each other."""
+
+    @property
+    def multi_label(self) -> bool:
+        """Whether each class has its own sigmoid."""
+        return self.thresholds is not None
+
+
+def activation(logits: Tensor, multi_label: bool) -> Tensor:
+    """Convert logits (…, num_classes) to probabilities."""
+    return logits.sigmoid() if multi_label else logits.softmax(dim=-1)
 
 
 def whole_frames(num_frames: int, side: int) -> SamplingConfig:
@@ -99,7 +116,7 @@ class FusedModel(nn.Module):
 
     def __init__(self, config: FusedConfig, tensors: Mapping[str, Tensor], path: Path) -> None:
         super().__init__()
-        self.names = tuple(config.inputs)
+        self.names, self.multi_label = tuple(config.inputs), config.multi_label
         if config.student is not None:
             self.student = build_network(config.student.model, len(config.classes), "rgb")
             self.motion_weight = nn.Parameter(torch.ones(()))
@@ -113,15 +130,16 @@ class FusedModel(nn.Module):
             self.backbone = Backbone(config.backbone)
         self.eval().requires_grad_(False)
 
+    def logits(self, name: str, clips: Tensor) -> Tensor:
+        """Return the weighted logits (B, num_classes) of one branch for float clips (B, 3, T, H, W)."""
+        if name == "appearance":
+            return cast(Tensor, self.classifier(self.backbone(clips)))
+        return cast(Tensor, self.motion_weight * self.student(clips))
+
     def forward(self, *clips: Tensor) -> Tensor:
         """Classify a video, given the clips of each branch in the order of ``names``."""
-        logits = [
-            self.classifier(self.backbone(normalize_rgb(clip)))
-            if name == "appearance"
-            else self.motion_weight * self.student(normalize_rgb(clip))
-            for name, clip in zip(self.names, clips, strict=True)
-        ]
-        return torch.stack([branch.mean(dim=0) for branch in logits]).sum(dim=0).softmax(dim=0)
+        logits = [self.logits(name, normalize_rgb(clip)) for name, clip in zip(self.names, clips, strict=True)]
+        return activation(torch.stack([branch.mean(dim=0) for branch in logits]).sum(dim=0), self.multi_label)
 
 
 class FusedPredictor:
@@ -131,12 +149,16 @@ class FusedPredictor:
         model: The frozen ``FusedModel``.
         config: Its branches and their preprocessing.
         classes: Class names in the order of the probabilities.
+        temporal: The weights of the temporal model, if it was trained on recordings with events.
     """
 
     def __init__(self, path: Path, device: str = "auto", num_threads: int = 1) -> None:
         tensors, metadata = load_weights(path)
         self.config = parsed(FusedConfig, metadata["config"], f"{path}: config")
         self.classes, self.device, self.num_threads = self.config.classes, choose_device(device), num_threads
+        self.digest = content_digest(path)
+        names = [name for name in tensors if name.startswith("temporal.")]
+        self.temporal = {name.removeprefix("temporal."): tensors.pop(name) for name in names}
         self.model = place(FusedModel(self.config, tensors, path), self.device)
 
     def inputs(self, video: Video, fps: float | None = None) -> dict[str, np.ndarray]:
@@ -145,6 +167,8 @@ class FusedPredictor:
 
     def _read(self, video: Video, fps: float | None) -> tuple[dict[str, np.ndarray], int]:
         """Return the inputs, and the number of frames after resampling."""
+        if self.temporal:
+            raise UserError("this model finds events in recordings: use `predict --timeline` or `predict_timeline`.")
         check_fps(video, fps)
         probe, inputs = probe_video(Path(video)) if isinstance(video, str | os.PathLike) else None, {}
         for name, branch in self.config.inputs.items():
@@ -156,6 +180,11 @@ class FusedPredictor:
             else:
                 frames = encode_frames(video, fps or frame_format.fps or DEFAULT_FPS, frame_format)
             inputs[name] = rgb_clips(frames, branch.sampling, branch.num_clips, branch.zoom).numpy()
+        if probe and (seconds := probe.seconds or 0) > max(20, 5 * self.config.window):
+            logger.warning(
+                f"{video} lasts {seconds:.0f} s and gets one prediction, but a typical training video lasts "
+                f"{self.config.window:.1f} s. `predict --timeline` tells what happens when."
+            )
         return inputs, frames.num_frames
 
     def predict(self, video: Video, fps: float | None = None) -> Prediction:
@@ -164,7 +193,7 @@ class FusedPredictor:
         clips = [torch.from_numpy(clip).to(self.device) for clip in inputs.values()]
         with torch.inference_mode():
             probabilities = self.model(*clips).double().cpu().numpy()
-        return Prediction(self.classes, probabilities, sum(map(len, clips)), num_frames)
+        return Prediction(self.classes, probabilities, sum(map(len, clips)), num_frames, None, self.config.thresholds)
 
     def export(self, path: Path) -> float:
         """Write the whole model as one ONNX file, and return onnxruntime's largest error in a probability."""
@@ -190,7 +219,7 @@ class FusedPredictor:
         return error
 
 
-def embed(name: str, frames: Path, output: Path, device: str, num_threads: int) -> None:
+def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, window: float | None) -> None:
     """Write a table with each video's ``id`` and float32 ``features``, resuming after the last finished video.
 
     Args:
@@ -199,13 +228,16 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int) 
         output: The ``.parquet`` file.
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads, which determine the rounding.
+        window: Divide each video into windows of this many seconds, with one row each.
     """
+    from pipeline_lib.models.backbone import Backbone
+
     torch.set_num_threads(num_threads)
     torch_device, shard = choose_device(device), Shard(frames)
     inputs = {frames: content_digest(frames)} | {path: file_digest(path) for path in local_files(name)}
     versions = torch_versions(torch_device.type) | distribution_versions(["transformers", "timm"])
     with Stage("embed", [__name__], output) as stage:
-        if stage.reuse({"backbone": name}, inputs, versions):
+        if stage.reuse({"backbone": name} | ({"window": window} if window else {}), inputs, versions):
             return
         backbone = Backbone(name).to(torch_device).eval()
         _, num_frames, side, _ = backbone.clip_shape
@@ -218,11 +250,16 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int) 
             for position, video in list(enumerate(shard.videos))[journal.num_resumed :]:
                 start = time.perf_counter()
                 jpegs = [bytes(jpeg) for jpeg in shard.read(position, 0, video.num_frames)]
-                clip = rgb_clips(JpegVideo.from_jpegs(jpegs, video.fps), sampling).to(torch_device)
-                journal.append({"id": video.id}, [backbone(normalize_rgb(clip)).cpu().numpy().tobytes()])
+                index = memory_index(JpegVideo.from_jpegs(jpegs, video.fps))
+                if window:
+                    starts = window * np.arange(math.ceil(video.num_frames / video.fps / window - 1e-6))
+                    index = index.windows(np.zeros(len(starts), int), starts, starts + window)
+                clips = (read_clips(ClipReader(index, ["rgb"]), row, sampling)["rgb"] for row in range(len(index)))
+                rows = (backbone(normalize_rgb(clip.to(torch_device))).cpu().numpy().tobytes() for clip in clips)
+                journal.append({"id": video.id, "rows": len(index)}, rows)
                 seconds.append(time.perf_counter() - start)
                 progress.advance()
-            ids = [video.id for video in shard.videos]
+            ids = [entry.item["id"] for entry in journal.entries for _ in range(entry.item["rows"])]
             features = np.split(np.fromfile(journal.blob, np.float32), len(ids)) if ids else []
             table = pa.table({"id": pa.array(ids, pa.string()), "features": pa.array(features, pa.list_(pa.float32()))})
             preprocessing = {"sampling": sampling.model_dump(), "frame_format": shard.record["parameters"]["frames"]}

@@ -8,13 +8,14 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import yaml
 
+from pipeline_lib.artifacts.layout import WINDOWS
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.data.datasets.annotation_files import SUBSET_NAMES, read_listing, sniff_rows
 from pipeline_lib.data.manifest.findings import reason_code
@@ -25,6 +26,7 @@ from pipeline_lib.data.video.extract_frames import motion_map, motion_square
 from pipeline_lib.inference.video import decode_file
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.orchestration.plan import shards_for
+from pipeline_lib.tasks.timeline.events import Row, has_overlaps, read_rows
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
 from pipeline_lib.utils.text import templates
@@ -45,6 +47,9 @@ class DatasetScan:
 
     dataset: DatasetConfig
     videos: tuple[ListedVideo, ...]
+    multi_label: bool = False
+    num_windows: int = 0
+    """For recordings with events, the number of training windows."""
 
     @property
     def classes(self) -> list[str]:
@@ -172,9 +177,8 @@ def _dataset_in(folder: Path) -> DatasetConfig:
     )
 
 
-def _roots(table: Path) -> list[str]:
+def _roots(table: Path, names: Sequence[str]) -> list[str]:
     """Return the folders that hold the videos of a CSV, whose relative paths start at its own folder."""
-    names = [row["path"] for _, row in sniff_rows(table, ("path", "label"))]
     folders = {Path(os.path.normpath(table.parent / name)).parent for name in names}
     if outside := [folder for folder in folders if not folder.is_relative_to(table.parent) and folder.is_dir()]:
         common = os.path.commonpath(outside)
@@ -184,8 +188,21 @@ def _roots(table: Path) -> list[str]:
     return [str(table.parent)]
 
 
-def look(path: Path) -> DatasetScan:
-    """List the labeled videos of a CSV (path,label[,group][,subset]), or of a folder with a CSV or class folders."""
+def _look_at_events(path: Path, rows: Sequence[Row]) -> DatasetScan:
+    """List the chunks of recordings with time-stamped labels. The window is the median duration of an event."""
+    if not (durations := [row.event.end - row.event.start for row in rows if row.event]):
+        raise UserError(f"{path} has no events with a start and an end.")
+    roots, window = _roots(path, [row.path for row in rows]), round(float(np.clip(np.median(durations), 0.5, 4)), 1)
+    dataset = DatasetConfig(format="events", annotations={"events": str(path)}, videos=roots, window=window)
+    listing = read_listing(dataset.model_copy(update={"validation_fraction": 0.0}))
+    return DatasetScan(dataset, tuple(listing.videos), has_overlaps(rows), len(listing.tables[WINDOWS]))
+
+
+def look(path: Path, clips: bool = False) -> DatasetScan:
+    """List the labeled videos of a CSV (path,label[,group][,subset]), or of a folder with a CSV or class folders.
+
+    A table with times holds the events of recordings, unless ``clips`` makes each row a trimmed video.
+    """
     if not path.exists():
         raise UserError(f"{path}: there is no such folder or file.")
     if path.suffix.lower() in VIDEO_SUFFIXES and path.is_file():
@@ -194,16 +211,22 @@ def look(path: Path) -> DatasetScan:
     path = Path(os.path.normpath(path.absolute()))
     if path.is_dir():
         dataset = _dataset_in(path)
+    elif not clips and (rows := read_rows(path)) is not None:
+        return _look_at_events(path, rows)
     else:
-        dataset = DatasetConfig(format="table", annotations={"train": str(path)}, videos=_roots(path))
+        names = [row["path"] for _, row in sniff_rows(path, ("path", "label"))]
+        dataset = DatasetConfig(format="table", annotations={"train": str(path)}, videos=_roots(path, names))
     # With the fraction set to 0, every validation video comes from the user's own split.
     scan = DatasetScan(dataset, tuple(read_listing(dataset.model_copy(update={"validation_fraction": 0.0})).videos))
     if len(scan.classes) < 2:
         classes = f"one class ({scan.classes[0]})" if scan.classes else "no class"
         raise UserError(f"{path}: its {len(scan.videos)} videos have {classes}. Classification needs at least two.")
-    if several := [video.id for video in scan.videos if len(video.labels) > 1]:
-        raise UserError(f"{path}: {several[0]} has several labels, but `fit` predicts one class per video.")
-    return scan
+    if any(video.trim for video in scan.videos) != clips:
+        if clips:
+            raise UserError(f"--clips applies to a CSV with the columns start and end, which {path} does not have.")
+        table = next(iter(dataset.annotations.values()))
+        raise UserError(f"{table} has times. Give it in place of the folder, or pass --clips if its rows are clips.")
+    return replace(scan, multi_label=any(len(video.labels) > 1 for video in scan.videos))
 
 
 def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
@@ -281,25 +304,39 @@ def _splits(scan: DatasetScan, num_folds: int) -> dict[str, list[int]]:
     """List the splits that each experiment is trained on (``DatasetConfig.cross_validation``)."""
     folds, final = list(range(1, num_folds + 1)), num_folds + 2
     evaluated = [final] if scan.count("test") else [num_folds + 1] if scan.count("validation") else folds
-    return {"student": sorted({*folds, *evaluated, final}), "baseline": evaluated}
+    return {"student": sorted({*folds, *evaluated, final}), "baseline": sorted({*evaluated, *folds * scan.multi_label})}
 
 
-def config_text(videos: Path, backbone: str | None, num_folds: int | None, crop_to_motion: bool, large: bool) -> str:
+def config_text(
+    videos: Path, backbone: str | None, num_folds: int | None, crop_to_motion: bool, large: bool, clips: bool = False
+) -> str:
     """Measure a sample of the videos, and render the config. The arguments are the options of ``flowdistill fit``."""
-    scan = look(videos)
+    scan = look(videos, clips)
     # Beside a held-out set the folds only give the fusion weights.
     num_folds = num_folds or (2 if scan.count("test") or scan.count("validation") else 3)
-    if scan.num_train < 2 * num_folds:
+    if scan.num_windows:
+        num_groups = len({video.group for video in scan.videos if video.subsets[0] == "train"})
+        if num_groups < num_folds:
+            raise UserError(
+                f"{videos}: {num_folds} folds need as many training recordings or groups, but there are {num_groups}. "
+                "A recording is never divided between training and validation. Add recordings, or use fewer --folds."
+            )
+        if crop_to_motion:
+            raise UserError("--crop-to-motion applies to trimmed clips, not to recordings with events.")
+    elif scan.num_train < 2 * num_folds:
         raise UserError(f"{videos}: {scan.num_train} training videos are too few for {num_folds} folds.")
     stats = measure(scan, cores())
     backbone, backbone_side = (None, 0) if backbone is None else pin(backbone)
-    if not crop_to_motion and has_small_subject(stats):
+    if not crop_to_motion and not scan.num_windows and has_small_subject(stats):
         logger.info("The camera seems fixed and the subject small: --crop-to-motion may be more accurate.")
     # A rate that nine of ten videos reach. Faster videos are thinned out evenly.
     slowest = float(np.quantile(stats.rates, 0.1, method="lower"))
     fps = float(f"{slowest / math.ceil(slowest / 31):.6g}")
     crop, zoom = 112 if large else 48, 1 / MOTION_CROP if crop_to_motion else 1.0
     aspect = 1.0 if crop_to_motion else float(np.median(stats.aspects))
+    size = scan.num_windows // 4 or len(scan.videos)
+    # Windows overlap, so a long recording needs fewer epochs too.
+    scale = math.sqrt(TUNED_FOR / (scan.num_windows or min(scan.num_train, TUNED_FOR)))
     environment = templates(__package__, DATA_FILES)
     environment.filters["yaml"] = _yaml
     return environment.get_template(DATA_FILES[0]).render(
@@ -308,9 +345,7 @@ def config_text(videos: Path, backbone: str | None, num_folds: int | None, crop_
         num_folds=num_folds,
         splits=_splits(scan, num_folds),
         # Each job of the backbone takes seconds to start, so small datasets get few shards.
-        num_shards=max(
-            1, min(shards_for(len(scan.videos)), len(scan.videos) // 40, max(cores(), len(scan.videos) // 500))
-        ),
+        num_shards=max(1, min(shards_for(size), size // 40, max(cores(), size // 500))),
         num_threads=max(1, min(4, cores() // (num_folds + 1))),
         fps=fps,
         frame_offset=max(1, round(fps * PAIR_SECONDS)),
@@ -319,6 +354,6 @@ def config_text(videos: Path, backbone: str | None, num_folds: int | None, crop_
         crop=crop,
         aspect=[round(aspect / 1.16, 2), round(aspect * 1.16, 2)],
         large=large,
-        epochs={name: round(count * max(1.0, math.sqrt(TUNED_FOR / scan.num_train))) for name, count in EPOCHS.items()},
+        epochs={name: max(1, round(count * scale)) for name, count in EPOCHS.items()},
         backbone=backbone,
     )

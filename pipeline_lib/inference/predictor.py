@@ -55,10 +55,11 @@ class Prediction:
 
     Attributes:
         classes: Class names.
-        probabilities: float64 array of shape (num_classes,): the softmax scores averaged over clips.
+        probabilities: float64 array of shape (num_classes,), averaged over clips.
         num_clips: Number of clips, counting each crop.
         num_frames: Number of frames in the video or window, after resampling.
         last_frame: Index of the last stream frame in the window. None for a whole video.
+        thresholds: The probability from which each class is present, for a multi-label model from ``fit``.
     """
 
     classes: tuple[str, ...]
@@ -66,6 +67,15 @@ class Prediction:
     num_clips: int
     num_frames: int
     last_frame: int | None = None
+    thresholds: tuple[float, ...] | None = None
+
+    @property
+    def labels(self) -> list[tuple[str, float]]:
+        """The (class name, probability) pairs above their thresholds or, without thresholds, the most probable one."""
+        if self.thresholds is None:
+            return self.topk(1)
+        thresholds = dict(zip(self.classes, self.thresholds, strict=True))
+        return [(name, value) for name, value in self.topk(len(self.classes)) if value >= thresholds[name]]
 
     def topk(self, k: int = 5) -> list[tuple[str, float]]:
         """Return up to ``k`` (class name, probability) pairs, most probable first.
@@ -353,7 +363,8 @@ class Predictor:
         if self.config.task != TASK.name:
             raise UserError(f"{self.trained.name} is not a video classifier. Use a model that was fine-tuned as one.")
         logits = self._run(video, protocol, TASK.forward(self.model, self.config.modality))
-        return Prediction(self.classes, softmax(logits.numpy()).mean(axis=0), len(logits), video.num_frames)
+        scores = logits.double().sigmoid().numpy() if self.config.multi_label else softmax(logits.numpy())
+        return Prediction(self.classes, scores.mean(axis=0), len(logits), video.num_frames)
 
 
 def _protocol(num_clips: Any, num_crops: Literal[1, 3] = 1) -> EvalConfig:

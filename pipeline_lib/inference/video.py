@@ -162,13 +162,13 @@ def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> Jpeg
     return JpegVideo(encode, len(sources), height, width, stored_fps(fps, frame_format), frame_format.fps)
 
 
-def probe_video(path: Path) -> Probe:
+def probe_video(path: Path, decode: bool = True) -> Probe:
     """Check a video file as the manifest does. For a corrupt file of which some frames decode, log a warning."""
     if not path.exists() or path.is_dir():
         raise UserError(f"{path}: there is no such file.")
     if not is_utf8(str(path)):
         raise UserError(f"{printable(str(path))}: the file name is not valid UTF-8; rename it.")
-    probe = probe_safely(str(path.resolve()))
+    probe = probe_safely(str(path.resolve()), decode)
     if not probe.usable or probe.problem.startswith("clock gap"):
         raise UserError(f"{path}: {probe.problem}.")
     if probe.problem:

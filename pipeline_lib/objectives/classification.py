@@ -3,6 +3,7 @@
 from typing import Self
 
 import torch
+import torch.nn.functional as F
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
@@ -73,6 +74,10 @@ class ClassificationObjective:
         """Return the cross-entropy as ``total``, and the ``top1`` accuracy."""
         assert teacher is None
         logits = student(input_clip(batch, self.modality), (LOGITS,))[LOGITS].float()
+        if self.settings.multi_label:
+            targets = torch.lerp(batch["targets"], logits.new_full((), 0.5), self.settings.label_smoothing)
+            # Summed over the classes, which keeps the scale of the cross-entropy.
+            return {"total": F.binary_cross_entropy_with_logits(logits, targets, reduction="sum") / len(logits)}
         loss = cross_entropy(logits, batch, self.settings.label_smoothing)
         return {"total": loss, "top1": batch_top1(logits, batch)}
 

@@ -192,9 +192,11 @@ class Jobs:
         backbone, hardware = str(self.config.fusions[fusion].backbone), self.config.hardware
         frames = self.layout.frames(dataset, frame_format, shard)
         files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
-        job = Job(name, "embed", ("pipeline_lib.fit.model",), {"backbone": backbone}, (*self._inputs([frames]),), files)
+        window = self.config.datasets[dataset].window
+        parameters = {"backbone": backbone} | ({"window": window} if window else {})
+        job = Job(name, "embed", ("pipeline_lib.fit.model",), parameters, (*self._inputs([frames]),), files)
         options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
-        return job, _command("embed", None, backbone=backbone, **options, threads=hardware.num_threads)
+        return job, _command("embed", None, **parameters, **options, threads=hardware.num_threads)
 
     def _fuse(self, name: str, fusion_name: str) -> Planned:
         fusion, hardware = self.config.fusions[fusion_name], self.config.hardware
@@ -211,11 +213,13 @@ class Jobs:
                 role: (first.trained.frame_format, first.motion if first.trained.modality != "rgb" else None)
                 for role, (first, *_) in runs.items()
             },
+            window=dataset.window,
+            multi_label=getattr(runs["student"][0].objective, "multi_label", False),
             device=hardware.device,
             num_threads=hardware.num_threads,
         )
         inputs = self._listed(spec.dataset) + self._shards(runs["student"][0], spec.embedding_shards(self.layout))
-        modules = {"pipeline_lib.fit.fuse"}
+        modules = {"pipeline_lib.tasks.timeline.fuse" if spec.window else "pipeline_lib.fit.fuse"}
         for experiment, members in zip(fusion.members.values(), runs.values(), strict=True):
             self.plan.datasets_behind(experiment)
             inputs += self._shards(members[0], members[0].evaluation_shards) + self._inputs(

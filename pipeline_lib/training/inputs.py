@@ -272,6 +272,7 @@ def training_clips(index: ClipIndex, objective: TrainingObjective, specification
     clips = TrainingClips(
         reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixup, recipe.global_batch_size
     )
+    clips.multi_label = getattr(specification.objective, "multi_label", False)
     if getattr(specification.objective, "class_weights", False):
         counts = torch.tensor(index.labels.values).long().bincount(minlength=len(index.classes))
         clips.class_weights = 1 / counts.clamp(min=1)

@@ -14,7 +14,7 @@ def templates(package: str, names: Iterable[str]) -> jinja2.Environment:
     """
     folder = resources.files(package)
     return jinja2.Environment(
-        loader=jinja2.DictLoader({name: (folder / name).read_text("utf-8") for name in names}),
+        loader=jinja2.DictLoader({name.rpartition("/")[2]: (folder / name).read_text("utf-8") for name in names}),
         autoescape=jinja2.select_autoescape(["html.j2"]),
         trim_blocks=True,
         lstrip_blocks=True,

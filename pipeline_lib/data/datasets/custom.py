@@ -53,7 +53,8 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
     return SUBSET_ALIASES.get(key.lower(), "")
 
 
-def _subset(text: str, path: Path, line: int, column: str) -> str:
+def parse_subset(text: str, path: Path, line: int, column: str) -> str:
+    """Return the canonical name of a subset in a CSV."""
     try:
         return SUBSET_ALIASES[text.lower()]
     except KeyError:
@@ -71,7 +72,7 @@ def _seconds(text: str, path: Path, line: int, column: str) -> float:
     return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
 
 
-def _interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:
+def parse_interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:
     """Return the segment's start and end in seconds, or ``(None, None)`` for the whole file."""
     texts = {column: row[column] for column in ("start", "end") if row.get(column)}
     if not texts:
@@ -101,13 +102,13 @@ def read_table(dataset: DatasetConfig) -> Listing:
                 raise UserError(f"{path}:{line}: path is empty.")
             names = (row["path"],)
             labels = tuple(label.strip() for label in row["label"].split("|") if label.strip())
-            start, end = _interval(row, path, line)
+            start, end = parse_interval(row, path, line)
             subsets: tuple[str, ...] = ()
             if all(column in row for column in columns):
-                subsets = tuple(_subset(row[column], path, line, column) for column in columns)
+                subsets = tuple(parse_subset(row[column], path, line, column) for column in columns)
             elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
                 column = "subset" if "subset" in row else "split"
-                subsets = (_subset(row[column], path, line, column),)
+                subsets = (parse_subset(row[column], path, line, column),)
             elif key_subset := subset_for_key(key, csv_paths):
                 subsets = (key_subset,) * dataset.num_splits
             elif present := [column for column in ("subset", "split", *columns) if column in row]:

@@ -216,6 +216,7 @@ class TrainingClips(Dataset[Batch]):
         if num_channels * (index.video_frames * index.heights * index.widths).sum() <= _CACHED_BYTES:
             reader.cache = {}
         self.class_weights: torch.Tensor | None = None
+        self.multi_label = False
 
     def request(self, sample: int) -> ClipRequest:
         """Return the clip request for a global sample index."""
@@ -237,6 +238,7 @@ class TrainingClips(Dataset[Batch]):
         Returns:
             The output of ``ClipReader.read``, plus these entries if the augmentation is enabled:
 
+            - ``targets``: float32 (B, num_classes), 1 for each of a video's labels, if ``multi_label`` is set.
             - ``colors``: (B, 5) parameters from ``sample_colors``.
             - ``erased``: int64 (B, 4) as (top, left, height, width).
             - ``partners``: int64 (B,) batch index of each clip's MixUp or CutMix partner. Partners from other
@@ -270,6 +272,10 @@ class TrainingClips(Dataset[Batch]):
                 sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
             ]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
+        if self.multi_label:
+            index = self.reader.index
+            targets = [np.bincount(index.labels[row], minlength=len(index.classes)) for row in batch["videos"].tolist()]
+            batch["targets"] = torch.from_numpy(np.stack(targets)).clamp_(max=1).float()
         if self.class_weights is not None:
             batch["class_weights"] = self.class_weights
         return batch | mix_params

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 import pyarrow.parquet as pq
 
-from pipeline_lib.artifacts.layout import Layout, shard_names
+from pipeline_lib.artifacts.layout import WINDOWS, Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.records import contents_digest
 from pipeline_lib.artifacts.sealing import canonical_json, digest
@@ -147,22 +147,35 @@ class ClipIndex:
         assert self.keyframes is not None, "the index was built without keyframes"
         return replace(self, keyframes=self.keyframes.whole_frames())
 
+    def _take(self, rows: Any) -> dict[str, Any]:
+        return {name: self.__dict__[name][rows] for name in _COLUMNS if self.__dict__[name] is not None}
+
     def first(self, count: int) -> "ClipIndex":
         """Return an index of at most the first ``count`` videos, with its own digest."""
         return replace(
             self,
+            **self._take(slice(count)),
             ids=self.ids[:count],
             labels=self.labels[:count],
-            shards=self.shards[:count],
-            frames_first=self.frames_first[:count],
-            motion_first=None if self.motion_first is None else self.motion_first[:count],
-            video_frames=self.video_frames[:count],
-            heights=self.heights[:count],
-            widths=self.widths[:count],
-            fps=self.fps[:count],
             strengths=None if self.strengths is None else replace(self.strengths, first=self.strengths.first[:count]),
             keyframes=None if self.keyframes is None else self.keyframes.until(count),
             digest=digest([self.digest, count]),
+        )
+
+    def windows(
+        self, rows: np.ndarray, starts: np.ndarray, ends: np.ndarray, labels: Sequence[Sequence[int]] | None = None
+    ) -> "ClipIndex":
+        """Return an index of parts of these videos. ``starts`` and ``ends`` are seconds, clipped to the video."""
+        columns = self._take(rows)
+        first = np.floor(starts * columns["fps"] + 0.501).astype(np.int64).clip(0, columns["video_frames"] - 1)
+        last = np.floor(ends * columns["fps"] + 0.501).astype(np.int64).clip(first + 1, columns["video_frames"])
+        columns |= {name: columns[name] + first for name in ("frames_first", "motion_first") if name in columns}
+        return replace(
+            self,
+            **columns | {"video_frames": last - first},
+            ids=Texts.of([f"{self.ids[row]}@{frame:06d}" for row, frame in zip(rows.tolist(), first, strict=True)]),
+            labels=Labels.of(labels or [()] * len(rows)),
+            digest=digest([self.digest, rows.tolist(), first.tolist(), last.tolist(), labels]),
         )
 
 
@@ -206,6 +219,7 @@ def build_index(
     share: float = 1.0,
     with_keyframes: bool = False,
     proposals: str | None = None,
+    as_windows: bool = True,
 ) -> ClipIndex:
     """Join the manifest with the shards' tables.
 
@@ -221,6 +235,7 @@ def build_index(
         share: Fraction of each class to keep, in (0, 1]. See ``kept_fraction``.
         with_keyframes: Also load the keyframes and boxes of a detection dataset.
         proposals: Name of the proposals to load. None uses the ground-truth boxes.
+        as_windows: If the manifest lists windows of its videos, each with its own labels, index those.
     """
     summary = read_summary(layout.summary(dataset))
     classes, below = tuple(summary.classes), summary.shard_owner or dataset
@@ -291,7 +306,7 @@ def build_index(
         keyframes, content = read_keyframes(layout, dataset, *place, proposed or None)
         origins.append(content)
         inputs |= _described(layout, proposed or ())
-    return ClipIndex(
+    index = ClipIndex(
         classes=classes,
         ids=Texts.of(ids),
         labels=Labels.of(labels),
@@ -311,6 +326,14 @@ def build_index(
         keyframes=keyframes,
         frame_format=frames_parameters,
         digest=_digest(classes, ids, labels, rows, origins),
+    )
+    if not (as_windows and WINDOWS in summary.tables):
+        return index
+    windows = read_table(layout.manifest_folder(dataset) / WINDOWS).to_pandas()
+    windows = windows.assign(row=pd.Index(ids).get_indexer(windows["id"])).query("row >= 0")
+    window_labels = [[class_index[label] for label in names] for names in windows["labels"]]
+    return index.windows(
+        windows["row"].to_numpy(), windows["start"].to_numpy(), windows["end"].to_numpy(), window_labels
     )
 
 

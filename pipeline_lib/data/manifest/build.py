@@ -469,11 +469,12 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         stage.begin()
         late = {id: probe.late for id, probe in zip(columns["id"], video_probes, strict=True) if probe is not None}
         keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
+        annotated |= {output / file: write_table(output / file, table) for file, table in listing.tables.items()}
         content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
         status = dict(sorted(Counter(columns["status"]).items()))
-        findings = manifest_findings(
-            columns, dataset.num_splits, dataset.has_boxes, origin, grouping.doubt, listing.skipped
-        )
+        # A fusion has its own check for several labels.
+        has_several = dataset.has_boxes or dataset.cross_validation is not None
+        findings = manifest_findings(columns, dataset.num_splits, has_several, origin, grouping.doubt, listing.skipped)
         findings += grouping.findings + footage_findings(columns, probes)
         logger.info(findings_text(findings, f"Data checks of {name}"))
         summary = {
@@ -492,6 +493,7 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
             "is_flip_safe": is_flip_safe,
             "keyframes": keyframe_counts,
             "num_boxes": len(listing.boxes),
+            **({"tables": list(listing.tables)} if listing.tables else {}),
             "mean_seconds": _mean_seconds(videos, columns, probes),
             "provenance": record | {"content": content, "counts": status},
         }

@@ -257,7 +257,7 @@ def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Find
 def manifest_findings(
     columns: Columns,
     num_splits: int,
-    has_boxes: bool,
+    expects_several: bool,
     origin: str,
     doubt: str = "",
     skipped: Mapping[str, int] | None = None,
@@ -267,16 +267,16 @@ def manifest_findings(
     Args:
         columns: Manifest columns.
         num_splits: Number of subset columns.
-        has_boxes: Whether the labels belong to boxes.
+        expects_several: Whether a video with several labels needs no warning.
         origin: Sentences that say how the split was made.
         doubt: A sentence that says why it may leak even if no group is divided, or empty.
         skipped: Number of ignored files in the video folders, by reason.
     """
     findings = [_split_finding(columns, num_splits, origin, doubt), *_class_findings(columns, num_splits)]
-    if several := [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1 and not has_boxes]:
+    if several := [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1 and not expects_several]:
         found = "Some videos have several labels."
         done = "Classification trains one softmax over all classes, and counts any of a video's labels as correct."
-        advice = "For a probability per label, train one model per group of mutually exclusive labels."
+        advice = "`flowdistill fit` trains a sigmoid per class, and reports mAP and F1."
         findings.append(Finding("several_labels", "warning", found, len(several), done, advice, first_few(several)))
     if reasons := counted_reasons(columns):
         advice = "`flowdistill data check MANIFEST --reason REASON` lists them."

@@ -56,8 +56,8 @@ def manifest_digests(folder: Path) -> dict[str, str]:
         table = read_table(folder / MANIFEST, ["id", "labels", "status", column]).to_pydict()
         rows = list(zip(table["id"], table["labels"], table["status"], table[column], strict=True))
         for subset in subsets:
-            # Boxes lie in tables of their own, which only the digest of the whole manifest covers.
-            content = summary.digest if summary.keyframes else [row for row in rows if row[-1] == subset]
+            # Boxes and events lie in tables of their own, which only the digest of the whole manifest covers.
+            content = summary.digest if summary.keyframes or summary.tables else [r for r in rows if r[-1] == subset]
             digests[f"{subset} videos of split {column.removeprefix('subset_')}"] = digest(
                 [summary.classes, content, summary.is_flip_safe]
             )

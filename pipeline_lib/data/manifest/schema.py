@@ -93,6 +93,7 @@ class Listing:
         counts_frames: Whether ``time`` is a frame index instead of seconds.
         skipped: Number of ignored files in the video directories, by reason.
         drawn: Ids of the videos that are split automatically. Their subsets are final only in the manifest.
+        tables: Further annotations by file name, which are stored beside the manifest.
     """
 
     videos: list[ListedVideo]
@@ -103,6 +104,7 @@ class Listing:
     counts_frames: bool = False
     skipped: dict[str, int] = field(default_factory=dict)
     drawn: set[str] = field(default_factory=set)
+    tables: dict[str, pa.Table] = field(default_factory=dict)
 
 
 def subset_columns(num_splits: int) -> list[str]:

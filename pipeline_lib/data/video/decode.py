@@ -49,7 +49,7 @@ _SMALL_SIDE = 64
 _MEMORY_BYTES = 6 << 30
 _MEMORY_BYTES_PER_THREAD = 1 << 29
 # Timestamps and annotations are often rounded to milliseconds.
-_ROUNDING_SECONDS = 0.0011
+ROUNDING_SECONDS = 0.0011
 NEAREST = 0.49
 """Resampling takes the source frame nearest in time: the last one up to this many frames later. 0.5 would give ties."""
 # HDR reference white in cd/m² (ITU-R BT.2408), and relative to it a typical peak and where highlights begin.
@@ -220,7 +220,7 @@ def _segment(path: Path, options: DecodingOptions) -> "ffmpeg.nodes.FilterableSt
     assert options.end is not None
     # Audio often starts a few frames before the video. That must not shift the annotations.
     origin = (_first_time(path, options) or 0.0) - options.late
-    margin = min(_ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
+    margin = min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
     start, end = (origin + seconds - margin for seconds in (options.start or 0.0, options.end))
     lead = 0.0
     while lead < (options.start or 0.0):
@@ -253,7 +253,7 @@ def decoding_command(path: Path, options: DecodingOptions) -> list[str]:
     timing: dict[str, object] = {"fps_mode": "passthrough"}
     fps, source_fps = options.output_fps, options.source_fps
     if options.fps is not None and (options.min_fps or not source_fps):
-        shift = NEAREST / source_fps if source_fps else _ROUNDING_SECONDS
+        shift = NEAREST / source_fps if source_fps else ROUNDING_SECONDS
         if options.end is None and not path.is_fifo():
             shift += _first_time(path, options) or 0.0
         stream = stream.filter("settb", "AVTB").filter("setpts", f"PTS-({shift:.6f})/TB")
@@ -386,7 +386,7 @@ def with_packet_timing(path: Path, options: DecodingOptions) -> DecodingOptions:
     start = options.start or 0.0
     segment = {} if options.end is None else {"ss": f"{start:.6f}", "t": f"{options.end - start:.6f}"}
     times = _timestamps(_input(path, options, **segment), options, codec="copy", copyinkf=None)
-    timing = measure_timing(np.diff(np.sort(times)), _ROUNDING_SECONDS, (options.source_fps, options.fps))
+    timing = measure_timing(np.diff(np.sort(times)), ROUNDING_SECONDS, (options.source_fps, options.fps))
     if timing.problem:
         raise DecodingError(timing.problem)
     # A packet is not always a frame, so frames are selected by number only if the probe found the same rate.

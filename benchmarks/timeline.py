@@ -1,0 +1,104 @@
+"""Measure timelines on recordings that are joined from trimmed clips: accuracy, speed and memory.
+
+    python benchmarks/timeline.py --media FOLDER --output RUNS [egogestar] [rodents]
+
+The clips of each fold of accuracy.py are joined in random order into recordings, so these have cuts, which real
+recordings lack. Speed is that of `predict --timeline` on 480p video, as a ratio to decoding it with ffmpeg.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import av
+import imageio_ffmpeg
+import pandas as pd
+from accuracy import MEDIA, listings
+from common import emit, say
+
+FPS, CLIPS_PER_RECORDING = 25, 30
+FLOWDISTILL, FFMPEG = [sys.executable, "-m", "pipeline_lib"], [imageio_ffmpeg.get_ffmpeg_exe(), "-v", "error", "-y"]
+
+
+def join(clips: pd.DataFrame, path: Path) -> list[dict]:
+    """Write the clips one after the other at `FPS`, and return their events."""
+    events, count = [], 0
+    with av.open(path, "w") as container:
+        stream = container.add_stream("libx264", FPS, options={"crf": "20", "preset": "veryfast"})
+        for clip in clips.itertuples():
+            with av.open(clip.path) as source:
+                frames = list(source.decode(video=0))
+            if not count:
+                stream.width, stream.height = frames[0].width, frames[0].height
+            length = round((frames[-1].time - frames[0].time) * len(frames) / (len(frames) - 1) * FPS)
+            for position in range(length):
+                frame = av.VideoFrame.from_ndarray(frames[position * len(frames) // length].to_ndarray(format="rgb24"))
+                container.mux(stream.encode(frame))
+            times = {"start": count / FPS, "end": (count + length) / FPS}
+            events.append({"path": path.name, "label": clip.label, **times, "group": clip.fold})
+            count += length
+        container.mux(stream.encode())
+    return events
+
+
+def accuracy(media: Path, dataset: str, folder: Path, backbone: str) -> dict:
+    (table,), listing = listings(media, dataset), folder / "events.csv"
+    if not listing.exists():
+        folder.mkdir(parents=True, exist_ok=True)
+        events = []
+        for fold, clips in table.sample(frac=1, random_state=0).groupby("fold"):
+            count = -(-len(clips) // CLIPS_PER_RECORDING)
+            for number in range(count):
+                events += join(clips[number::count], folder / f"group{fold}_{number}.mp4")
+        pd.DataFrame(events).to_csv(listing, index=False)
+    options = ["--folds", str(table["fold"].nunique()), "--backbone", backbone]
+    subprocess.run([*FLOWDISTILL, "fit", listing, "-o", folder / "run", *options], check=True, stdout=sys.stderr)
+    return json.loads((folder / "run/output/fusions/model/results.json").read_text())["models"]
+
+
+def timed(command: list) -> dict:
+    """Return the wall time and CPU time of a command in seconds, and its peak memory in MiB."""
+    start = time.perf_counter()
+    _, status, usage = os.wait4(subprocess.Popen(command, stdout=subprocess.DEVNULL).pid, 0)
+    assert status == 0, command
+    wall, cpu = time.perf_counter() - start, usage.ru_utime + usage.ru_stime
+    return {"wall": round(wall, 1), "cpu": round(cpu, 1), "memory": usage.ru_maxrss // 1024}
+
+
+def speed(folder: Path, minutes: int) -> dict:
+    minute, video = folder / "minute.mkv", folder / "long.mkv"
+    source = ["-stream_loop", "-1", "-i", folder / "group1_0.mp4", "-t", "60", "-vf", "scale=854:480,fps=30"]
+    subprocess.run([*FFMPEG, *source, "-preset", "veryfast", minute], check=True)
+    subprocess.run([*FFMPEG, "-stream_loop", str(minutes - 1), "-i", minute, "-c", "copy", video], check=True)
+    return {
+        "seconds": 60 * minutes,
+        "predict": timed([*FLOWDISTILL, "predict", folder / "run", video, "--timeline", "-o", folder / "long.csv"]),
+        "decode": timed([*FFMPEG, "-i", video, "-f", "null", "-"]),
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("datasets", nargs="*", default=["egogestar", "rodents"])
+    parser.add_argument("--media", type=Path, default=MEDIA)
+    parser.add_argument("--output", type=Path, default=Path("output/timeline"))
+    parser.add_argument("--backbone", default="none")
+    parser.add_argument("--minutes", type=int, default=10, help="length of the video that is timed; 0 skips it")
+    arguments = parser.parse_args()
+    results = {}
+    for dataset in arguments.datasets:
+        results[dataset] = accuracy(arguments.media.absolute(), dataset, arguments.output / dataset, arguments.backbone)
+        say(f"{dataset}: {results[dataset]}")
+    models = results[arguments.datasets[0]]
+    if arguments.minutes:
+        results["speed"] = speed(arguments.output / arguments.datasets[0], arguments.minutes)
+    ours = models.get("appearance + student", models["student"])["f1_50"]
+    emit("timeline", ours, "F1@0.5", models["sliding windows"]["f1_50"], conditions=results)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,63 @@
+"""What the pages have in common: the tiles of the first screen, and mistakes that play as clips."""
+
+import base64
+import io
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+
+from pipeline_lib.data.manifest.findings import Finding
+
+MAX_MISTAKES, MAX_FRAMES = 12, 32
+
+
+class Tile(NamedTuple):
+    """A question and its answer. ``tone`` is ``good``, ``bad`` or empty."""
+
+    question: str
+    answer: str
+    detail: str
+    tone: str = ""
+
+
+def verdict_tile(question: str, low: float, high: float, detail: str) -> Tile:
+    """Answer whether something helped, given the 95% interval of the gain."""
+    answer, tone = ("Yes", "good") if low > 0 else ("No", "bad") if high < 0 else ("Not significantly", "")
+    return Tile(question, answer, detail, tone)
+
+
+def split_tile(findings: Sequence[Finding]) -> Tile:
+    """Answer whether the split can be trusted, from the data checks of one or more datasets."""
+    split = max((finding for finding in findings if finding.check == "split"), key=lambda one: one.level == "warning")
+    others = sum(finding.level == "warning" and finding is not split for finding in findings)
+    detail = split.found + f" The data checks below have {others} more warning{'s' * (others > 1)}." * bool(others)
+    answer, tone = ("With care", "bad") if split.level == "warning" else ("No leakage found", "good")
+    return Tile("Can I trust the split?", answer, detail, tone)
+
+
+class Clip(NamedTuple):
+    """uint8 RGB frames (T, H, W, 3) that cover ``seconds`` of a video."""
+
+    frames: np.ndarray
+    seconds: float
+
+
+class Mistake(NamedTuple):
+    """A wrong prediction, with the network's input if the frames are still on disk."""
+
+    label: str
+    predicted: str
+    note: str
+    video: Clip | None
+
+    @property
+    def animation(self) -> str:
+        """The clip as an animated WebP data URL that plays in real time."""
+        assert self.video is not None
+        frames, file = self.video.frames[:: -(-len(self.video.frames) // MAX_FRAMES)], io.BytesIO()
+        first, *others = map(Image.fromarray, frames)
+        duration = round(1000 * self.video.seconds / len(frames))
+        first.save(file, "WEBP", save_all=True, append_images=others, duration=duration, loop=0, quality=70)
+        return f"data:image/webp;base64,{base64.b64encode(file.getvalue()).decode()}"

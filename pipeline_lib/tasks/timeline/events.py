@@ -1,0 +1,239 @@
+"""Read time-stamped labels from a CSV or from BORIS, and list long recordings as chunks with training windows.
+
+A chunk is a video of the manifest, so frames and flow are computed a minute at a time. All chunks of a recording share
+a group, which keeps them on one side of every split.
+"""
+
+import gzip
+import itertools
+import json
+import logging
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path, PureWindowsPath
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from pipeline_lib.artifacts.layout import EVENTS, WINDOWS
+from pipeline_lib.config.data import DatasetConfig
+from pipeline_lib.data.datasets.annotation_files import all_sources, annotation, number, sniff_rows
+from pipeline_lib.data.datasets.custom import in_all_splits, parse_interval, parse_subset
+from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.probe_pool import probe_safely
+from pipeline_lib.data.manifest.schema import ListedVideo, Listing
+from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
+
+BACKGROUND = "background"
+"""The class of unlabeled time, named as in MS-TCN."""
+CHUNK_SECONDS = 60
+WINDOWS_PER_SPAN = 4
+"""Training windows overlap, so that this many cover each moment."""
+# Annotators round the end of the last event up.
+_TOLERANCE_SECONDS = 1.0
+
+
+class Event(NamedTuple):
+    """A label from ``start`` to ``end``, in seconds. ``score`` is the mean probability of a predicted event."""
+
+    label: str
+    start: float
+    end: float
+    score: float = 1.0
+
+
+class Row(NamedTuple):
+    """An annotated event, or None for a recording without any. ``origin`` locates it for error messages."""
+
+    origin: str
+    path: str
+    event: Event | None
+    group: str = ""
+    subset: str = ""
+
+
+@dataclass
+class Recording:
+    """An annotated video file. ``name`` is its path as annotated, and ``seconds`` its duration."""
+
+    name: str
+    group: str
+    subset: str
+    seconds: float
+    events: list[Event] = field(default_factory=list)
+
+
+def _read_csv(path: Path) -> Iterator[Row]:
+    for line, row in sniff_rows(path, ("path", "label", "start", "end")):
+        start, end = parse_interval(row, path, line)
+        labels = [label.strip() for label in row["label"].split("|") if label.strip()]
+        if not row["path"] or bool(labels) == (start is None):
+            raise UserError(
+                f"{path}:{line}: an event needs a path, a label, a start and an end. For a recording without any "
+                "event, give only its path."
+            )
+        subset = parse_subset(row.get("subset", row.get("split", "")), path, line, "subset")
+        for event in [Event(label, start or 0.0, end or 0.0) for label in labels] or [None]:
+            yield Row(f"{path}:{line}", row["path"], event, row.get("group", ""), subset)
+
+
+def _boris_rows(origin: str, name: str, files: Sequence[str], lengths: Sequence[float], event: Event) -> Iterator[Row]:
+    """Divide an event among the files that an observation plays one after the other."""
+    starts = [0.0, *itertools.accumulate(lengths[: len(files) - 1]), math.inf]
+    if not 0 <= event.start < event.end:
+        raise UserError(f"{origin}: {event.label} from {event.start:g} to {event.end:g} s is empty or begins before 0.")
+    for file, (start, end) in zip(files, itertools.pairwise(starts), strict=True):
+        part = Event(event.label, max(event.start, start) - start, min(event.end, end) - start)
+        yield Row(origin, file, part if part.start < part.end else None, name if len(files) > 1 else "")
+
+
+def _warn_of_points(path: Path, labels: Iterable[str]) -> None:
+    if counts := Counter(labels):
+        names = ", ".join(sorted(counts))
+        logger.warning(f"{path}: {counts.total()} point events ({names}) have no duration and are left out.")
+
+
+def _read_boris_export(path: Path) -> Iterator[Row]:
+    """Read BORIS's "Export aggregated events" in CSV or TSV."""
+    points = []
+    for line, row in sniff_rows(path, ("observation id", "behavior", "behavior type", "start (s)", "stop (s)")):
+        if row["behavior type"] == "POINT":
+            points.append(row["behavior"])
+            continue
+        start, end = (number(row[column], path, line, column) for column in ("start (s)", "stop (s)"))
+        offset = number(row.get("time offset (s)") or "0", path, line, "time offset (s)")
+        # Before version 8 the file is in `Media file`, and since then in `Source`, as `player #1:a.mp4;b.mp4|player …`.
+        files = row.get("source", row.get("media file", "")).partition("|")[0].removeprefix("player #1:").split(";")
+        durations = row.get("media duration (s)", "").partition("|")[0].split(";")[: len(files) - 1]
+        lengths = [number(text, path, line, "media duration (s)") for text in durations]
+        event = Event(row["behavior"], start - offset, end - offset)
+        yield from _boris_rows(f"{path}:{line}", row["observation id"], files, lengths, event)
+    _warn_of_points(path, points)
+
+
+def _read_boris_project(path: Path) -> Iterator[Row]:
+    """Read the state events of a BORIS project. Two entries with one subject and behavior are its start and end."""
+    content, points = path.read_bytes(), []
+    project: Any = json.loads(gzip.decompress(content) if path.suffix == ".gz" else content)
+    states = {entry["code"] for entry in project["behaviors_conf"].values() if entry["type"].startswith("State")}
+    for name, observation in project["observations"].items():
+        origin, started = f"{path}: observation {name!r}", dict[tuple[str, ...], float]()
+        if observation["type"] != "MEDIA" or not observation["events"]:
+            logger.warning(f"{origin} has no video or no events, and is left out.")
+            continue
+        files = observation["file"]["1"]
+        lengths = [observation["media_info"]["length"][file] for file in files[:-1]]
+        for time, subject, label, modifier, *_ in sorted(observation["events"], key=lambda entry: float(entry[0])):
+            key, second = (subject, label, modifier), float(time) - float(observation.get("time offset", 0))
+            if label not in states:
+                points.append(label)
+            elif key in started:
+                yield from _boris_rows(origin, name, files, lengths, Event(label, started.pop(key), second))
+            else:
+                started[key] = second
+        for (_, label, _), second in started.items():
+            raise UserError(f"{origin}: {label} starts at {second:g} s and never stops. Fix unpaired events in BORIS.")
+    _warn_of_points(path, points)
+
+
+def read_rows(path: Path) -> list[Row] | None:
+    """Read a BORIS project or export, or a CSV with ``path,label,start,end``. Return None for any other CSV."""
+    if ".boris" in path.suffixes[-2:]:
+        try:
+            return list(_read_boris_project(path))
+        except (ValueError, LookupError, TypeError, OSError) as error:
+            raise UserError(f"{path} is not a BORIS project of version 7 or later ({error!r}).") from error
+    _, first = next(sniff_rows(path, ()), (0, {}))
+    if "observation id" in first:
+        if "start (s)" not in first:
+            raise UserError(f"{path}: in BORIS, choose Export events → Aggregated events, or give the .boris project.")
+        return list(_read_boris_export(path))
+    return list(_read_csv(path)) if {"start", "end"} & first.keys() else None
+
+
+def read_recordings(dataset: DatasetConfig) -> list[Recording]:
+    """Read the annotations, and check each event against the duration of its video."""
+    path = annotation(dataset, "events")
+    if not (rows := read_rows(path)):
+        raise UserError(f"{path} has no events. It needs the columns path,label,start,end (docs/timelines.md).")
+    index, recordings = FileIndex(dataset.videos), dict[str, Recording]()
+    files: dict[str, str] = {}
+    for row in rows:
+        if row.path not in files:
+            # A BORIS project often comes from another computer.
+            names = (row.path, *[PureWindowsPath(row.path).name] * (".boris" in path.suffixes or "\\" in row.path))
+            (files[row.path],) = match([ListedVideo(row.path, (), (), names)], index)
+        if not (file := files[row.path]):
+            raise UserError(f"{row.origin}: there is no file {row.path} in {', '.join(dataset.videos)}.")
+        if file not in recordings:
+            probe = probe_safely(file, decode=False)
+            probe = probe if probe.seconds or not probe.usable else probe_safely(file)
+            if not probe.usable or not probe.seconds:
+                raise UserError(f"{row.origin}: {row.path} cannot be used ({probe.problem or 'no duration'}).")
+            recordings[file] = Recording(row.path, row.group, row.subset, probe.late + probe.seconds)
+        recording = recordings[file]
+        if (row.group, row.subset) != (recording.group, recording.subset):
+            raise UserError(f"{row.origin}: {row.path} has another group or subset in an earlier line.")
+        if (event := row.event) is None or event.label == BACKGROUND:
+            continue
+        if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:
+            raise UserError(
+                f"{row.origin}: {event.label} from {event.start:g} to {event.end:g} s lies outside {row.path}, which "
+                f"ends at {recording.seconds:.2f} s. Times are in seconds."
+            )
+        recording.events.append(event._replace(end=min(event.end, recording.seconds)))
+    return list(recordings.values())
+
+
+def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -> np.ndarray:
+    """Return which classes are active at ascending ``times``, as bool (T, C). Background is active if no other is."""
+    targets = np.zeros((len(times), len(classes)), bool)
+    for event in events:
+        targets[slice(*np.searchsorted(times, (event.start, event.end))), classes.index(event.label)] = True
+    targets[:, classes.index(BACKGROUND)] = ~targets.any(axis=1)
+    return targets
+
+
+def has_overlaps(rows: Iterable[Row], tolerance: float = 0.1) -> bool:
+    """Return whether events of different classes overlap by more than ``tolerance`` seconds."""
+    ends: dict[str, dict[str, float]] = defaultdict(dict)
+    events = [(row.event, row.path) for row in rows if row.event and row.event.label != BACKGROUND]
+    for event, path in sorted(events, key=lambda pair: pair[0].start):
+        if any(min(end, event.end) - event.start > tolerance for key, end in ends[path].items() if key != event.label):
+            return True
+        ends[path][event.label] = max(event.end, ends[path].get(event.label, 0.0))
+    return False
+
+
+def read_events(dataset: DatasetConfig) -> Listing:
+    """List the chunks of all recordings, with tables of their events and of the windows to train on."""
+    assert dataset.window is not None
+    recordings, half, step = read_recordings(dataset), dataset.window / 2, dataset.window / WINDOWS_PER_SPAN
+    classes = sorted({BACKGROUND, *(event.label for recording in recordings for event in recording.events)})
+    videos, events, windows = [], list[dict[str, Any]](), defaultdict[tuple[str, ...], list[dict[str, Any]]](list)
+    for recording in recordings:
+        num_chunks, name = max(1, round(recording.seconds / CHUNK_SECONDS)), split_suffix(recording.name)[0]
+        starts = [float(round(recording.seconds * chunk / num_chunks)) for chunk in range(num_chunks)]
+        for start, end in itertools.pairwise([*starts, recording.seconds]):
+            id, centers = f"{name}_{start:06.0f}", np.arange(min(step, end - start) / 2, end - start, step)
+            targets = active(recording.events, classes, start + centers)
+            for center, row in zip(centers.tolist(), targets, strict=True):
+                labels = tuple(itertools.compress(classes, row))
+                windows[labels].append({"id": id, "start": center - half, "end": center + half, "labels": labels})
+            inside = [event for event in recording.events if event.start < end and event.end > start]
+            events += [{"id": id, "label": event.label, "start": event.start, "end": event.end} for event in inside]
+            labels = tuple(itertools.compress(classes, targets.any(axis=0)))
+            names = (recording.name, PureWindowsPath(recording.name).name)
+            subsets, group = in_all_splits(recording.subset, dataset), recording.group or name
+            videos.append(ListedVideo(id, labels, subsets, names, start, end, group, trim=True))
+    # Hours of background would fill every batch, so frequent labels are thinned out.
+    limit = max(200, 3 * int(np.median([len(rows) for rows in windows.values()])))
+    kept = [row for rows in windows.values() for row in rows[:: math.ceil(len(rows) / limit)]]
+    kept.sort(key=lambda row: (row["id"], row["start"]))
+    tables = {WINDOWS: pa.Table.from_pylist(kept), EVENTS: pa.Table.from_pylist(events)}
+    return Listing(videos, all_sources(dataset), classes, tables=tables)

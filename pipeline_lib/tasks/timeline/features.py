@@ -1,0 +1,144 @@
+"""Write features over time, one ``.npy`` file per video, for ActionFormer, MS-TCN and similar tools."""
+
+import hashlib
+import json
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import cast
+
+import numpy as np
+
+from pipeline_lib.artifacts.atomic import atomic_path, write_json
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
+from pipeline_lib.config.registry import streams
+from pipeline_lib.data.manifest.content import file_identity
+from pipeline_lib.evaluation.features import pooled_features
+from pipeline_lib.fit.config import find_model
+from pipeline_lib.fit.model import FusedPredictor, whole_frames
+from pipeline_lib.inference.predictor import Predictor
+from pipeline_lib.models.backbone import Backbone
+from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
+from pipeline_lib.utils.device import choose_device
+from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.gpu import cores
+
+_ROWS_PER_WRITE = 4096
+
+
+Part = Predictor | Backbone
+
+
+def load_parts(
+    name: str, flow: str | None, load: Callable[[str], Predictor | FusedPredictor]
+) -> tuple[list[Part], float]:
+    """Load the RGB models that ``name`` stands for, then the flow model. Also return their seconds per window."""
+    parts: list[Part] = []
+    window, path = 1.0, find_model(Path(name))
+    if path is not None:
+        metadata, layout = read_metadata(path), Layout(path.parents[2])
+        spec, window = metadata["provenance"]["parameters"], metadata["config"]["window"]
+        # Not the fused model's own tensors, which lack a branch with weight 0.
+        student, teacher = (
+            str(layout.weights(spec["fusion"][role], spec["num_folds"] + 2, spec["runs"][role][0]))
+            for role in ("student", "teacher")
+        )
+        parts += [Backbone(spec["fusion"]["backbone"])] if "backbone" in spec["fusion"] else []
+        name, flow = student, flow or teacher
+    is_ours = name.endswith(".safetensors") or name.startswith((*PUBLISHERS, IMPORTED)) or "/" not in name
+    is_backbone = (Path(name) / "config.json").is_file() or not is_ours
+    parts.append(Backbone(name) if is_backbone else cast(Predictor, load(name)))
+    if flow not in (None, "none"):
+        parts.append(cast(Predictor, load(str(flow))))
+        if getattr(parts[-1].config, "modality", None) != "flow":
+            raise UserError(f"--flow {flow}: this model does not take optical flow.")
+    return parts, window
+
+
+class Extractor:
+    """Computes the concatenated features of some models.
+
+    Args:
+        models: Trained models, whose last layer is pooled, and pretrained backbones.
+        stride: Frames of the video between two feature vectors.
+        window: Seconds per window, for models that spread their frames over a whole clip.
+        default_window: Takes the place of a ``window`` of None.
+        transpose: Write (D, T) instead of (T, D).
+        device: Where the backbones run.
+        num_threads: CPU threads for decoding; by default all.
+    """
+
+    def __init__(
+        self,
+        models: Sequence[Part],
+        stride: int,
+        window: float | None,
+        default_window: float,
+        transpose: bool,
+        device: str,
+        num_threads: int | None,
+    ) -> None:
+        if window and all(isinstance(one, Predictor) and one.trained.sampling.spacing == "stride" for one in models):
+            raise UserError("--window does not apply to a model whose clips have a fixed length.")
+        self.models, self.stride, self.window, self.transpose = models, stride, window or default_window, transpose
+        self.device, self.num_threads = choose_device(device), num_threads or cores()
+
+    def claim(self, folder: Path) -> None:
+        """Record the settings in ``features.json``, so that files of other settings are never taken as finished."""
+        models = []
+        for model in self.models:
+            hasher, network = hashlib.sha256(), model.model
+            for tensor in network.state_dict().values():
+                hasher.update(tensor.cpu().numpy().tobytes())
+            name = model.trained.name if isinstance(model, Predictor) else model.family
+            models.append({"name": name, "sha256": hasher.hexdigest()})
+        layout = "(D, T)" if self.transpose else "(T, D)"
+        settings = {"models": models, "stride": self.stride, "window": self.window, "layout": layout}
+        if (path := folder / "features.json").is_file() and json.loads(path.read_text()) != settings:
+            raise UserError(
+                f"{folder} holds features of other models or settings ({path.name}). Choose another folder."
+            )
+        write_json(path, settings)
+
+    def _track(self, model: Part, fps: float) -> Track:
+        step = self.stride / fps
+        if isinstance(model, Backbone):
+            _, num_frames, side, _ = model.clip_shape
+            backbone, sampling = model.to(self.device).eval(), whole_frames(num_frames, side)
+            frames = FrameFormat(short_side=side, jpeg_quality=90)
+            return Track(self.window, step, frames, sampling, lambda batch: backbone(batch["rgb"]), self.device)
+        trained, frames, span = model.trained, model.config.frame_format_for(fps), self.window
+        if trained.sampling.spacing != "segments":
+            rate = min(fps, frames.fps or fps)
+            span = model.clip_span(rate, frames) / rate
+        forward = trained.computed(pooled_features(model.model, model.config.modality))
+        modalities = streams(model.config.modality)
+        return Track(span, step, frames, trained.sampling, forward, trained.device, modalities, model.index)
+
+    def write(self, video: Path, output: Path) -> str:
+        """Write a float32 array unless one is newer than the video, and describe it.
+
+        Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉.
+        """
+        if output.is_file() and video.is_file() and output.stat().st_mtime >= video.stat().st_mtime:
+            return f"{output}: finished earlier"
+        source = open_file(
+            video, lambda fps: [self._track(model, fps).frame_format for model in self.models], self.num_threads
+        )
+        tracks, cache = [self._track(model, source.native_fps) for model in self.models], output.with_suffix(".part")
+        scan = Scan(source, tracks, cache, digest(file_identity(video)))
+        length, widths = scan.shapes[0][0], [width for _, width in scan.shapes]
+        # A transposed array in Fortran order has the same bytes, so neither layout has to fit in memory.
+        shape = (sum(widths), length) if self.transpose else (length, sum(widths))
+        with atomic_path(output) as temporary, open(temporary, "wb") as file:
+            np.lib.format.write_array_header_1_0(
+                file, {"descr": "<f4", "fortran_order": self.transpose, "shape": shape}
+            )  # type: ignore[no-untyped-call]
+            for first in range(0, length, _ROWS_PER_WRITE):
+                file.write(np.hstack([scan.read(i, first, _ROWS_PER_WRITE) for i in range(len(tracks))]).tobytes())
+        shutil.rmtree(cache)
+        return f"{output}: {shape}, D = {' + '.join(map(str, widths))}, {source.native_fps:g} fps"

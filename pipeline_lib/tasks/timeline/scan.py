@@ -1,0 +1,211 @@
+"""Run models over the sliding windows of a recording of any length: in one pass, in bounded memory, and resumably."""
+
+import itertools
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import simplejpeg
+import torch
+
+from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.progress import Progress
+from pipeline_lib.artifacts.store import artifact_lock
+from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS, video_requests
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.video.decode import (
+    ROUNDING_SECONDS,
+    DecodingError,
+    DecodingOptions,
+    decode_video,
+    with_packet_timing,
+)
+from pipeline_lib.inference.video import FrameEncoder, JpegVideo, memory_index, probe_video
+from pipeline_lib.tasks.base import Forward
+from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
+
+BLOCK_SECONDS = 30
+"""The frames of this much time, and of a window on each side, are in memory at once."""
+_WINDOWS_PER_PASS, _MAX_BLOCK_FRAMES, _CENTER_CLIP = 8, 1800, EvalConfig(num_clips=1)
+
+
+class Source(NamedTuple):
+    """The frames of a recording.
+
+    Attributes:
+        name: Its name in messages.
+        frames: Yields JPEGs from a frame index on.
+        frame_format: Their format.
+        fps: Their rate.
+        seconds: The expected duration.
+        native_fps: The rate before resampling.
+        start: The time of the first frame in a player, in seconds.
+    """
+
+    name: str
+    frames: Callable[[int], Generator[bytes, None, None]]
+    frame_format: FrameFormat
+    fps: float
+    seconds: float
+    native_fps: float
+    start: float = 0.0
+
+
+class Track(NamedTuple):
+    """A model that is applied to windows of ``span`` seconds. Window i is centered at (i + 0.5) · ``step`` seconds.
+
+    ``forward`` maps a batch on ``device`` to (B, D). ``index`` adds flow to the frames, for models that need it.
+    """
+
+    span: float
+    step: float
+    frame_format: FrameFormat
+    sampling: SamplingConfig
+    forward: Forward
+    device: torch.device
+    modalities: Sequence[str] = ("rgb",)
+    index: Callable[[JpegVideo], ClipIndex] = memory_index
+
+
+def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num_threads: int) -> Source:
+    """Open a video without decoding it. ``formats`` maps its frame rate to the frame formats that will be needed."""
+    probe, file = probe_video(path, decode=False), path.resolve()
+    limits = {"keep_corrupt": True, "show_errors": True, "total_seconds": math.inf, "num_threads": num_threads}
+    try:
+        native = with_packet_timing(file, DecodingOptions.of(probe.to_json(), FrameFormat(), num_threads=num_threads))
+    except DecodingError as error:
+        raise UserError(f"{path}: {error}.") from None
+    native_fps = native.min_fps or native.source_fps or DEFAULT_FPS
+    needed = formats(native_fps)
+    if any(frame_format.motion_crop for frame_format in needed):
+        raise UserError("This model crops whole clips to their motion, so it cannot take windows of a recording.")
+    fps = min(native_fps, max(frame_format.fps or native_fps for frame_format in needed))
+    frame_format = max(needed, key=lambda frame_format: frame_format.short_side)
+    # Frames are selected by their timestamps, which gives the same ones after a seek.
+    options = replace(DecodingOptions.of(probe.to_json(), frame_format, **limits), fps=fps, min_fps=fps)
+
+    def frames(first: int) -> Generator[bytes, None, None]:
+        # A segment begins this much before its `start`.
+        start = probe.late + first / fps + min(ROUNDING_SECONDS, 0.25 / (options.source_fps or 1))
+        try:
+            with decode_video(file, replace(options, start=start, end=1e9) if first else options) as raw:
+                yield from (simplejpeg.encode_jpeg_yuv_planes(*planes, frame_format.jpeg_quality) for planes in raw)
+        except DecodingError as error:
+            raise UserError(f"{path}: {error}.") from None
+
+    return Source(str(path), frames, frame_format, fps, probe.seconds or 0.0, native_fps, probe.late)
+
+
+def _converted(video: JpegVideo, source: FrameFormat, target: FrameFormat) -> JpegVideo:
+    """Resample and scale frames to another format. Each is converted when it is first read."""
+    fps, jpeg = min(video.fps, target.fps or video.fps), video.jpeg
+    if (source.short_side, source.square) != (target.short_side, target.square):
+        encode = FrameEncoder(video.height, video.width, target.model_copy(update={"normalize_contrast": False}))
+        jpeg = cache(lambda position: encode(video.rgb(position)))
+    height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg(0))
+    ratio, last = video.fps / fps, video.num_frames - 1
+    return JpegVideo(lambda k: jpeg(min(round(k * ratio), last)), int(last / ratio) + 1, height, width, fps, target.fps)
+
+
+def _outputs(track: Track, video: JpegVideo, centers: np.ndarray) -> Iterator[np.ndarray]:
+    """Yield the outputs, batch by batch, for windows around these seconds of a block."""
+    starts, sampling = centers - track.span / 2, track.sampling
+    if sampling.spacing != "segments":
+        # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
+        starts = starts.clip(0, max(0, video.num_frames / video.fps - track.span))
+    index = track.index(video).windows(np.zeros(len(starts), int), starts, starts + track.span)
+    reader = ClipReader(index, track.modalities)
+    size = max(1, min(_WINDOWS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
+    for first in range(0, len(starts), size):
+        rows = range(first, min(first + size, len(starts)))
+        batch = reader.read([video_requests(_CENTER_CLIP, sampling, index.video(row))[0] for row in rows])
+        with torch.inference_mode():
+            outputs = track.forward(to_model_input(batch, track.device))
+        yield outputs.float().cpu().numpy()
+
+
+class Scan:
+    """The outputs of some tracks for one recording. They stay on disk, from where a killed process resumes.
+
+    Args:
+        source: The recording.
+        tracks: The models to apply.
+        folder: Where to keep the outputs. The caller deletes it when it needs them no more.
+        key: Digest of the recording and the tracks.
+
+    Attributes:
+        seconds: Duration of the decoded frames.
+        shapes: The (T, D) of each track's outputs.
+    """
+
+    def __init__(self, source: Source, tracks: Sequence[Track], folder: Path, key: str) -> None:
+        with ExitStack() as stack:
+            stack.enter_context(artifact_lock(folder / key))
+            journals = [stack.enter_context(Journal(folder / f"{key}-{i}", key)) for i in range(len(tracks))]
+            if not any("seconds" in entry.item for entry in journals[0].entries):
+                journals[0].append({"rows": 0, "seconds": _scan(source, tracks, journals)})
+        self.seconds: float = journals[0].entries[-1].item["seconds"]
+        self._blobs = [journal.blob for journal in journals]
+        self.shapes = [(_count(journal), journal.num_bytes // 4 // _count(journal)) for journal in journals]
+
+    def read(self, track: int, first: int = 0, count: int | None = None) -> np.ndarray:
+        """Read up to ``count`` windows of a track, as float32 (count, D)."""
+        width = self.shapes[track][1]
+        values = np.fromfile(self._blobs[track], np.float32, width * count if count else -1, offset=4 * width * first)
+        return values.reshape(-1, width)
+
+
+def _count(journal: Journal) -> int:
+    return sum(entry.item["rows"] for entry in journal.entries)
+
+
+def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) -> float:
+    """Append the missing outputs to the journals, and return the duration in seconds."""
+    fps, done = source.fps, [_count(journal) for journal in journals]
+    length = min(BLOCK_SECONDS, _MAX_BLOCK_FRAMES / fps)
+    margin = max(track.span + track.step for track in tracks)
+    # From the last finished window, because the next one may lie past the end.
+    first_block = min(int(max(0, count - 1) * track.step / length) for track, count in zip(tracks, done, strict=True))
+    offset = max(0, int((first_block * length - 2 * margin) * fps))
+    jpegs: deque[bytes] = deque()
+    total, resumed = max(1, round(source.seconds)), round(first_block * length)
+    with closing(source.frames(offset)) as frames, Progress(source.name, total, "s", resumed) as progress:
+        for block in itertools.count(first_block):
+            start, end = block * length, (block + 1) * length
+            jpegs.extend(itertools.islice(frames, math.ceil((end + margin) * fps) - offset - len(jpegs)))
+            seconds = (offset + len(jpegs)) / fps
+            while offset < int((start - margin) * fps) and len(jpegs) > 1:
+                jpegs.popleft()
+                offset += 1
+            if not jpegs:
+                raise UserError(f"{source.name}: no frame decodes after {offset / fps:.0f} s.")
+            video = JpegVideo.from_jpegs(list(jpegs), fps, source.frame_format.fps)
+            for number, (track, journal) in enumerate(zip(tracks, journals, strict=True)):
+                # A block has the windows whose step begins in it.
+                last = math.ceil(min(end, seconds) / track.step - 1e-6)
+                if last > done[number]:
+                    centers = (np.arange(done[number], last) + 0.5) * track.step - offset / fps
+                    for outputs in _outputs(track, _converted(video, source.frame_format, track.frame_format), centers):
+                        journal.append({"rows": len(outputs)}, [outputs.tobytes()])
+                    done[number] = last
+            progress.advance(min(total, round(end)) - progress.count)
+            if seconds <= end:
+                break
+    if seconds < 0.98 * source.seconds - 1:
+        logger.warning(f"{source.name}: only {seconds:.1f} of its {source.seconds:.1f} s decode.")
+    return seconds
