@@ -34,8 +34,12 @@ help: ## this list
 install: $(STAMP) ## make .venv with the pinned dependencies, all extras and the development tools
 
 .PHONY: demo
-demo: $(BIN)/flowdistill ## every stage on a small synthetic dataset; installs only what that needs
+demo: $(BIN)/flowdistill ## every stage on synthetic videos, in a few minutes; installs only what that needs
 	@$(BIN)/flowdistill run demo --cores $(CORES)
+
+.PHONY: docs
+docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs serve` shows it
+	$(BIN)/mkdocs build --strict --quiet
 
 .PHONY: format
 format: $(STAMP) ## format Python and Snakemake files
@@ -78,8 +82,8 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 	@PATH="$(CURDIR)/$(BIN):$$PATH" pytest --soak --timeout 7200
 
 .PHONY: benchmarks
-benchmarks: $(STAMP) ## every benchmark but accuracy.py (hours), a line of JSON each
-	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
+benchmarks: $(STAMP) ## every benchmark but accuracy.py and timeline.py (hours), a line of JSON each
+	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py benchmarks/timeline.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
 
 .PHONY: benchmarks-gpu
 benchmarks-gpu: $(STAMP) ## the figures that need a GPU, kept in benchmarks/results under the card's name

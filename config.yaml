@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=workflow/schemas/config.json
-# Edit this file, or override single values with --configfile my.yaml. docs/configuration.md explains every key.
+# Edit this file, or override single values with --configfile my.yaml. docs/keys.md explains every key.
 # Dataset formats, frame formats, motions and evaluation protocols are in workflow/presets, and can be overridden too.
 
 output: output          # all results are written below this folder

@@ -7,7 +7,6 @@ EMBEDDING_SHARD = ("{dataset}", "{frame_format}", "{fusion}", "{shard}")
 SCORES = Artifact(LAYOUT.scores(*EVALUATION), "evaluate", *EVALUATION_LOG)
 RETRIEVAL = Artifact(LAYOUT.retrieval(*EVALUATION), "retrieve", *EVALUATION_LOG)
 FEATURES = Artifact(LAYOUT.features(*EVALUATION), "features", *EVALUATION_LOG)
-GRADCAM = Artifact(LAYOUT.gradcam(*EVALUATION), "explain", *EVALUATION_LOG)
 EMBEDDINGS = Artifact(LAYOUT.embeddings(*EMBEDDING_SHARD), "embed", *EMBEDDING_SHARD)
 FUSION = Artifact(LAYOUT.fusion("{fusion}"), "fuse", "{fusion}")
 REPORT = Artifact(LAYOUT.report("{target}"), "report", "{target}")
@@ -56,17 +55,6 @@ use rule evaluate_run as features with:
         FEATURES.log,
     params:
         arguments=FEATURES.arguments,
-
-
-use rule evaluate_run as explain with:
-    input:
-        GRADCAM.inputs,
-    output:
-        GRADCAM.token,
-    log:
-        GRADCAM.log,
-    params:
-        arguments=GRADCAM.arguments,
 
 
 use rule evaluate_run as ensemble with:

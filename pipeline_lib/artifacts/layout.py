@@ -9,7 +9,7 @@ SHAPES_NO_ARTIFACT = True
 # Names of files that a stage writes into the folder that it is given.
 WEIGHTS, TRAINING_LOG, SPECIFICATION = "weights.safetensors", "metrics.jsonl", "specification.json"
 SCORES, METRICS, RETRIEVAL, PREDICTIONS = "scores.h5", "metrics.json", "retrieval.json", "predictions.csv"
-FEATURES, GRADCAM = "features.parquet", "gradcam.json"
+FEATURES = "features.parquet"
 SUMMARY, MANIFEST, SHARD_LISTS, SPLIT = "summary.json", "manifest.parquet", "shards", "split.json"
 KEYFRAMES, BOXES = "keyframes.parquet", "boxes.parquet"
 EVENTS, WINDOWS = "events.parquet", "windows.parquet"
@@ -51,7 +51,7 @@ _CARRIERS = {
 }
 
 # Files beside those, with a record of their own.
-_RECORDED = {RETRIEVAL, FEATURES, GRADCAM}
+_RECORDED = {RETRIEVAL, FEATURES}
 
 
 @dataclass(frozen=True)
@@ -241,10 +241,6 @@ class Layout:
     def features(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
         """Return the path of a run's pooled per-video features."""
         return self.evaluation(experiment, split, seed, protocol) / FEATURES
-
-    def gradcam(self, experiment: str, split: int | str, seed: int | str, protocol: str) -> Path:
-        """Return the path of a run's Grad-CAM maps for the report."""
-        return self.evaluation(experiment, split, seed, protocol) / GRADCAM
 
     def report(self, name: str) -> Path:
         """Return the path of a target's self-contained HTML report."""

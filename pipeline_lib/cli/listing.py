@@ -4,7 +4,6 @@ import logging
 import shutil
 import sys
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from typer import Argument, Option
@@ -116,14 +115,12 @@ def _print_fitted(rows: Sequence[tuple[str, ...]], width: int) -> None:
 def tables(
     names: Annotated[list[str] | None, Argument(help="Tables to show row by row.")] = None,
     as_json: common.AsJson = False,
-    write: Annotated[bool, Option("--write", help="Update the tables in docs/experiments.md.")] = False,
     *,
     config: common.ConfigOptions,
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
-    from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.config.errors import nearest
-    from pipeline_lib.report.paper_tables.fidelity import counted, lacking, metric_names, missing, with_tables
+    from pipeline_lib.report.paper_tables.fidelity import counted, lacking, metric_names, missing
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan
@@ -132,13 +129,7 @@ def tables(
         if name not in known:
             raise UserError(f"There is no table `{name}`. {nearest(name, known)}")
     selected = {name: known[name] for name in names or known}
-    if write:
-        if names or as_json:
-            raise UserError("--write updates all tables, and takes neither names nor --json.")
-        path = Path(config.project or ".", "docs", "experiments.md")
-        write_bytes(path, with_tables(path.read_text(encoding="utf-8"), plan).encode())
-        print(f"Wrote {path}.")
-    elif as_json:
+    if as_json:
         entries = [
             {"name": name, **table.model_dump(), "experiments": table.experiments, "missing": missing(plan, name)}
             for name, table in selected.items()

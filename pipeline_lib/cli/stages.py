@@ -219,17 +219,6 @@ def features(
     print(f"{output}: {', '.join(f'{name} ({width})' for name, width in widths.items())}")
 
 
-def explain(
-    specification: Json[specs.EvaluationSpec], root: Path, output: Path | None = None, num_workers: int | None = None
-) -> None:
-    """Compute Grad-CAM maps of a few validation videos, for the report."""
-    from pipeline_lib.inference.gradcam.compute import explain
-
-    for video in explain(specification, root, output or Layout(root).gradcam(*specification.place), num_workers):
-        prediction = f"{video.cam.class_name} ({100 * video.cam.probability:.1f} %) at {video.cam.endpoint}"
-        print(f"{video.id}, {', '.join(video.labels)}: {prediction}")
-
-
 def embed(
     backbone: str,
     frames: Path,
@@ -263,7 +252,7 @@ def report(specification: Json[specs.ReportSpec], root: Path, output: Path | Non
 
 _FUNCTIONS: tuple[Callable[..., int | None], ...] = (
     *(download, generate, manifest, extract_frames, extract_motion, motion_strength, propose),
-    *(import_weights, train, evaluate, ensemble, retrieve, features, explain, embed, fuse, report),
+    *(import_weights, train, evaluate, ensemble, retrieve, features, embed, fuse, report),
 )
 STAGES = {function.__name__.replace("_", "-"): function for function in _FUNCTIONS}
 

@@ -30,7 +30,7 @@ class SyntheticConfig(Section):
     """Parameters of the synthetic dataset (pipeline_lib/data/synthetic/videos.py)."""
 
     family: Literal["directions", "motions", "trajectories"] = "motions"
-    """Set of classes and textures (docs/synthetic.md)."""
+    """Set of classes and textures."""
     num_train: int = Field(default=320, ge=1)
     num_validation: int = Field(default=160, ge=1)
     num_frames: int = Field(default=20, ge=4)

@@ -208,8 +208,6 @@ class ReportedExperiment(Section):
     """The training objective; None for an ensemble."""
     features: str | None = None
     """The protocol used for the first run's pooled features."""
-    gradcam: str | None = None
-    """The protocol used for the first run's Grad-CAM maps; None if the model has no classifier."""
     network: ModelConfig | None = None
     """The model config with all options filled in."""
     clip: tuple[int, int] | None = None
@@ -252,10 +250,3 @@ class ReportSpec(Section):
             for second in self.experiments
             if first.dataset == second.dataset and first.name != second.name and second.is_baseline
         ]
-
-    @property
-    def explained(self) -> list[str]:
-        """The experiments whose Grad-CAM is shown: the first compared pair that has it, or else the first."""
-        able = [experiment.name for experiment in self.experiments if experiment.gradcam is not None]
-        pair = next((pair for pair in self.pairs if set(pair) <= set(able)), None)
-        return able[:1] if pair is None else list(pair)

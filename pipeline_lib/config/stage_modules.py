@@ -79,11 +79,6 @@ def features_modules(network: str, task: str) -> list[str]:
     return ["pipeline_lib.evaluation.features", f"{task_package(task)}.task", resolve(network)[0]]
 
 
-def gradcam_modules(network: str, task: str) -> list[str]:
-    """Return the modules of the report's Grad-CAM job."""
-    return ["pipeline_lib.inference.gradcam.compute", f"{task_package(task)}.task", resolve(network)[0]]
-
-
 def ensemble_modules(task: str) -> list[str]:
     """Return the modules of an ensemble job, which loads no model."""
     return ["pipeline_lib.evaluation.ensemble", f"{task_package(task)}.predictions", f"{task_package(task)}.metrics"]

@@ -76,7 +76,7 @@ def ensemble_incompatibilities(ensemble: Ensemble, configuration: Config) -> Ite
 
 RULES = frozenset(
     (
-        *("distill", "download", "ensemble", "evaluate", "evaluate_run", "explain", "extract_frames", "extract_motion"),
+        *("distill", "download", "ensemble", "evaluate", "evaluate_run", "extract_frames", "extract_motion"),
         *("extract_motion_later", "extract_motion_on_cpu", "features", "fetch_videos", "finetune", "generate_videos"),
         *("import_weights", "manifest", "motion_strength", "pretrain", "propose", "propose_without_detector", "report"),
         *("retrieve", "train_baseline", "train_teacher", "write_report"),

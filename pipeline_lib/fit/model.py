@@ -31,8 +31,7 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import normalize_rgb
 from pipeline_lib.data.loading.dataset import Batch, ClipReader
-from pipeline_lib.data.loading.eval_clips import video_requests
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, video_requests
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.inference.predictor import Prediction
 from pipeline_lib.inference.video import (

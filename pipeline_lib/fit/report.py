@@ -109,7 +109,7 @@ def render(template: str, results: Mapping[str, Any], milliseconds: Mapping[str,
 def next_commands(results: Mapping[str, Any], run: str = "RUN") -> list[str]:
     """Return the commands that use the model."""
     if "videos" not in results:
-        return [f"flowdistill predict {run} long.mp4 --timeline -o events.csv -o timeline.html"]
+        return [f"flowdistill predict {run} long.mp4 --timeline -o predicted.csv -o timeline.html"]
     return [f"flowdistill predict {run} new.mp4 -o predictions.csv", f"flowdistill export {run}"]
 
 

@@ -204,7 +204,7 @@ class Predictor:
         over: Over = "space",
         fps: float | None = None,
     ) -> GradCam:
-        """Compute Grad-CAM heatmaps (Selvaraju et al. 2017; docs/gradcam.md).
+        """Compute Grad-CAM heatmaps (Selvaraju et al. 2017).
 
         Args:
             video: A path, array or tensor.
@@ -230,7 +230,7 @@ class Predictor:
         return grad_cam(self.trained, self.index(self.read(video, fps)), protocol, class_name, endpoint, over)
 
     def flow(self, video: Video, num_clips: Literal[1, "all_frames"] = 1, fps: float | None = None) -> PredictedFlow:
-        """Decode optical flow from the features of a flow probe (D3D, section 3.2; docs/probes.md).
+        """Decode optical flow from the features of a flow probe (D3D, section 3.2).
 
         Args:
             video: A path, array or tensor.

@@ -77,7 +77,7 @@ POOLS: dict[str, tuple[str, Triple, Triple]] = {
 TEMPORAL_LAYERS: tuple[str, ...] = ("Conv2d_1a_7x7", "Conv2d_2c_3x3", *MIXED)
 LAST_LAYER = len(TEMPORAL_LAYERS) - 1
 DIFFERENCES_GAIN = 100.0
-"""Scale of the frame-difference stem init relative to TF-slim's init. Tuned on gestures (docs/claim_trainings.md)."""
+"""Scale of the frame-difference stem init relative to TF-slim's init. Tuned on gestures."""
 
 
 @dataclass(frozen=True)

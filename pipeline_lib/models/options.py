@@ -94,7 +94,7 @@ class InceptionOptions(NetworkOptions):
     """Initialization of the stem. Ignored when weights are loaded from ``init_from``.
 
     ``random`` follows the released code. ``differences`` initializes each filter as a difference of adjacent frames, so
-    an RGB model trained from scratch learns motion classes in far fewer steps (docs/claim.md).
+    an RGB model trained from scratch learns motion classes in far fewer steps.
     """
     depth_multiplier: float = Field(default=1.0, gt=0)
     """Width multiplier for all layers."""
@@ -293,7 +293,7 @@ class SlowOptions(_ResNetBaseOptions):
     """Initialization of conv1. Ignored when weights are loaded from ``init_from``.
 
     ``differences`` initializes each filter as a difference of adjacent frames, so an RGB model trained from scratch
-    initially responds only to motion (docs/claim.md).
+    initially responds only to motion.
     """
     temporal_kernels: tuple[Odd, Odd, Odd, Odd] = (1, 1, 3, 3)
     """Temporal kernel sizes of res2 … res5. MoDist and PySlowFast both use 3 in res4 and res5."""

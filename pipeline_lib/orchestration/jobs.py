@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.layout import FEATURES, GRADCAM, RETRIEVAL, SCORES, shard_names
+from pipeline_lib.artifacts.layout import FEATURES, RETRIEVAL, SCORES, shard_names
 from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.store import CONTENT, EVERYTHING, Input, Job
 from pipeline_lib.config import stage_modules
@@ -33,7 +33,6 @@ _EVALUATIONS = {
     SCORES: ("evaluate", stage_modules.evaluation_modules),
     RETRIEVAL: ("retrieve", stage_modules.features_modules),
     FEATURES: ("features", stage_modules.features_modules),
-    GRADCAM: ("explain", stage_modules.gradcam_modules),
 }
 
 

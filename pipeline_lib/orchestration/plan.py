@@ -396,7 +396,6 @@ class Plan:
         scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]
         firsts = [self.runs(one)[0] for one in names]
         plot_inputs = [run.features for run in firsts]
-        plot_inputs += [run.gradcam for run in firsts if run.experiment in self.report(name).explained]
         return [
             *self.results(name),
             *scores,
@@ -448,7 +447,6 @@ class Plan:
         common |= {key: getattr(entry, key) for key in training_keys} | {"init_from": run.start_in_words}
         common |= {
             "features": entry.visualization_protocol if entry.features else None,
-            "gradcam": None if run.gradcam is None else entry.protocols[0],
         }
         clip = (run.recipe.sampling.num_frames, run.recipe.sampling.crop)
         return ReportedExperiment(

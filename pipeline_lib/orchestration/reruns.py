@@ -121,7 +121,7 @@ class Reruns:
         if None in results.values():
             # Its inputs may come out equal. Then the job starts, finds its result finished and ends.
             own = state.description | {"parameters": job.parameters, "code": code}
-            is_edited = state.description and job.stage not in ("evaluate", "retrieve", "features", "explain")
+            is_edited = state.description and job.stage not in ("evaluate", "retrieve", "features")
             return Decision("run", state, reason=_changes(state.description, own) if is_edited else "")
         description = describe(job, code, state, lambda name: (results[name] or {})["parts"])
         result = state.results.get(digest(description))

@@ -110,16 +110,6 @@ class Run:
         protocol = entry.visualization_protocol if isinstance(entry, Experiment) and entry.features else None
         return None if protocol is None else self.layout.features(*self.place, protocol)
 
-    @property
-    def gradcam(self) -> Path | None:
-        """The Grad-CAM file; None for two-stream models and models without a classifier."""
-        entry = self.entry
-        if not isinstance(entry, Experiment) or not entry.protocols or self.task != "classification":
-            return None
-        if len(streams(entry.modality)) > 1:
-            return None
-        return self.layout.gradcam(*self.place, entry.protocols[0])
-
     # What it starts or learns from
 
     def _source(self, name: str) -> "Run":
@@ -371,7 +361,7 @@ class Run:
         )
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
-        """Return the spec for evaluation, retrieval and the report's Grad-CAM."""
+        """Return the spec for evaluation and retrieval."""
         synthetic, training = self.configuration.datasets[self.dataset].synthetic, self.training
         # The drawn flow is that from each frame to the next.
         kind = training.motion_kind

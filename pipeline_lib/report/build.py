@@ -4,7 +4,6 @@ The page is reproducible byte for byte: it contains no dates, host names or rand
 """
 
 import json
-import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
@@ -29,11 +28,18 @@ from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.data.manifest.findings import findings_html
-from pipeline_lib.inference.gradcam import plots as gradcam
 from pipeline_lib.report.collect import Report, collect
-from pipeline_lib.report.compare import Comparison, PlotInputs, compare, pair_labels, teacher_distances
-from pipeline_lib.report.galleries import Gallery, MistakeGallery, color_wheel_image, galleries, mistake_galleries
+from pipeline_lib.report.compare import Comparison, PlotInputs, compare, teacher_distances
+from pipeline_lib.report.galleries import (
+    Gallery,
+    MistakeGallery,
+    color_wheel_image,
+    galleries,
+    headlines,
+    mistake_galleries,
+)
 from pipeline_lib.report.paper_tables.build import paper_views
+from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.report.plots import representations, tradeoffs, training
 from pipeline_lib.report.results_table import Table, result_tables
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
@@ -61,7 +67,7 @@ def plots() -> dict[str, Plot[PlotInputs]]:
         training.LEARNING_GAP,
         *training.PLOTS,
     )
-    analysis = (gradcam.PLOT, representations.TSNE, representations.TEMPORAL_WEIGHTS)
+    analysis = (representations.TSNE, representations.TEMPORAL_WEIGHTS)
     task_plots = [plot for task in TASKS for plot in _of_task(task)]
     return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.PLOT, *analysis)}
 
@@ -77,45 +83,42 @@ def render_plots(material: PlotInputs) -> dict[str, list[tuple[Markup, str]]]:
     return by_section
 
 
-DATA_FILES = ("page.html.j2", "page.css")
+DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
 """The page template and style sheet next to this module, included in the code fingerprint."""
 
 
-def _tiles(report: Report, comparisons: list[Comparison]) -> list[dict[str, str]]:
-    """Build the summary tiles at the top of the page from each task's primary metric."""
+def _tiles(report: Report, comparisons: list[Comparison]) -> list[Tile]:
+    """Answer the first questions: how good the main model is, whether it beats its baseline, and about the split."""
     tiles = []
-    for entry, pair in zip(comparisons[:2], pair_labels(comparisons), strict=False):
-        if entry.difference is None:
-            continue
-        column = entry.column
-        low, high = column.signed(entry.difference.low), column.signed(entry.difference.high)
-        label = column.label
-        tiles.append(
-            {
-                "value": f"{column.signed(entry.difference.mean)} {column.unit_of_difference}",
-                "label": f"{pair}, {label}: {entry.verdict} (95 % CI {low} … {high} over {entry.difference.over})",
-                "tone": {"better": "good", "worse": "bad"}.get(entry.verdict, ""),
-            }
-        )
-    scores = []
-    # Use only the first protocol of each experiment.
-    for result in reversed({result.name: result for result in reversed(report.results)}.values()):
-        column = load_presentation(result.task).columns[0]
-        value = column.factor * result.mean(column.name)
-        if math.isnan(value):
-            continue
-        text = f"{value:.{column.places}f} {column.unit}"
-        runs = "one run" if len(result.runs) == 1 else f"mean of {len(result.runs)} runs"
-        sort_key = -value if column.rising else value
-        scores.append((result.experiment.dataset, column.label, sort_key, text, result.name, runs))
-    # Scores are comparable only within a (dataset, metric) group. Keep groups in report order, best score first.
-    groups = list(dict.fromkeys(score[:2] for score in scores))
-    multi_dataset = len({dataset for dataset, *_ in scores}) > 1
-    best = sorted(scores, key=lambda score: (groups.index(score[:2]), score[2]))[: 4 - len(tiles)]
-    return tiles + [
-        {"value": text, "label": f"{name}, {label}{f' on {dataset}' if multi_dataset else ''} ({runs})", "tone": ""}
-        for dataset, label, _, text, name, runs in best
+    for result in headlines(report, comparisons)[:1]:
+        column, metrics = load_presentation(result.task).columns[0], result.runs[0].metrics["metrics"]
+        detail = f"{result.name} on {result.num_videos} videos of {result.experiment.dataset}"
+        if len(result.runs) > 1:
+            detail += f"; mean of {len(result.runs)} runs"
+        elif column.interval and column.interval[0] in metrics:
+            detail += "; 95% CI " + " to ".join(column.shown(column.factor * metrics[key]) for key in column.interval)
+        score = f"{column.shown(column.factor * result.mean(column.name))} {column.unit}".replace(" %", "%")
+        tiles.append(Tile("How good is the model?", f"{score} {column.label}", f"{detail}."))
+    for entry in comparisons[:1]:
+        if (delta := entry.difference) is not None:
+            mean, low, high = map(entry.column.signed, (delta.mean, delta.low, delta.high))
+            detail = (
+                f"{entry.label}: {mean} {entry.column.unit_of_difference} (95% CI {low} to {high}, over {delta.over})."
+            )
+            is_taught = entry.first.experiment.stage in ("distill", "finetune") and entry.second.experiment.is_baseline
+            sign = {"better": 1, "worse": -1}.get(entry.verdict.split()[0], 0)
+            tiles.append(verdict_tile("Did distillation help?" if is_taught else "Is it better?", sign, sign, detail))
+    findings = [finding for dataset in report.datasets for finding in dataset.findings]
+    return tiles + ([split_tile(findings)] if any(finding.check == "split" for finding in findings) else [])
+
+
+def _commands(report: Report, comparisons: list[Comparison]) -> list[str]:
+    """Suggest what to run next."""
+    models = [
+        one for one in headlines(report, comparisons) if one.task == "classification" and not one.experiment.members
     ]
+    predict = [f"flowdistill predict VIDEO --experiment {result.name}" for result in models[:1]]
+    return [*predict, f"flowdistill results {report.specification.name}", "flowdistill fit MY_VIDEOS -o run"]
 
 
 def _sections(report: Report) -> list[Section]:
@@ -139,7 +142,7 @@ def _legends(report: Report, tables: Sequence[Table]) -> list[str]:
 def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
     """List the artifacts behind the page, with one representative shard for each set of shards."""
     paths = [*report.inputs, *(path for gallery in shown for strip in gallery.strips for path in strip.shards)]
-    paths += sorted({entry.shard for gallery in mistakes for entry in gallery.shown if entry.shard is not None})
+    paths += [shard for gallery in mistakes for shard in gallery.shards]
     for path in tuple(paths):
         provenance = read_record(path) or {}
         for pattern in (key for key in provenance.get("inputs", {}) if "*" in key):
@@ -189,6 +192,7 @@ def page(
         title=report.specification.title,
         notes=report.specification.notes,
         tiles=_tiles(report, comparisons),
+        commands=_commands(report, comparisons),
         papers=paper_views(report),
         tables=tables,
         legends=_legends(report, tables),
@@ -223,7 +227,9 @@ def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
         report = collect(specification, root)
         motion_galleries, mistakes = galleries(report), mistake_galleries(report, compare(report))
         inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
-        versions = distribution_versions(["jinja2", "matplotlib", "numpy", "scipy", "opencv-contrib-python-headless"])
+        versions = distribution_versions(
+            ["jinja2", "matplotlib", "numpy", "pillow", "scipy", "opencv-contrib-python-headless"]
+        )
         if not stage.reuse(specification.model_dump(mode="json"), inputs, versions):
             write_page(output, page(report, motion_galleries, with_placeholder(stage.record), mistakes))
             stage.finish({"artifacts": len(inputs)})

@@ -220,8 +220,6 @@ def collect(specification: ReportSpec, root: Path) -> Report:
         first_run = (experiment.name, experiment.splits[0], experiment.seeds[0])
         if experiment.features is not None:
             inputs.append(layout.features(*first_run, experiment.features))
-        if experiment.gradcam is not None and experiment.name in specification.explained:
-            inputs.append(layout.gradcam(*first_run, experiment.gradcam))
         if experiment.dataset not in datasets:
             inputs += [layout.summary(experiment.dataset), layout.manifest(experiment.dataset)]
             formats = {

@@ -1,10 +1,11 @@
 """The report's galleries: frames with their motion, and the most confident mistakes."""
 
 import base64
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import cv2
 import numpy as np
@@ -15,12 +16,17 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards, shard_owner
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.tables import read_table
+from pipeline_lib.config.experiments import EvalConfig, member_name
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.decoding import cut
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, video_requests
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.color_wheel import flow_to_rgb
 from pipeline_lib.motion.quantize import Quantization, decode_image
+from pipeline_lib.report import parts
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.compare import Comparison
-from pipeline_lib.tasks.results import Mistake, Mistakes, Result, load_presentation
+from pipeline_lib.tasks.results import Mistakes, Result, load_presentation
 from pipeline_lib.utils.errors import UserError
 
 NUM_VIDEOS = 4
@@ -170,48 +176,14 @@ def galleries(report: Report) -> list[Gallery]:
     return built
 
 
-NUM_MISTAKES = 12
-"""Number of mistakes shown per experiment."""
-MISTAKE_HEIGHT = 84
-
-
-@dataclass(frozen=True)
-class ShownMistake:
-    """One mistake in the report.
-
-    Attributes:
-        mistake: the video, its label and the prediction.
-        recognized_by: other experiments that classify the video correctly under the same protocol.
-        moments: (frame index, thumbnail) pairs in temporal order; empty if the frames are unavailable.
-        shard: source of the thumbnails, or None.
-    """
-
-    mistake: Mistake
-    recognized_by: list[str]
-    moments: list[tuple[int, Thumbnail]]
-    shard: Path | None
-
-
 @dataclass(frozen=True)
 class MistakeGallery:
-    """The mistakes of one experiment on one dataset.
-
-    Attributes:
-        result: the experiment under its protocol.
-        run: the run shown, as ``split-seed``.
-        found: the mistakes and their total count.
-        shown: the most confident mistakes with thumbnails.
-    """
+    """The most confident mistakes of an experiment's first run. ``shards`` hold their frames."""
 
     result: Result
-    run: str
     found: Mistakes
-    shown: list[ShownMistake]
-
-    @property
-    def num_with_images(self) -> int:
-        """Number of mistakes that have thumbnails."""
-        return sum(bool(entry.moments) for entry in self.shown)
+    shown: list[parts.Mistake]
+    shards: list[Path]
 
 
 def headlines(report: Report, comparisons: Sequence[Comparison]) -> list[Result]:
@@ -222,63 +194,54 @@ def headlines(report: Report, comparisons: Sequence[Comparison]) -> list[Result]
             by_dataset.setdefault(entry.first.experiment.dataset, entry.first)
     for dataset in dict.fromkeys(result.experiment.dataset for result in report.results):
         results = [result for result in report.results if result.experiment.dataset == dataset]
-        column = load_presentation(results[0].task).columns[0].name
+        column = load_presentation(results[0].task).columns[0]
         comparable = [
             result for result in results if (result.task, result.protocol) == (results[0].task, results[0].protocol)
         ]
-        by_dataset.setdefault(dataset, max(comparable, key=lambda result: result.mean(column)))
+        by_dataset.setdefault(
+            dataset, (max if column.rising else min)(comparable, key=lambda one: one.mean(column.name))
+        )
     return list(by_dataset.values())
 
 
-def _frame_format(report: Report, result: Result) -> str | None:
-    """Return an experiment's frame format. Ensembles borrow that of another experiment on the dataset."""
-    experiment = result.experiment
-    formats = [other.frame_format for other in report.specification.experiments if other.dataset == experiment.dataset]
-    return experiment.frame_format or next((name for name in formats if name is not None), None)
-
-
-def _moments(path: Path, id: str) -> list[tuple[int, Thumbnail]]:
-    """Load a few thumbnails of a video, or none if the shard is unreadable or lacks it."""
+def _input_clip(path: Path, id: str, config: Mapping[str, Any]) -> parts.Clip | None:
+    """Load the center clip of a video for a model's ``InferenceConfig``; None if the shard does not have it."""
     try:
         with closing(Shard(path)) as shard:
-            row = shard.index[id]
-            indices = sorted({int(fraction * (shard.videos[row].num_frames - 1)) for fraction in MOMENTS})
-            jpegs = [shard.read(row, index, index + 1)[0] for index in indices]
-        images = [simplejpeg.decode_jpeg(jpeg, colorspace="RGB") for jpeg in jpegs]
+            video = shard.videos[row := shard.index[id]]
+            stored = StoredVideo(
+                0, video.num_frames, video.height, video.width, video.fps, id, config["frame_format"].get("fps")
+            )
+            (request,) = video_requests(EvalConfig(num_clips=1), SamplingConfig(**config["sampling"]), stored)
+            request = request.as_pairs(video.num_frames) if request.frame_offset else request
+            indices = [index for index in request.indices(video.num_frames).tolist() if index >= 0]
+            frames = [cut(simplejpeg.decode_jpeg(shard.read(row, i, i + 1)[0]), request) for i in indices]
     except (UserError, KeyError, ValueError):
-        return []
-    return [(index, thumbnail(image, MISTAKE_HEIGHT, photo=True)) for index, image in zip(indices, images, strict=True)]
+        return None
+    span = video.num_frames if request.frames else request.stride * len(frames)
+    return parts.Clip(np.stack(frames), span / (video.fps or DEFAULT_FPS))
 
 
 def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list[MistakeGallery]:
     """Build a gallery from the first run of each dataset's headline result, skipping models without mistakes."""
     galleries = []
     for result in headlines(report, comparisons):
-        presentation, run, dataset = load_presentation(result.task), result.runs[0], result.experiment.dataset
-        mistakes = presentation.mistakes(run.predictions, NUM_MISTAKES)
-        ids = [mistake.id for mistake in mistakes.most_confident]
-        if not ids:
+        run, experiment = result.runs[0], result.experiment
+        found = load_presentation(result.task).mistakes(run.predictions, parts.MAX_MISTAKES)
+        if not (ids := [mistake.id for mistake in found.most_confident]):
             continue
-        recognized = {}
-        for other in report.results:
-            same_split = [
-                other_run.predictions
-                for other_run in other.runs
-                if (other_run.split, other_run.metrics["manifest"]) == (run.split, run.metrics["manifest"])
-            ]
-            if (
-                other.name != result.name
-                and (other.task, other.protocol) == (result.task, result.protocol)
-                and same_split
-            ):
-                recognized[other.name] = presentation.recognized(same_split[0], ids)
-        frame_format = _frame_format(report, result)
-        shards = {} if frame_format is None else frames_shards(report.layout, dataset, frame_format, ids)
-        entries = []
-        for mistake in mistakes.most_confident:
-            shard = shards.get(mistake.id)
-            thumbnails = [] if shard is None else _moments(shard, mistake.id)
-            others = [name for name, correct_ids in recognized.items() if mistake.id in correct_ids]
-            entries.append(ShownMistake(mistake, others, thumbnails, shard if thumbnails else None))
-        galleries.append(MistakeGallery(result, f"{run.split}-{run.seed}", mistakes, entries))
+        # An ensemble is shown with the input of its first member.
+        name = member_name(experiment.members[0])[0] if experiment.members else experiment.name
+        config = next((one.get("config") for key, one in report.trainings.items() if key.startswith(f"{name}/")), None)
+        shards = frames_shards(report.layout, experiment.dataset, experiment.frame_format or "", ids) if config else {}
+        shown = [
+            parts.Mistake(
+                mistake.truth,
+                mistake.prediction,
+                f"{mistake.confidence:.0%} sure; {mistake.id}",
+                _input_clip(shards[mistake.id], mistake.id, config) if config and mistake.id in shards else None,
+            )
+            for mistake in found.most_confident
+        ]
+        galleries.append(MistakeGallery(result, found, shown, sorted(set(shards.values()))))
     return galleries

@@ -44,6 +44,8 @@ def save_figure(path: Path, figure: Figure) -> None:
 INK = "#010203"
 # The Okabe-Ito colorblind-safe palette, adjusted to be legible on white and near-black.
 COLORS = ("#3b82d6", "#e0782f", "#2e9e6b", "#c05bb5", "#c9a227", "#d1495b", "#5fb3d9", "#8a8f98")
+MIN_POINTS = 3
+"""Fewer points are told better by a table."""
 MARKERS = "osD^vPX*<>hp"
 
 STYLE: Any = {

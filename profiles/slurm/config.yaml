@@ -35,7 +35,6 @@ set-threads:
   evaluate_run: 8
   retrieve: 8
   features: 8
-  explain: 8
   embed: 8
   fuse: 8
   train_teacher: 64                           # the cores of a node, which decode for all its GPUs
@@ -58,7 +57,6 @@ set-resources:
   features: {runtime: "480 * min(attempt, 3)", mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   embed: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   fuse: {runtime: "240 * min(attempt, 3)", mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  explain: {runtime: 60, mem_mb: "32000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # M GPUs of one node: torchrun instead of `python`. `gres` counts the GPUs of one node.
   train_teacher: &training {gres: "gpu:8", runtime: 1440, mem_mb: 128000, launcher: torchrun.sh}

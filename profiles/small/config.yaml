@@ -34,7 +34,6 @@ set-threads:
   evaluate_run: 4
   retrieve: 4
   features: 4
-  explain: 4
   embed: 4
   fuse: 4
   train_teacher: 8                            # they decode for the GPU
@@ -56,7 +55,6 @@ set-resources:
   features: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   embed: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   fuse: {runtime: 120, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
-  explain: {runtime: 30, mem_mb: "16000 * min(attempt, 3)", gpu: 1}
   # Training memory does not grow with retries: most of them follow a time limit, and SLURM refuses more than a node has.
   # One process on one GPU: no `launcher` is needed.
   train_teacher: &training {runtime: 240, mem_mb: 32000, gpu: 1}

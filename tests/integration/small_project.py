@@ -19,8 +19,12 @@ import warm
 
 SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib", "constraints.txt")
 
-# The demo in small: the same experiments, a network of the least width, a few steps.
+# `demo` stands for `demo_d3d` in small, which has more kinds of jobs: a network of the least width, a few steps.
 SMALL = """
+targets:
+  demo:
+    experiments: [teacher_demo, baseline_demo, d3d_demo, d3d_demo_transfer, rgb_flow_demo, rgb_rgb_demo]
+    compare: [[d3d_demo, baseline_demo]]
 datasets:
   synthetic:
     format: table

@@ -26,8 +26,12 @@ pytestmark = pytest.mark.slow
 
 # What makes Snakemake print and train nothing, and the targets that take a second to make.
 CHEAP = ("--dry-run", "--unlock", "--lint", "--list", "--rulegraph", "--dag", "summary.json")
+# test_tutorials.py runs the two on `fit`.
 RUNNABLE = [
-    path for path in DOCUMENTS if any(block.reason is None and block.language != "yaml" for block in blocks(path))
+    path
+    for path in DOCUMENTS
+    if path.name not in ("fit.md", "timelines.md")
+    and any(block.reason is None and block.language != "yaml" for block in blocks(path))
 ]
 SNAKEMAKE = """#!/bin/bash
 for word in "$@"; do case "$word" in {cheap}) exec {python} -m snakemake "$@";; esac; done

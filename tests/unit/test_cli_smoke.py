@@ -107,16 +107,13 @@ CASES = {
     "job evaluate": Case("--specification {evaluation} " + JOB, TRAINED, "{scores}"),
     "job retrieve": Case("--specification {evaluation} --output job.json " + JOB, TRAINED, "job.json"),
     "job features": Case("--specification {features} --output job.parquet " + JOB, TRAINED, "job.parquet"),
-    "job explain": Case("--specification {evaluation} " + JOB, TRAINED, "{gradcam}"),
     "job ensemble": Case(
         "--specification {ensemble} --root output",
         EVALUATED,
         "{ensemble_scores}",
         prepare=tuple(f"{name} --experiment other {CONFIG} --num-workers 0" for name in ("train", "evaluate")),
     ),
-    "job report": Case(
-        "--specification {report} --root output --output report.html", (*EVALUATED, "job explain"), "report.html"
-    ),
+    "job report": Case("--specification {report} --root output --output report.html", EVALUATED, "report.html"),
     "job import-weights": Case("--source timm/resnet18 --root output --offline", writes="output/imported/*/resnet18.*"),
     "job download": Case("--specification {download} --output download.json", writes="downloaded/*.mp4"),
     "job embed": Case("--backbone {backbone} --frames {frames_shard} --output embed.parquet", FRAMES, "embed.parquet"),
@@ -132,6 +129,7 @@ CASES = {
     "list models": Case("r2d_18", prints="r2d_18"),
     "list plots": Case("", prints="temporal-weights"),
     "predict": Case("{video} --experiment rgb --clips 1 --crops 3 -o predict.json", TRAINED, "predict.json"),
+    "features": Case("rgb {video} -o features --stride 4", TRAINED, "features/*.npy"),
     "train": Case(RUN, TRAINED, "{weights}"),
     "evaluate": Case(RUN, EVALUATED, "{scores}"),
     "export": Case("rgb --no-onnx -o exported", TRAINED, "exported/README.md"),
@@ -206,7 +204,6 @@ class Project:
             "motion_shard": layout.motion(*frames, "farneback", "000"),
             "run_folder": run.folder,
             "weights": run.weights,
-            "gradcam": run.gradcam,
             "scores": run.scores("two_clips"),
             "ensemble_scores": plan.run("both").scores("two_clips"),
         }

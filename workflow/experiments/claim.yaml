@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Does an RGB network learn motion from a flow teacher better than from the labels alone? Five seeds each (docs/claim.md).
+# Does an RGB network learn motion from a flow teacher better than from the labels alone? Five seeds each (docs/results.md).
 _common: &common
   model: {name: s3dg_slim, options: {depth_multiplier: 0.25, temporal_init: random}}
   seeds: [0, 1, 2, 3, 4]

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/experiments.json
-# Does an RGB network learn motion without labels? MoDist against contrast of RGB alone, five seeds each (docs/claim_modist.md).
+# Does an RGB network learn motion without labels? MoDist against contrast of RGB alone, five seeds each (docs/results.md).
 _common: &common
   stage: finetune
   seeds: [0, 1, 2, 3, 4]

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # Flow probes: how much motion do the features of a network hold? A decoder without any temporal kernel learns to predict TV-L1
-# from one layer (D3D, sections 3.1, 3.2 and 5.2; docs/probes.md). "Fine-tuned" trains the network up to that layer along.
+# from one layer (D3D, sections 3.1, 3.2 and 5.2). "Fine-tuned" trains the network up to that layer along.
 _probe: &probe
   stage: finetune
   dataset: kinetics400

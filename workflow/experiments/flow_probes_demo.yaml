@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # Flow probes of the demo's networks: does distillation from flow leave motion in the features, and in which layers?
-# The decoder is as narrow as the networks (docs/probes.md).
+# The decoder is as narrow as the networks.
 _probe: &probe
   stage: finetune
   dataset: synthetic

@@ -1,5 +1,11 @@
 # yaml-language-server: $schema=../schemas/config.json
 datasets:
+  # The demo: the background's color tells the class in the training videos, and not in the validation videos.
+  shapes:
+    format: synthetic
+    synthetic: {family: motions, num_train: 200, num_validation: 120, num_frames: 12, short_side: 48, misleading_fraction: 1.0, seed: 1}
+    horizontal_flip: forbidden
+    num_shards: 2
   # Classes that only motion tells apart, made by `generate`. A mirrored clip belongs to another class.
   synthetic:
     format: synthetic
@@ -111,7 +117,7 @@ datasets:
     format: ucf101_24
     probe: headers
 
-  # Real clips on which docs/claim.md tests the papers' claim: ten gestures that a finger draws. The list says who recorded
+  # Real clips on which docs/results.md tests the papers' claim: ten gestures that a finger draws. The list says who recorded
   # which, as far as one sees it; a recorder is never in two folds.
   egogestar:
     format: table

@@ -4,6 +4,8 @@ motions:
   tvl1: {method: tvl1, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
   # R(2+1)D's temporal stream.
   farneback: {method: farneback, frame_offset: 1, bound: 20.0, jpeg_quality: 95}
+  # For two-phase distillation, as in `flowdistill fit`.
+  dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
   # For videos of 64 px that move little. A bound of 8 px keeps 8 bits precise; a fifth of the work has the same error
   # against the synthetic videos' true flow (docs/flow.md).
   tvl1_small:
@@ -12,7 +14,7 @@ motions:
     bound: 8.0
     jpeg_quality: 95
     parameters: {num_scales: 4, num_warps: 3, iterations: 20}
-  # People in frames of 48 px move by a fraction of a pixel a frame, which 8 bits over ±8 px hardly hold (docs/claim_trainings.md).
+  # People in frames of 48 px move by a fraction of a pixel a frame, which 8 bits over ±8 px hardly hold.
   tvl1_small_gap3:
     method: tvl1
     frame_offset: 3

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
+source: "Chosen on the baseline alone, on two folds of the training list of the first split."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.001, warmup_steps: 40}
 steps: 400

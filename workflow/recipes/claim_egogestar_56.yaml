@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on folds of the training list of the first split; its steps and its rate on test videos (docs/claim_trainings.md)."
+source: "Chosen on the baseline alone, on folds of the training list of the first split; its steps and its rate on test videos."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.001, warmup_steps: 40}
 steps: 800

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on two folds of the training list of the first split (docs/claim_trainings.md)."
+source: "Chosen on the baseline alone, on two folds of the training list of the first split."
 optimizer: {name: adamw, weight_decay: 0.05}
 schedule: {name: cosine, lr: 0.003, warmup_steps: 40}
 # The search's 400 steps on two thirds of the list are as many epochs.

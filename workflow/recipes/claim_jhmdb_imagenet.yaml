@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on a fold of the training list of the first split (docs/claim_trainings.md)."
+source: "Chosen on the baseline alone, on a fold of the training list of the first split."
 optimizer: {name: adamw, weight_decay: 0.05, weight_decay_norm: 0.0}
 schedule: {name: cosine, lr: 0.0005, warmup_steps: 30}
 steps: 360

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "A linear classifier on frozen features, for two CPU cores (docs/claim_modist.md)."
+source: "A linear classifier on frozen features, for two CPU cores (docs/results.md)."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.03}
 steps: 100

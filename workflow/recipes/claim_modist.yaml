@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for two CPU cores, on a fold of the gestures' first training list: the best for MoDist and for RGB-only (docs/claim_modist.md)."
+source: "Chosen for two CPU cores, on a fold of the gestures' first training list: the best for MoDist and for RGB-only (docs/results.md)."
 optimizer: {name: adamw, weight_decay: 1.0e-5}
 schedule: {name: cosine, lr: 0.003, warmup_steps: 40}
 steps: 300

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen on the baseline alone, on other synthetic videos: twice the steps did not help it; the rate is that of harder ones (docs/claim_trainings.md)."
+source: "Chosen on the baseline alone, on other synthetic videos: twice the steps did not help it; the rate is that of harder ones."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.002, warmup_steps: 40}
 steps: 300

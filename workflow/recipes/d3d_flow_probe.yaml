@@ -5,7 +5,7 @@ optimizer: {name: sgd, momentum: 0.9, weight_decay: 1.0e-7}   # S3D-G section 3.
 schedule:
   name: step
   # The paper prints no rate. S3D-G's, which belongs to its 336 clips, in proportion: 0.0036 for these 12. With 0.1 itself
-  # a decoder diverges within 22 steps (docs/probes.md).
+  # a decoder diverges within 22 steps.
   lr: 0.1
   base_batch_size: 336
   # The papers print none for 100k steps; these are S3D-G's 60k and 70k of 80k, in proportion.

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../schemas/recipe.json
-source: "Chosen for the synthetic set on two CPU cores, on the baseline alone and on other synthetic videos (docs/claim_trainings.md)."
+source: "Chosen for the synthetic set on two CPU cores, on the baseline alone and on other synthetic videos."
 optimizer: {name: adamw, weight_decay: 1.0e-7}
 schedule: {name: cosine, lr: 0.002, warmup_steps: 40}
 steps: 200

@@ -1,16 +1,18 @@
 """Decode, resize and crop JPEG frames."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
 import cv2
 import numpy as np
 import simplejpeg
 
-from pipeline_lib.data.loading.index import FrameSource
 from pipeline_lib.data.loading.sampling import PADDING, ClipRequest, Cut
 from pipeline_lib.data.video.shards import padded, unstack_channels
 from pipeline_lib.utils.errors import UserError
+
+if TYPE_CHECKING:
+    from pipeline_lib.data.loading.index import FrameSource
 
 Encoded: TypeAlias = Sequence[memoryview | None]
 """The JPEGs of a clip in order, with None for padded frames (``pad_mode: pad``)."""
@@ -18,7 +20,7 @@ FrameCache: TypeAlias = dict[object, np.ndarray]
 """Decoded frames by their JPEG and how it was decoded."""
 
 
-def read_encoded(shard: FrameSource, first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
+def read_encoded(shard: "FrameSource", first: int, video_frames: int, requests: Sequence[ClipRequest]) -> list[Encoded]:
     """Read the JPEGs for clips of one video, with one contiguous read per clip.
 
     A frame that occurs more than once is read once and returned as the same object.

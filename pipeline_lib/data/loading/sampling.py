@@ -461,3 +461,73 @@ def read_strengths(
                 raise UserError(f"{path} does not fit its motion shard ({ids[video]}): delete it and run again")
             values[first[video] : first[video] + len(strengths)] = strengths
     return Strengths(values, first), digests
+
+
+def crop_positions(num_crops: int, height: int, width: int) -> list[tuple[float, float]]:
+    """Return (vertical, horizontal) crop positions in [0, 1]: centered, or spaced along the longer side.
+
+    ``height`` and ``width`` refer to the resized frame. Three-crop testing follows non-local networks (Wang et al.
+    2018, section 5.1) and covers the frame when the crop size equals the short side.
+    """
+    if num_crops == 1:
+        return [(0.5, 0.5)]
+    steps = [index / (num_crops - 1) for index in range(num_crops)]
+    return [(0.5, step) if width >= height else (step, 0.5) for step in steps]
+
+
+def eval_resize(sampling: SamplingConfig, crop: int) -> tuple[int | None, tuple[int, int] | None]:
+    """Return the evaluation (short side, (height, width)), enlarged to fit the crop. One of the two is None."""
+    if sampling.resize is None:
+        assert sampling.short_side is not None
+        return max(sampling.short_side[0], crop), None
+    height, width = sampling.resize
+    factor = max(1.0, crop / min(height, width))
+    return None, (round(height * factor), round(width * factor))
+
+
+def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: StoredVideo) -> list[ClipRequest]:
+    """Return the evaluation clips of one video, ordered by start frame and then by crop.
+
+    Protocol options that are None default to those in ``sampling``.
+    """
+    crop = protocol.crop or sampling.crop
+    num_frames = protocol.num_frames or sampling.num_frames
+    frames, stride = None, 1.0
+    if protocol.num_clips != "all_frames" and sampling.spacing == "segments":
+        # Each clip spans the whole video, so all clips are identical, as in PySlowFast's ssv2.py.
+        frames = segment_frames(num_frames, video.num_frames)
+        starts = [frames[0]] * protocol.num_clips
+    else:
+        stride = stored_stride(sampling.stride, sampling.fps, video)
+        if protocol.num_clips == "all_frames":
+            num_frames = whole_length(protocol, num_frames, stride, video.num_frames)
+            starts = [0]
+        else:
+            starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames)
+    short_side, resize = eval_resize(sampling, crop)
+    request = ClipRequest(
+        video=video.row,
+        start=starts[0],
+        num_frames=num_frames,
+        stride=stride,
+        crop=crop,
+        short_side=short_side,
+        resize=resize,
+        reverse=protocol.reverse,
+        pad_mode=protocol.pad_mode or sampling.pad_mode,
+        frames=frames,
+    )
+    clips = [replace(request, start=start) for start in starts]
+    if frame_offset := pair_offset(sampling, video):
+        if protocol.num_clips == "all_frames":
+            raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
+        num_starts = max(1, video.num_frames - frame_offset)
+        shifts = (np.full(num_frames, (clip + 0.5) / len(starts)) for clip in range(len(starts)))
+        clips = [
+            replace(request, start=frames[0], frames=frames, frame_offset=frame_offset)
+            for frames in (segment_frames(num_frames, num_starts, shift) for shift in shifts)
+        ]
+    positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))
+    return [
+        replace(clip, vertical=vertical, horizontal=horizontal) for clip in clips for vertical, horizontal in positions
+    ]

@@ -18,9 +18,8 @@ from matplotlib.cm import ScalarMappable
 from matplotlib.figure import Figure
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
-from pipeline_lib.inference.gradcam.maps import GradCam, read_gradcams
-from pipeline_lib.report.compare import PlotInputs
-from pipeline_lib.tasks.plotting import STYLE, Plot, RenderedPlot, save_figure
+from pipeline_lib.inference.gradcam.maps import GradCam
+from pipeline_lib.tasks.plotting import STYLE, save_figure
 
 COLOR_MAP = "viridis"
 OPACITY = 0.6
@@ -114,32 +113,6 @@ def make_figure(cams: Sequence[GradCam], count: int = MOMENTS) -> Figure:
             row_axes[0].set_ylabel(row.name, rotation=0, ha="right", va="center", labelpad=8)
         color_bar(figure, [axes for row_axes in grid[1:] for axes in row_axes])
     return figure
-
-
-def draw(material: PlotInputs) -> list[RenderedPlot]:
-    """Plot one Grad-CAM figure per video for the models of the report's first comparison."""
-    specification, layout = material.report.specification, material.report.layout
-    experiments = [experiment for experiment in specification.experiments if experiment.name in specification.explained]
-    per_model = [
-        read_gradcams(
-            layout.gradcam(
-                experiment.name, str(experiment.splits[0]), str(experiment.seeds[0]), experiment.gradcam or ""
-            )
-        )
-        for experiment in sorted(experiments, key=lambda experiment: specification.explained.index(experiment.name))
-    ]
-    if not per_model:
-        return []
-    others = [{video.id: video.cam for video in videos} for videos in per_model[1:]]
-    plots = []
-    for video in per_model[0]:
-        cams = [video.cam, *(videos[video.id] for videos in others if video.id in videos)]
-        caption = f"{video.id}, {', '.join(video.labels)}. Each row is labeled with the predicted class."
-        plots.append(RenderedPlot(make_figure(cams), f"Grad-CAM of {video.id}", caption))
-    return plots
-
-
-PLOT = Plot("gradcam", "inside", "a trained classifier", draw)
 
 
 def render_frames(cams: Sequence[GradCam]) -> Iterator[np.ndarray]:

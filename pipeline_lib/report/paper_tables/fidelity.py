@@ -11,14 +11,11 @@ from pipeline_lib.config.data import missing_data
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Experiment
 from pipeline_lib.config.root import Config
 from pipeline_lib.orchestration.run import Run, with_sources
-from pipeline_lib.report.paper_tables.config import METRICS, PaperTable, TableRow
+from pipeline_lib.report.paper_tables.config import METRICS, PaperTable
 from pipeline_lib.utils.errors import UserError
 
 if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
-
-BEGIN, END = "<!-- tables: written by `flowdistill list tables --write` -->", "<!-- end of tables -->"
-"""Markers around the generated part of docs/experiments.md."""
 
 
 def missing(plan: "Plan", name: str) -> list[str]:
@@ -53,50 +50,6 @@ def counted(table: PaperTable) -> str:
     reproduced = sum(bool(row.ours or row.command) for row in table.rows)
     quoted = sum(row.quoted is not None for row in table.rows)
     return f"{reproduced} of {len(table.rows) - quoted} rows" + (f", {quoted} quoted" if quoted else "")
-
-
-def _standing(row: TableRow) -> str:
-    names = ", ".join(f"`{name}`" for name in (*row.ours, *([row.command] if row.command else [])))
-    return (names or row.standing()) + (f" ({row.differs})" if row.differs else "")
-
-
-def _markdown(name: str, table: PaperTable) -> Iterator[str]:
-    yield f"### `{name}`: {table.source}"
-    yield ""
-    yield f"{table.description}."
-    yield ""
-    headers = [column.label for column in table.columns.values()]
-    yield "| " + " | ".join(["", *headers, "ours"]) + " |"
-    yield "| " + " | ".join(["---"] * (len(headers) + 2)) + " |"
-    for row in table.rows:
-        numbers = [f"{row.reported[column]:g}" if column in row.reported else "" for column in table.columns]
-        yield "| " + " | ".join([row.label, *numbers, _standing(row)]) + " |"
-    for note in table.notes:
-        yield ""
-        yield note
-    yield ""
-
-
-def document(plan: "Plan") -> str:
-    """Render the generated part of docs/experiments.md, including its markers."""
-    lines = [BEGIN, ""]
-    paper = ""
-    for name, table in plan.configuration.tables.items():
-        if table.paper != paper:
-            paper = table.paper
-            lines += [f"## {paper}", ""]
-        lines += _markdown(name, table)
-    return "\n".join([*lines, END])
-
-
-def with_tables(text: str, plan: "Plan") -> str:
-    """Return ``text`` with its generated part updated. Raise ``UserError`` unless each marker occurs once."""
-    if text.count(BEGIN) != 1 or text.count(END) != 1:
-        raise UserError(
-            f"docs/experiments.md needs the lines {BEGIN!r} and {END!r} once each, the tables between them."
-        )
-    before, rest = text.split(BEGIN)
-    return before + document(plan) + rest.split(END)[1]
 
 
 def metric_names(table: PaperTable) -> str:

@@ -14,8 +14,8 @@ from pipeline_lib.report.collect import Report
 from pipeline_lib.report.compare import PlotInputs
 from pipeline_lib.report.paper_tables.build import model_cost
 from pipeline_lib.report.results_table import input_suffix
-from pipeline_lib.tasks.plotting import COLORS, MARKERS, STYLE, Plot, RenderedPlot
-from pipeline_lib.tasks.results import Result, load_presentation
+from pipeline_lib.tasks.plotting import COLORS, MARKERS, MIN_POINTS, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.results import Column, Result, load_presentation
 
 COLUMNS = 2
 NUMBER = re.compile(r"(?<=_k)\d+$|(?<=mc)\d(?=_)")
@@ -46,7 +46,7 @@ def family(name: str) -> str:
 
 
 def _places(report: Report) -> dict[Place, list[Result]]:
-    """Group results by panel, keeping only panels with at least two architectures."""
+    """Group results by panel, keeping only panels with enough architectures."""
     panels: dict[Place, list[Result]] = defaultdict(list)
     for result in report.results:
         experiment = result.experiment
@@ -55,7 +55,8 @@ def _places(report: Report) -> dict[Place, list[Result]]:
     return {
         key: results
         for key, results in panels.items()
-        if len({result.experiment.network.model_dump_json() for result in results if result.experiment.network}) > 1
+        if len({result.experiment.network.model_dump_json() for result in results if result.experiment.network})
+        >= MIN_POINTS
     }
 
 
@@ -103,6 +104,13 @@ def _panel(axes: Axes, points: Mapping[str, Sequence[Point]], names: Sequence[st
     axes.margins(0.08, 0.12)
 
 
+def _label(axes: Axes, column: Column) -> None:
+    """Name the y axis, and keep percentages within 0 to 100."""
+    axes.set_ylabel(column.with_unit)
+    if column.unit == "%":
+        axes.set_ylim(max(0, axes.get_ylim()[0]), min(100, axes.get_ylim()[1]))
+
+
 def draw_cost(material: PlotInputs) -> list[RenderedPlot]:
     """Plot one panel per dataset, protocol and clip length."""
     panels = _places(material.report)
@@ -123,24 +131,23 @@ def draw_cost(material: PlotInputs) -> list[RenderedPlot]:
             _panel(axes, panel_points, names)
             axes.set_title(f"{key.dataset}, {key.protocol}, clips of {key.num_frames} frames")
             axes.set_xlabel("GMACs per clip")
-            axes.set_ylabel(load_presentation(key.task).columns[0].with_unit)
+            _label(axes, load_presentation(key.task).columns[0])
         handles = {
             label: handle
             for axes in grid.flat[: len(panels)]
             for handle, label in zip(*axes.get_legend_handles_labels(), strict=True)
         }
         figure.legend([handles[name] for name in names], names, loc="outside lower center", ncols=min(4, len(names)))
-    caption = (
-        "Lines connect models of one family; the number at a point replaces * in the name. Error bars: standard "
-        "deviation over training runs."
-    )
+    drawn = [point for panel_points in points for members in panel_points.values() for point in members]
+    caption = "Lines connect a family, whose * is the number at each point. " * any(point.number for point in drawn)
+    caption += "Error bars: standard deviation over training runs." * any(point.spread for point in drawn)
     return [RenderedPlot(figure, "Accuracy vs. MACs", caption)]
 
 
 COST = Plot(
     "cost",
     "results",
-    "two different networks that were trained on clips of one length and evaluated with one protocol",
+    "three different networks that were trained on clips of one length and evaluated with one protocol",
     draw_cost,
 )
 
@@ -177,7 +184,7 @@ def by_number(report: Report) -> dict[str, dict[int, Result]]:
         protocol = report.specification.protocols.get(result.protocol)
         if protocol is not None and isinstance(protocol.num_clips, int):
             groups[result.name, _alike(protocol, "num_clips")][protocol.num_clips] = result
-    return _named([(name, points) for (name, _), points in groups.items() if len(points) > 1])
+    return _named([(name, points) for (name, _), points in groups.items() if len(points) >= MIN_POINTS])
 
 
 def by_length(report: Report) -> dict[str, dict[int, Result]]:
@@ -199,7 +206,7 @@ def by_length(report: Report) -> dict[str, dict[int, Result]]:
         network = f"{experiment.network.name}{input_suffix(experiment.modality)}"
         key = (network, experiment.dataset, experiment.stage, experiment.init_from or "", repr(sorted(options.items())))
         groups[*key, _alike(protocol, "num_frames")].setdefault(experiment.clip[0], result)
-    return _named([(key[0], points) for key, points in groups.items() if len(points) > 1])
+    return _named([(key[0], points) for key, points in groups.items() if len(points) >= MIN_POINTS])
 
 
 def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[RenderedPlot]:
@@ -233,10 +240,7 @@ def _draw(lines: Lines, axis: str, title: str, logarithmic: bool) -> list[Render
         axes.minorticks_off()
         axes.grid(axis="y")
         axes.set_xlabel(axis)
-        units = dict.fromkeys(
-            load_presentation(next(iter(points.values())).task).columns[0].unit for points in lines.values()
-        )
-        axes.set_ylabel("recognized, %" if list(units) == ["%"] else f"figure, {' or '.join(units)}")
+        _label(axes, columns[0])
         figure.legend(loc="outside lower center", ncols=min(3, len(lines) * len(labels)))
     return [RenderedPlot(figure, title)]
 
@@ -256,13 +260,13 @@ CLIP_PLOTS: tuple[Plot[PlotInputs], ...] = (
     Plot(
         "clip-length",
         "results",
-        "a network that was trained and evaluated on clips of two lengths or more",
+        "a network that was trained and evaluated on clips of three lengths or more",
         clip_length,
     ),
     Plot(
         "num-clips",
         "results",
-        "an experiment that was evaluated under two `protocols` or more that differ in `num_clips` alone",
+        "an experiment that was evaluated under three `protocols` or more that differ in `num_clips` alone",
         num_clips,
     ),
 )

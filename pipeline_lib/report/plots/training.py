@@ -11,7 +11,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 from pipeline_lib.report.collect import Curve
 from pipeline_lib.report.compare import Comparison, PlotInputs, pair_labels
 from pipeline_lib.tasks.differences import MIN_RUNS, Difference
-from pipeline_lib.tasks.plotting import COLORS, INK, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.plotting import COLORS, INK, MIN_POINTS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import Column
 
 
@@ -19,7 +19,8 @@ def draw_differences(material: PlotInputs) -> list[RenderedPlot]:
     """Plot each difference with its 95% CI, one figure per metric."""
     comparable = [entry for entry in material.comparisons if entry.difference is not None]
     columns = dict.fromkeys(entry.column for entry in comparable)
-    return [_of_column(column, [entry for entry in comparable if entry.column == column]) for column in columns]
+    rows = {column: [entry for entry in comparable if entry.column == column] for column in columns}
+    return [_of_column(column, entries) for column, entries in rows.items() if len(entries) >= MIN_POINTS]
 
 
 def _of_column(column: Column, shown: Sequence[Comparison]) -> RenderedPlot:
@@ -44,9 +45,7 @@ def _of_column(column: Column, shown: Sequence[Comparison]) -> RenderedPlot:
     return RenderedPlot(figure, f"{quantity[0].upper()}{quantity[1:]} with 95 % intervals")
 
 
-DIFFERENCES = Plot(
-    "differences", "differences", "two experiments that were evaluated on the same videos", draw_differences
-)
+DIFFERENCES = Plot("differences", "differences", "three pairs of experiments that are compared", draw_differences)
 
 
 RECOGNIZED = "validation_top1"
@@ -88,7 +87,7 @@ def draw_learning_gap(material: PlotInputs) -> list[RenderedPlot]:
     panels = {
         f"{first.name}\n− {second.name}": gaps
         for first, second in material.pairs
-        if len(gaps := leads(curves.get(first.name, []), curves.get(second.name, []))) > 1
+        if len(gaps := leads(curves.get(first.name, []), curves.get(second.name, []))) >= MIN_POINTS
     }
     if not panels:
         return []
@@ -189,7 +188,9 @@ def _is_total(run: Curve, name: str) -> bool:
 def _losses(runs: Sequence[Curve]) -> list[str]:
     """Return the losses to plot, total first and validation last, without single points or copies of the total."""
     names = dict.fromkeys(name for run in runs for name in run.values if name not in ("lr", *NON_LOSSES))
-    plotted = [name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) > 1]
+    plotted = [
+        name for name in names if "time" not in name and max(_num_points(run, name) for run in runs) >= MIN_POINTS
+    ]
     plotted = [name for name in plotted if name == "total" or not all(_is_total(run, name) for run in runs)]
     return sorted(plotted, key=lambda name: (name == VALIDATION, name != "total", name))
 
@@ -197,7 +198,7 @@ def _losses(runs: Sequence[Curve]) -> list[str]:
 def losses(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
     """Plot the total loss, its terms and the validation loss of all runs, one panel per experiment.
 
-    Experiments with fewer than two log entries are skipped.
+    Experiments with too few log entries are skipped.
     """
     panels = {name: terms for name, runs in curves.items() if (terms := _losses(runs))}
     names = list(panels)
@@ -242,11 +243,15 @@ def _over_steps(
     panels = {
         quantity: title
         for quantity, title in quantities.items()
-        if any(_num_points(run, quantity) > 1 for runs in curves.values() for run in runs)
+        if any(_num_points(run, quantity) >= MIN_POINTS for runs in curves.values() for run in runs)
     }
     if not panels:
         return None
-    names = [name for name, runs in curves.items() if any(_num_points(run, key) > 1 for run in runs for key in panels)]
+    names = [
+        name
+        for name, runs in curves.items()
+        if any(_num_points(run, key) >= MIN_POINTS for run in runs for key in panels)
+    ]
     legend_rows = -(-len(names) // 4)
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(3.9 * (1 + len(panels)), 3.0 + 0.2 * legend_rows), layout="constrained")
@@ -267,8 +272,8 @@ def _over_steps(
                 # An empty line adds one legend entry, even if the experiment appears only in another panel.
                 if axes is grid[0]:
                     axes.plot([], [], dash, color=color, linewidth=1.6, label=name)
-        grid[0].set_ylim(0, 101)
-        grid[0].set_ylabel("error, %" if are_errors else "recognized, %")
+        grid[0].set_ylim(0, 100)
+        grid[0].set_ylabel("error, %" if are_errors else "top-1, %")
         figure.legend(loc="outside lower center", ncols=min(4, len(names)))
     return figure
 
@@ -279,11 +284,9 @@ def errors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
     figure = _over_steps(curves, panels, are_errors=True)
     if figure is None:
         return []
-    caption = (
-        "Top-1 error on training clips and validation videos (per person for detectors). Validation during training "
-        "uses one center clip per video, possibly on a fixed sample of videos, so it only approximates the results "
-        "above."
-    )
+    caption = "Top-1 error during training."
+    if len(figure.axes) > 1:
+        caption += " Validation uses one center clip per video, so it only approximates the results above."
     if any(len(runs) >= MIN_BAND_RUNS for runs in curves.values()):
         caption += f" With {MIN_BAND_RUNS} or more runs: the mean and the min–max range."
     return [RenderedPlot(figure, "Training and validation error", caption)]
@@ -302,11 +305,11 @@ def neighbors(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
 
 
 PLOTS: tuple[Plot[PlotInputs], ...] = (
-    Plot("losses", "training", "a training log of at least two lines", lambda inputs: losses(inputs.report.curves)),
+    Plot("losses", "training", "a training log of at least three lines", lambda inputs: losses(inputs.report.curves)),
     Plot(
         "errors",
         "training",
-        "a training with a classifier whose log has at least two lines",
+        "a training with a classifier whose log has at least three lines",
         lambda inputs: errors(inputs.report.curves),
     ),
     Plot("neighbors", "training", "a pre-training with a k-NN monitor", lambda inputs: neighbors(inputs.report.curves)),

@@ -24,7 +24,7 @@ from pipeline_lib.tasks.classification.comparison import (
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.differences import Difference
-from pipeline_lib.tasks.plotting import COLORS, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.plotting import COLORS, MIN_POINTS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (
     Column,
     Mistakes,
@@ -92,7 +92,7 @@ def _name_classes(axes: Axes, names: Sequence[str]) -> None:
     # Invert the y axis to put the first class on top.
     axes.set_ylim(max(len(names), 1) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)
-    axes.set_xlim(-3, 103)
+    axes.set_xlim(0, 100)
     axes.set_xlabel("per-class accuracy, %")
 
 
@@ -111,7 +111,7 @@ def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
     plots = []
     for result in by_dataset.values():
         rows = sorted(accuracies(result).items(), key=lambda row: (-row[1][0], row[0]))
-        if len(rows) < 2:
+        if len(rows) < MIN_POINTS:
             continue
         names = [f"{name} ({count})" for name, (_, count) in rows]
         with mpl.rc_context(STYLE):
@@ -167,8 +167,7 @@ def class_differences(shown: TaskResults) -> list[RenderedPlot]:
         if (first.name, second.name) in plots:
             continue
         rows = _differences(first, second)
-        if not any(row.difference for row in rows):
-            # Nothing to show if all per-class accuracies are equal.
+        if len(rows) < MIN_POINTS or not any(row.difference for row in rows):
             continue
         names = [f"{row.name} ({row.num_videos})" for row in rows]
         with mpl.rc_context(STYLE):
@@ -195,12 +194,12 @@ def _plot_differences(axes: Axes, rows: Sequence[ClassDifference], first: str, s
         axes.plot([100 * row.second, 100 * row.first], [y, y], color=color, linewidth=2)
     ys = np.arange(len(rows))
     # Vary the marker as well as the color, for accessibility.
-    axes.plot([100 * row.second for row in rows], ys, "s", color=SAME, label=second, markersize=5.5)
-    axes.plot([100 * row.first for row in rows], ys, "o", color=COLORS[0], label=first, markersize=6)
+    axes.plot([100 * row.second for row in rows], ys, "s", color=SAME, label=second, markersize=5.5, clip_on=False)
+    axes.plot([100 * row.first for row in rows], ys, "o", color=COLORS[0], label=first, markersize=6, clip_on=False)
 
 
 PLOTS = (
-    Plot("class-accuracy", "classes", "an evaluation on at least two classes", class_accuracy),
+    Plot("class-accuracy", "classes", "an evaluation on at least three classes", class_accuracy),
     Plot(
         "class-differences",
         "classes",

@@ -13,7 +13,7 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips, eval_resize
+from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, People, window
 from pipeline_lib.data.loading.sampling import (
@@ -21,6 +21,7 @@ from pipeline_lib.data.loading.sampling import (
     BOX_JITTER,
     ClipRequest,
     StoredVideo,
+    eval_resize,
     generator,
     num_uniform,
     random_request,

@@ -1,7 +1,7 @@
 """Optical flow metrics computed from a file of flow errors.
 
 End-point error (EPE) is the mean Euclidean distance between flow vectors (D3D, section 3.2), here in pixels of the
-stored frames. The paper gives no unit; docs/probes.md explains why this one is the most likely.
+stored frames. The paper gives no unit; docs/experiments.md explains why this one is the most likely.
 """
 
 from collections.abc import Mapping, Sequence

@@ -23,7 +23,7 @@ def predict_flow(trained: TrainedNetwork, index: ClipIndex, protocol: EvalConfig
     if not isinstance(readout, FlowHead) or config.motion is None:
         raise UserError(
             f"{trained.name} has no flow decoder. Use a flow probe: an experiment with "
-            "`objective: {name: flow_regression, ce_weight: 0.0}` (docs/probes.md)."
+            "`objective: {name: flow_regression, ce_weight: 0.0}` (docs/experiments.md)."
         )
 
     def forward(batch: dict[str, torch.Tensor]) -> torch.Tensor:

@@ -23,9 +23,9 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS, video_requests
+from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, video_requests
 from pipeline_lib.data.video.decode import (
     ROUNDING_SECONDS,
     DecodingError,
@@ -41,6 +41,8 @@ logger = logging.getLogger(__name__)
 
 BLOCK_SECONDS = 30
 """The frames of this much time, and of a window on each side, are in memory at once."""
+# The decoder waits for the models, so it gets the longest timeout that poll() accepts.
+_MAX_SECONDS = 2e6
 _WINDOWS_PER_PASS, _MAX_BLOCK_FRAMES, _CENTER_CLIP = 8, 1800, EvalConfig(num_clips=1)
 
 
@@ -85,7 +87,7 @@ class Track(NamedTuple):
 def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num_threads: int) -> Source:
     """Open a video without decoding it. ``formats`` maps its frame rate to the frame formats that will be needed."""
     probe, file = probe_video(path, decode=False), path.resolve()
-    limits = {"keep_corrupt": True, "show_errors": True, "total_seconds": math.inf, "num_threads": num_threads}
+    limits = {"keep_corrupt": True, "show_errors": True, "total_seconds": _MAX_SECONDS, "num_threads": num_threads}
     try:
         native = with_packet_timing(file, DecodingOptions.of(probe.to_json(), FrameFormat(), num_threads=num_threads))
     except DecodingError as error:

@@ -3,26 +3,17 @@
 import ast
 import importlib.util
 import re
+import subprocess
+import sys
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
 import pytest
-from pydantic import BaseModel
-
-from pipeline_lib.config.root import Config
 
 REPOSITORY = Path(__file__).parents[3]
 DOCUMENTS = [*sorted((REPOSITORY / "docs").glob("*.md")), REPOSITORY / "README.md"]
 FOLDERS = "pipeline_lib|docs|tests|benchmarks|workflow|profiles|rules|envs"
 ROOMS = "|".join(path.parent.name for path in sorted((REPOSITORY / "pipeline_lib").glob("*/__init__.py")))
-GLOSSARY = REPOSITORY / "docs" / "glossary.md"
-
-
-def rows(path: Path) -> list[list[str]]:
-    """Cells of the rows of all tables whose first column is ``Word``."""
-    lines = [line for line in path.read_text(encoding="utf-8").splitlines() if line.startswith("| ")]
-    found = [[cell.strip() for cell in line.strip("|").split(" |")] for line in lines]
-    return [row for row in found if row[0] != "Word" and not set(row[0]) <= set("- ")]
 
 
 def anchors(path: Path) -> set[str]:
@@ -46,26 +37,6 @@ def exists(name: str) -> bool:
             found = getattr(found, word, None)
         return True
     return False
-
-
-def sections(annotation: Any) -> list[type[BaseModel]]:
-    """The models inside an annotation such as ``dict[str, Experiment | Ensemble]``."""
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return [annotation]
-    return [model for part in get_args(annotation) for model in sections(part)]
-
-
-def is_key(path: str) -> bool:
-    """Whether a dotted path, with ``NAME`` for any name, is a key of the configuration."""
-    models: list[type[BaseModel]] = [Config]
-    for word in path.split("."):
-        if word == "NAME":
-            continue
-        fields = [model.model_fields[word] for model in models if word in model.model_fields]
-        if not fields:
-            return False
-        models = [model for field in fields for model in sections(field.annotation)]
-    return True
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
@@ -105,16 +76,18 @@ def test_a_benchmark_imports_what_exists(path: Path, monkeypatch: pytest.MonkeyP
     assert not [name for name in sorted(names) if importlib.util.find_spec(name) is None]
 
 
-def test_the_glossary_explains_each_word_once() -> None:
-    words = [word.strip() for row in rows(GLOSSARY) for word in row[0].split(",")]
-    assert words and len(words) == len(set(words))
+def test_the_handwritten_documents_stay_short() -> None:
+    assert sum(len(path.read_text(encoding="utf-8").split()) for path in DOCUMENTS) <= 22_000
+    assert len((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
 
 
-@pytest.mark.parametrize("row", rows(GLOSSARY), ids=lambda row: row[0])
-def test_what_the_glossary_names_exists(row: list[str]) -> None:
-    _, meaning, code, key = row
-    assert meaning
-    for name in re.findall(r"`([^`]+)`", code):
-        assert exists(name), name
-    for name in re.findall(r"`([^`]+)`", key):
-        assert is_key(name), name
+@pytest.mark.slow
+def test_the_site_builds_with_its_generated_references(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "--site-dir", tmp_path], cwd=REPOSITORY, check=True)
+    for page, word in {
+        "keys": "micro_batch_size",
+        "cli": "--timeline",
+        "api": "compute_flow",
+        "tables": "d3d_k400",
+    }.items():
+        assert word in (tmp_path / page / "index.html").read_text(encoding="utf-8")

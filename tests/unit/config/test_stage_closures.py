@@ -16,7 +16,6 @@ from pipeline_lib.config.stage_modules import (
     ensemble_modules,
     evaluation_modules,
     features_modules,
-    gradcam_modules,
     manifest_modules,
     motion_modules,
     proposal_modules,
@@ -62,7 +61,6 @@ def roots() -> dict[str, list[str]]:
     found["evaluate flow"] = evaluation_modules("s3dg_slim", "flow")
     found["retrieve slow_resnet"] = features_modules("slow_r50", "classification")
     found["features slow_resnet"] = features_modules("slow_r50", "classification")
-    found["explain slow_resnet"] = gradcam_modules("slow_r50", "classification")
     return found
 
 

@@ -13,8 +13,15 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import normalize_flow
 from pipeline_lib.data.loading.decoding import cut, decode_frames, decode_motion
-from pipeline_lib.data.loading.eval_clips import first_duplicates, video_requests
-from pipeline_lib.data.loading.sampling import NUM_UNIFORM, ClipRequest, StoredVideo, crop_corner, random_request
+from pipeline_lib.data.loading.eval_clips import first_duplicates
+from pipeline_lib.data.loading.sampling import (
+    NUM_UNIFORM,
+    ClipRequest,
+    StoredVideo,
+    crop_corner,
+    random_request,
+    video_requests,
+)
 
 R2PLUS1D = SamplingConfig(num_frames=1, crop=112, resize=(128, 171))
 S3DG = SamplingConfig(num_frames=1, crop=224, resize=(256, 256))

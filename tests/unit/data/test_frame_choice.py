@@ -14,7 +14,6 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import PadMode, SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
-from pipeline_lib.data.loading.eval_clips import video_requests
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.data.loading.sampling import (
     NUM_UNIFORM,
@@ -28,6 +27,7 @@ from pipeline_lib.data.loading.sampling import (
     segment_frames,
     stored_stride,
     uniform_starts,
+    video_requests,
 )
 from pipeline_lib.utils.errors import UserError
 

@@ -8,7 +8,7 @@ import pandas as pd
 import pyarrow.parquet as pq
 import pytest
 import torch
-from small_tree import CLASSES, CROP, make_run, make_tree, training_specification
+from small_tree import CLASSES, make_run, make_tree, training_specification
 from test_retrieval import video_features
 
 from pipeline_lib.__main__ import main
@@ -19,10 +19,7 @@ from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.evaluation import features as stage
-from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.evaluation.features import on_map, store_features, tsne
-from pipeline_lib.inference.gradcam.compute import one_of_each_class
-from pipeline_lib.inference.gradcam.maps import read_gradcams
 from pipeline_lib.utils.errors import UserError
 
 PROTOCOL = {"protocol_name": "two", "protocol": EvalConfig(num_clips=2)}
@@ -110,21 +107,3 @@ def test_a_map_has_all_videos_or_as_many_as_the_papers() -> None:
     assert on_map(7).tolist() == list(range(7))
     drawn = on_map(10_000)
     assert len(set(drawn.tolist())) == 2200 and (np.diff(drawn) > 0).all() and drawn[-1] > 9900
-
-
-@pytest.mark.slow
-def test_a_report_finds_where_a_network_looks_in_one_video_of_each_class(layout: Layout) -> None:
-    training = training_specification("explained")
-    make_run(layout, training)
-    specification = EvaluationSpec(training=training, **PROTOCOL)
-    assert run_stage("explain", layout, specification) == 0
-    run = load_evaluator(specification, layout.root, 0)
-    index = run.index("validation")
-    assert [index.ids[row] for row in one_of_each_class(index, 4)] == ["v12", "v13", "v14", "v15"]
-    found = read_gradcams(layout.gradcam("explained", "1", "0", "two"))
-    assert [(one.id, one.labels) for one in found] == [(f"v{12 + n}", (CLASSES[n % 3],)) for n in range(4)]
-    for one in found:
-        assert one.cam.frames.shape == (1, 4, CROP, CROP, 3) and one.cam.maps.shape == (1, 4, CROP, CROP)
-        assert one.cam.maps.max() == 1 and one.cam.class_name in CLASSES
-    # The middle clip of 24 frames: eight from the eighth on, of which four are shown.
-    np.testing.assert_allclose(found[0].cam.seconds * 25, [[8, 10, 13, 15]], atol=1e-6)

@@ -1,9 +1,6 @@
-"""A trained experiment in Python: the README's lines run, and frames give what a file of these frames gives."""
+"""A trained experiment in Python: frames give what a file of these frames gives."""
 
 import dataclasses
-import re
-import subprocess
-import sys
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,24 +30,6 @@ def trained(root: Path, name: str, modality: str = "rgb", sampling: dict[str, ob
         specification = specification.model_copy(update={"motion": "farneback", "motion_kind": kind})
     network = make_run(layout, specification)
     return load_model(name, root, device="cpu"), network
-
-
-@pytest.mark.slow
-def test_the_readme_runs(repository: Path, tmp_path: Path) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", (repository / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    (code,) = [block for block in blocks if "import load_model" in block]
-    assert len(code.splitlines()) <= 10
-    trained(tmp_path / "output", "d3d_demo")
-    write_video(FRAMES, 25.0, tmp_path / "my_video.mkv")
-    code = code.replace(".mp4", ".mkv")
-    outcome = subprocess.run(
-        [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=False,
-        env={"PYTHONPATH": str(repository), "PATH": str(Path(sys.executable).parent)},
-    )  # fmt: skip
-    assert outcome.returncode == 0, outcome.stderr
-    lines = outcome.stdout.splitlines()
-    assert lines[0].count("'") == 6 and lines[0] != lines[1]
-    assert lines[2].startswith("torch.Size([2, ") and "Mixed_4f" in lines[2]
 
 
 @pytest.mark.slow

@@ -26,9 +26,9 @@ from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import FramesSpec, MotionSpec
 from pipeline_lib.config.training import SamplingConfig
-from pipeline_lib.data.loading.eval_clips import ProtocolClips, crop_positions
+from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import StoredVideo
+from pipeline_lib.data.loading.sampling import StoredVideo, crop_positions
 from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.data.video.extract_frames import extract_frames

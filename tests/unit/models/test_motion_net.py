@@ -10,8 +10,7 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.augmentations import mix_colors
-from pipeline_lib.data.loading.eval_clips import video_requests
-from pipeline_lib.data.loading.sampling import StoredVideo, num_uniform, random_request
+from pipeline_lib.data.loading.sampling import StoredVideo, num_uniform, random_request, video_requests
 from pipeline_lib.motion.quantize import Quantization
 from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.objectives.stem_distillation import StemDistillationObjective

@@ -122,7 +122,7 @@ def test_what_only_people_read_changes_no_job_but_the_report(planned: Any) -> No
     assert trainings(before) == trainings(after)
     assert evaluations(before) == evaluations(after)
     assert shards(before) == shards(after)
-    assert before.report("demo") != after.report("demo")
+    assert before.report("demo_d3d") != after.report("demo_d3d")
     assert before.report("distill_k400") == after.report("distill_k400")
 
 
@@ -232,8 +232,8 @@ def test_what_is_left_of_an_ensemble_without_runs_stops_nobody_else(
     monkeypatch.chdir(tmp_path)
     plan = planned({"output": str(tmp_path / "output"), "experiments": {"teacher_demo": {"seeds": [5]}}})
     (plan.layout.root / "evaluations" / "rgb_flow_demo").mkdir(parents=True)
-    plan.layout.report("demo").parent.mkdir()
-    plan.layout.report("demo").touch()
+    plan.layout.report("demo_d3d").parent.mkdir()
+    plan.layout.report("demo_d3d").touch()
     assert scheduled(plan, plan.layout.report("baseline_demo"))
     with pytest.raises(UserError, match="rgb_flow_demo: its members have no seed in common"):
         plan.datasets_behind("rgb_flow_demo")
@@ -254,7 +254,7 @@ def test_an_ensemble_combines_the_common_runs_of_its_members(planned: Any) -> No
 
 def test_the_data_sets_behind_a_target_are_those_of_all_that_it_starts_from(planned: Any) -> None:
     assert planned().datasets_behind("finetune_ucf101") == ["ucf101", "kinetics400"]
-    assert planned().datasets_behind("demo") == ["synthetic", "synthetic_transfer"]
+    assert planned().datasets_behind("demo_d3d") == ["synthetic", "synthetic_transfer"]
 
 
 def test_the_intermediates_of_a_target_reach_back_to_the_teachers_shards(
@@ -300,7 +300,7 @@ def test_how_a_training_is_looked_after_is_no_part_of_it(planned: Any) -> None:
 
 
 def test_the_report_reads_what_its_rule_writes(planned: Any) -> None:
-    report = planned().report("demo")
+    report = planned().report("demo_d3d")
     # Of a long target only what differs from the defaults fits onto a command line.
     written = report.model_dump_json(exclude_defaults=True)
     assert ReportSpec.model_validate_json(written) == report
@@ -391,7 +391,7 @@ def test_a_report_reads_the_images_of_the_run_that_has_them(planned: Any) -> Non
     """That is the first seed as written, which need not be the lowest."""
     plan = planned({"experiments": {"baseline_demo": {"seeds": [42, 0, 1]}}})
     assert plan.reported("baseline_demo").seeds == [42, 0, 1]
-    made = [path for path in plan.report_inputs("demo") if path.name in ("features.parquet", "gradcam.json")]
+    made = [path for path in plan.report_inputs("demo_d3d") if path.name == "features.parquet"]
     assert {path.parts[-3] for path in made if "baseline_demo" in path.parts} == {"1-42"}
 
 

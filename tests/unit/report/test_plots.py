@@ -278,11 +278,10 @@ def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_command_lists_what_the_document_describes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_lists_every_plot(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "plots"]) == 0
     listed = {line.split()[0] for line in capsys.readouterr().out.splitlines()[2:]}
-    document = Path("docs/figures.md").read_text(encoding="utf-8")
-    assert listed == set(plots()) and not [name for name in listed if f"`{name}`" not in document]
+    assert listed == set(plots())
     assert main(["visualize", "plot", "costs", "demo", "--output", "x.png"]) == 2
     assert "`costs`" in capsys.readouterr().err
 

@@ -1,16 +1,13 @@
 """The sections of the report: motion, mistakes, costs beside the page, and curves."""
 
-import base64
 import json
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
-import cv2
 import h5py
 import numpy as np
 import pytest
-import simplejpeg
 from matplotlib.text import Text
 from report_tree import SPECIFICATION, copy_folder, text_of
 
@@ -18,14 +15,17 @@ from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.sealing import CorruptFileError, write_sealed_json
 from pipeline_lib.artifacts.stage import sidecar_path
-from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.config.training import SamplingConfig
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.fit.model import read_clips
 from pipeline_lib.report.build import page, write_report
 from pipeline_lib.report.collect import Curve, collect, read_curve
 from pipeline_lib.report.compare import compare
-from pipeline_lib.report.galleries import NUM_MISTAKES, color_wheel_image, galleries, mistake_galleries, motion_to_rgb
+from pipeline_lib.report.galleries import color_wheel_image, galleries, mistake_galleries, motion_to_rgb
 from pipeline_lib.report.plots.training import errors, losses, smoothed
 from pipeline_lib.report.results_table import costs, costs_text
-from pipeline_lib.tasks.classification.comparison import confident_mistakes, recognized
+from pipeline_lib.tasks.classification.comparison import recognized
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot
 
@@ -75,44 +75,28 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     (gallery,) = mistake_galleries(report, comparisons)
     scores = tree.scores("d3d", "1", "0", "two_clips")
     wrong = wrong_videos(scores)
-    assert wrong and gallery.result.name == "d3d" and gallery.run == "1-0"
+    assert wrong and gallery.result.name == "d3d"
     assert (gallery.found.num_wrong, gallery.found.num_videos) == (len(wrong), 8)
-    shown = [(one.mistake.id, one.mistake.truth, one.mistake.prediction) for one in gallery.shown]
-    assert shown == [entry[1:] for entry in wrong][:NUM_MISTAKES]
-    np.testing.assert_allclose([one.mistake.confidence for one in gallery.shown], [-entry[0] for entry in wrong])
-    for name in ("baseline", "teacher", "rgb_flow"):
-        missed = {entry[1] for entry in wrong_videos(tree.scores(name, "1", "0", "two_clips"))}
-        for one in gallery.shown:
-            assert (name in one.recognized_by) == (one.mistake.id not in missed), (name, one.mistake.id)
-    assert confident_mistakes(ScoreFile(scores), 1).most_confident == [gallery.shown[0].mistake]
+    found = gallery.found.most_confident
+    assert [(one.id, one.truth, one.prediction) for one in found] == [entry[1:] for entry in wrong]
+    np.testing.assert_allclose([one.confidence for one in found], [-entry[0] for entry in wrong])
     assert recognized(ScoreFile(scores), ["unknown", wrong[0][1]]) == set()
 
-    # The middle image is the video's middle frame.
-    one = gallery.shown[0]
-    number, middle = one.moments[1]
-    assert one.shard is not None
-    shard = Shard(one.shard)
-    row = shard.index[one.mistake.id]
-    assert number == (shard.videos[row].num_frames - 1) // 2
-    stored = simplejpeg.decode_jpeg(shard.read(row, number, number + 1)[0], colorspace="RGB")
-    shard.close()
-    drawn = simplejpeg.decode_jpeg(base64.b64decode(middle.uri.partition(",")[2]), colorspace="RGB")
-    enlarged = cv2.resize(stored, (middle.width, middle.height), interpolation=cv2.INTER_CUBIC)
-    assert np.abs(drawn.astype(int) - enlarged).mean() < 6
+    # The clip is what the loader gives the network.
+    index = build_index(tree, "tiny", "small", None, len(list(gallery.shards[0].parent.glob("*.h5"))), 1, "validation")
+    sampling = SamplingConfig(**report.trainings["d3d/1-0"]["config"]["sampling"])
+    expected = read_clips(ClipReader(index, ["rgb"]), list(index.ids).index(found[0].id), sampling)["rgb"][0]
+    assert np.array_equal(gallery.shown[0].video.frames, expected)
 
-    # The page names what it read for them, and without frames it shows the list and says why.
     write_report(SPECIFICATION, tree.root, tmp_path / "demo.html")
-    content = (tmp_path / "demo.html").read_text("utf-8")
-    record = read_record(tmp_path / "demo.html")
-    assert record is not None and middle.uri in content and "no longer on the disk" not in content
-    assert {tree.key(one.shard) for one in gallery.shown if one.shard} <= set(record["inputs"])
+    assert gallery.shown[0].animation in (tmp_path / "demo.html").read_text("utf-8")
+    assert set(map(tree.key, gallery.shards)) <= set(read_record(tmp_path / "demo.html")["inputs"])
     copy = Layout(tmp_path / "copy")
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, copy, folder)
     without = collect(SPECIFICATION, copy.root)
-    bare = text_of(page(without, mistakes=mistake_galleries(without, compare(without))))
-    assert "There are no images, because the frames of the videos are no longer on the disk." in bare
-    assert f"taken for {wrong[0][3]} {-100 * wrong[0][0]:.1f} % is {wrong[0][2]}" in bare
+    bare = page(without, mistakes=mistake_galleries(without, compare(without)))
+    assert "image/webp" not in bare and wrong[0][1] in text_of(bare)
 
 
 def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path) -> None:

@@ -27,8 +27,6 @@ from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import evaluate
 from pipeline_lib.evaluation.features import store_features
-from pipeline_lib.inference.gradcam.compute import explain
-from pipeline_lib.inference.gradcam.maps import read_gradcams
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.objectives.modist.strength_stage import measure_strength
@@ -94,7 +92,6 @@ def make_project(root: Path) -> Project:
     run = plan.run("teacher_demo")
     train(run.training, layout.root, run.folder)
     evaluate(run.evaluation("two_clips"), layout.root, run.scores("two_clips").parent, 1)
-    explain(run.evaluation("two_clips"), layout.root, layout.gradcam(*RUN, "two_clips"), 0)
     store_features(run.stored_features("two_clips", ["Mixed_5c"]), layout.root, layout.features(*RUN, "two_clips"), 0)
     write_report(plan.report("one"), layout.root, layout.report("one"))
     # A checkpoint, as a training leaves it that is not at its end.
@@ -129,7 +126,6 @@ KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], objec
         lambda project, _: collect(project.plan.report("one"), project.layout.root).results,
     ),
     "features": (lambda at: at.features(*RUN, "two_clips"), lambda _, path: check_table(path)),
-    "gradcam": (lambda at: at.gradcam(*RUN, "two_clips"), lambda _, path: read_gradcams(path)),
     "report": (lambda at: at.report("one"), lambda _, path: check_page(path)),
     "checkpoint": (lambda at: at.experiment(*RUN) / "checkpoints/step_000000001.pt", None),
     "synthetic video": (

@@ -4,10 +4,18 @@ import numpy as np
 import pytest
 from scipy.special import softmax
 from sklearn.linear_model import LogisticRegression
+from sklearn.metrics import average_precision_score, f1_score
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from pipeline_lib.fit.fuse import bootstrap_interval, fit_classifier, fusion_weights, metrics
+from pipeline_lib.fit.stacking import (
+    bootstrap_interval,
+    choose_thresholds,
+    fit_classifier,
+    fusion_weights,
+    mean_average_precision,
+    metrics,
+)
 
 RNG = np.random.default_rng(0)
 LABELS = RNG.integers(5, size=3000)
@@ -48,11 +56,25 @@ def test_a_branch_without_mistakes_is_not_certain() -> None:
 
 def test_metrics_expose_a_model_that_predicts_the_majority() -> None:
     labels = np.repeat([0, 1], [90, 10])
-    result = metrics(np.zeros(100, int), labels, np.arange(100))
+    result = metrics(labels, np.zeros(100, int), labels, np.arange(100))[0]
     assert (result["top1"], result["balanced_accuracy"], result["macro_f1"]) == pytest.approx((0.9, 0.5, 9 / 19))
-    assert metrics(labels, labels, np.arange(100))["interval"][0] == pytest.approx(0.963, abs=0.001)
+    assert metrics(labels, labels, labels, np.arange(100))[0]["interval"][0] == pytest.approx(0.963, abs=0.001)
 
 
 def test_copies_of_one_source_do_not_narrow_the_interval() -> None:
-    low, high = bootstrap_interval(np.repeat([0.0, 1.0], 500), np.arange(1000) // 10)
+    low, high = bootstrap_interval(lambda weights: weights[500:].sum() / weights.sum(), np.arange(1000) // 10)
     assert high - low == pytest.approx(2 * 1.96 * 0.5 / 100**0.5, rel=0.1)
+
+
+def test_resampled_map_equals_scikit_learns_with_ties() -> None:
+    labels, weights = RNG.random((200, 4)) < 0.3, RNG.integers(3, size=200)
+    scores = (labels + RNG.normal(size=labels.shape)).round(1)
+    expected = average_precision_score(labels, scores, sample_weight=weights)
+    assert mean_average_precision(scores, labels)(weights) == pytest.approx(expected)
+
+
+def test_each_threshold_has_the_highest_f1() -> None:
+    labels = RNG.random((60, 3)) < [0.1, 0.5, 0.8]
+    scores = 1 / (1 + np.exp(-2 * labels - RNG.normal(size=labels.shape)))
+    for threshold, column, truth in zip(choose_thresholds(scores, labels), scores.T, labels.T, strict=True):
+        assert f1_score(truth, column >= threshold) == pytest.approx(max(f1_score(truth, column >= t) for t in column))

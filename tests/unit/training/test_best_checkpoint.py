@@ -19,8 +19,8 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.loading.eval_clips import video_requests
 from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.data.loading.sampling import video_requests
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training import validation

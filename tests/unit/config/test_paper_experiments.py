@@ -1,28 +1,8 @@
-"""docs/experiments.md: the tables in it are those of workflow/tables, and the experiments that it names exist."""
+"""The variants of the papers' experiments exist, and one switch sets their initial weights."""
 
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
-
-from pipeline_lib.report.paper_tables.fidelity import with_tables
-
-
-def document(repository: Path) -> str:
-    return (repository / "docs" / "experiments.md").read_text(encoding="utf-8")
-
-
-def test_the_tables_in_the_document_are_up_to_date(repository: Path, planned: Any) -> None:
-    text = document(repository)
-    assert with_tables(text, planned()) == text, "run: flowdistill list tables --write"
-
-
-def test_every_experiment_that_the_document_names_exists(repository: Path, planned: Any) -> None:
-    names = set(re.findall(r"`([a-z]\w+_(?:k400|k600|ucf101|hmdb51|demo|mini|splits))`", document(repository)))
-    assert len(names) > 100
-    configuration = planned().configuration
-    assert names <= {*configuration.experiments, *configuration.targets, *configuration.tables}
 
 
 def test_every_variant_of_d3d_exists_on_the_other_two_data_sets(planned: Any) -> None:

@@ -1,0 +1,108 @@
+"""An MkDocs hook that replaces each ``<!-- generated: NAME -->`` with a reference from the code."""
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import typer
+
+import pipeline_lib
+from pipeline_lib.cli.app import app
+from pipeline_lib.orchestration.plan import load_plan
+
+ROOT = Path(__file__).parents[1]
+RETURNED = ("fit.model.FusedPredictor", "tasks.timeline.model.Timeline", "tasks.timeline.events.Event")
+
+
+def _table(header: list[str], rows: list[list[str]]) -> str:
+    lines = [header, ["---"] * len(header), *rows]
+    return "\n".join(
+        "| " + " | ".join(" ".join(cell.split()).replace("|", "&#124;") for cell in row) + " |" for row in lines
+    )
+
+
+def readme() -> Iterator[str]:
+    """Yield the README, with its links relative to the site."""
+    text = (ROOT / "README.md").read_text("utf-8").replace("](docs/", "](")
+    yield re.sub(r"\[([^]]+)\]\((?:CONTRIBUTING|CHANGELOG)\.md\)", r"`\1`", text)
+
+
+def _type(schema: dict[str, Any]) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f"[{name}](#{name.lower()})"
+    if options := schema.get("anyOf") or schema.get("oneOf"):
+        return ", ".join(dict.fromkeys(map(_type, options)))
+    if "enum" in schema or "const" in schema:
+        return ", ".join(f"`{value}`" for value in schema.get("enum", [schema.get("const")]))
+    values = schema.get("additionalProperties") or next(iter(schema.get("patternProperties", {}).values()), None)
+    if isinstance(inner := schema.get("items") or values, dict):
+        return f"{'list' if 'items' in schema else 'mapping'} of {_type(inner)}"
+    return str(schema.get("type", "any"))
+
+
+def keys() -> Iterator[str]:
+    """Yield a table for each section of the configuration's JSON schema, in the order in which they are referred to."""
+    schema = json.loads((ROOT / "workflow/schemas/config.json").read_text("utf-8"))
+    sections, names = schema.pop("$defs") | {"Top level": schema}, ["Top level"]
+    for name in names:
+        section, rows = sections[name], []
+        names += [
+            other for other in dict.fromkeys(re.findall(r'\$defs/(\w+)"', json.dumps(section))) if other not in names
+        ]
+        for key, field in section.get("properties", {}).items():
+            default = field.get("default", {})
+            shown = "" if isinstance(default, dict) else f"`{json.dumps(default, ensure_ascii=False)}`"
+            rows.append([f"`{key}`", _type(field), shown, field.get("description", "")])
+        yield f"## {name}"
+        yield section.get("description", "").partition("\n\n")[0]
+        yield _table(["key", "type", "default", "meaning"], rows) if rows else _type(section)
+
+
+def cli(command: Any = None, path: str = "flowdistill") -> Iterator[str]:
+    """Yield the help of every command."""
+    command = command or typer.main.get_command(app)
+    if hasattr(command, "commands"):
+        for name, child in command.commands.items():
+            yield from () if child.hidden else cli(child, f"{path} {name}")
+        return
+    rows = []
+    for parameter in command.params:
+        is_option, shown = parameter.param_type_name == "option", getattr(parameter, "show_default", None)
+        default = shown if isinstance(shown, str) else f"`{parameter.default}`" if parameter.default else ""
+        names = ", ".join(parameter.opts + parameter.secondary_opts) if is_option else parameter.name.upper()
+        choices = ", ".join(f"`{choice}`" for choice in getattr(parameter.type, "choices", ()))
+        meaning = (parameter.help or "") + f" One of {choices}." * bool(choices)
+        rows.append([f"`{names}`", "required" if parameter.required else default, meaning])
+    yield f"## {path.removeprefix('flowdistill ')}"
+    yield command.help
+    yield _table(["argument", "default", "meaning"], rows) if rows else ""
+
+
+def api() -> Iterator[str]:
+    """Yield a mkdocstrings directive for each public name, and for the classes that these return."""
+    for name in pipeline_lib.__all__:
+        yield f"::: {getattr(pipeline_lib, name).__module__}.{name}"
+    yield from (f"::: pipeline_lib.{name}" for name in RETURNED)
+
+
+def tables() -> Iterator[str]:
+    """Yield every table of the papers, with the experiments that reproduce its rows."""
+    for name, table in load_plan(ROOT).configuration.tables.items():
+        rows = []
+        for row in table.rows:
+            ours = ", ".join(f"`{one}`" for one in (*row.ours, *filter(None, [row.command]))) or row.standing()
+            numbers = [f"{row.reported[column]:g}" if column in row.reported else "" for column in table.columns]
+            rows.append([row.label, *numbers, ours + (f" ({row.differs})" if row.differs else "")])
+        yield f"## {table.source}"
+        yield f"`{name}`: {table.description}."
+        yield _table(["", *(column.label for column in table.columns.values()), "ours"], rows)
+        yield from table.notes
+
+
+def on_page_markdown(markdown: str, **_: Any) -> str:
+    """Fill in the generated parts of a page."""
+    parts = {part.__name__: part for part in (readme, keys, cli, api, tables)}
+    return re.sub(r"<!-- generated: (\w+) -->", lambda match: "\n\n".join(parts[match[1]]()), markdown)
