@@ -105,6 +105,8 @@ def _export_fused(path: Path, output: Path) -> None:
 
     _check_folder(output)
     predictor = FusedPredictor(path, "cpu")
+    if predictor.temporal:
+        raise UserError(f"A model of timelines has no ONNX export. To share it, copy {path}, which `predict` takes.")
     model_card = render("model_card.md.j2", *read_results(path), config=predictor.config)
     error = predictor.export(output / "model.onnx")
     write_bytes(output / "README.md", model_card.encode())

@@ -4,6 +4,7 @@ import csv
 import glob
 import json
 import math
+import os
 import shutil
 import sys
 from collections import Counter
@@ -226,6 +227,9 @@ def _timelines(
     paths = [*outputs, *filter(None, [probabilities])]
     for path in paths:
         common.check_output(path, (".csv",) if path is probabilities else tuple(write.WRITERS))
+        config = Path(run, "config.yaml")
+        if path.is_file() and config.is_file() and os.path.normpath(path.absolute()) in config.read_text("utf-8"):
+            raise UserError(f"{path} holds the labels that {run} was trained on. Choose another --output.")
     if len(set(paths)) < len(paths):
         raise UserError("Give each --output and --probabilities its own file.")
     if any(path.suffix == ".vtt" for path in paths) and len(set(expand_videos(videos))) > 1:

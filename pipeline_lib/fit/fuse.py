@@ -239,7 +239,9 @@ class Branches:
             "models": models,
             "final": final,
             "gain": self.gain(statistics, final, "appearance" if len(self.roles) > 1 else names[-2], groups),
-            "per_class": per_class(self.classes, *outputs[final], labels) if self.multi_label else None,
+            "per_class": per_class(self.classes, outputs[final][0], outputs[final][1], labels)
+            if self.multi_label
+            else None,
             "num_evaluated": len(rows),
             "num_train": len(self.subset(self.spec.final_split, "train")),
             "videos": table,

@@ -71,12 +71,19 @@ def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float =
             ``class_weights`` (num_classes,) are optional.
         label_smoothing: In [0, 1).
     """
-    weight = batch.get("class_weights")
-    loss = F.cross_entropy(logits, batch["labels"], weight, label_smoothing=label_smoothing)
+
+    def mean_loss(labels: torch.Tensor) -> torch.Tensor:
+        if "class_weights" not in batch:
+            return F.cross_entropy(logits, labels, label_smoothing=label_smoothing)
+        # torch's `weight` also scales the smoothing, which would give a rare class most of every target.
+        weights = batch["class_weights"][labels]
+        losses = F.cross_entropy(logits, labels, reduction="none", label_smoothing=label_smoothing)
+        return (weights * losses).sum() / weights.sum()
+
+    loss = mean_loss(batch["labels"])
     if "share" not in batch:
         return loss
-    other_loss = F.cross_entropy(logits, batch["other_labels"], weight, label_smoothing=label_smoothing)
-    return batch["share"] * loss + (1.0 - batch["share"]) * other_loss
+    return batch["share"] * loss + (1.0 - batch["share"]) * mean_loss(batch["other_labels"])
 
 
 def batch_top1(logits: torch.Tensor, batch: Outputs) -> torch.Tensor:

@@ -90,7 +90,14 @@ def test_features_are_finished_once_and_never_mixed(recordings: Path, monkeypatc
     assert main([*command, "features", "--flow", "none"]) == 2
     assert main([*command, "transposed", "--layout", "ms-tcn", "--flow", "none"]) == 0
     np.testing.assert_allclose(np.load("transposed/long.npy").T, np.load("features/long.npy")[:, :128], atol=1e-4)
-    assert main(["predict", "run", "long.mp4"]) == 2
+
+
+@pytest.mark.parametrize(
+    "words", ["predict run long.mp4", "predict run long.mp4 --timeline -o events.csv", "export run"]
+)
+def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: pytest.MonkeyPatch, words: str) -> None:
+    monkeypatch.chdir(recordings)
+    assert main(words.split()) == 2 and Path("events.csv").read_text().startswith("path,")
 
 
 def test_a_click_in_the_ethogram_seeks(recordings: Path) -> None:

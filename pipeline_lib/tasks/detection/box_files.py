@@ -270,7 +270,6 @@ def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
     return extents
 
 
-BOXES_DOCUMENT = "docs/detection.md"
 _MEMORY_BYTES = 8 << 30
 _SECONDS = 600.0
 

@@ -78,7 +78,8 @@ def _read_csv(path: Path) -> Iterator[Row]:
                 "event, give only its path."
             )
         subset = parse_subset(row.get("subset", row.get("split", "")), path, line, "subset")
-        for event in [Event(label, start or 0.0, end or 0.0) for label in labels] or [None]:
+        for label in labels or [""]:
+            event = Event(label, start or 0.0, end or 0.0) if label else None
             yield Row(f"{path}:{line}", row["path"], event, row.get("group", ""), subset)
 
 
@@ -227,7 +228,7 @@ def read_events(dataset: DatasetConfig) -> Listing:
                 windows[labels].append({"id": id, "start": center - half, "end": center + half, "labels": labels})
             inside = [event for event in recording.events if event.start < end and event.end > start]
             events += [{"id": id, "label": event.label, "start": event.start, "end": event.end} for event in inside]
-            labels = tuple(itertools.compress(classes, targets.any(axis=0)))
+            labels = tuple(name for name, column in zip(classes, targets.T, strict=True) if column.any())
             names = (recording.name, PureWindowsPath(recording.name).name)
             subsets, group = in_all_splits(recording.subset, dataset), recording.group or name
             videos.append(ListedVideo(id, labels, subsets, names, start, end, group, trim=True))

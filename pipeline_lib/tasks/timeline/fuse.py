@@ -12,6 +12,7 @@ import numpy as np
 import pandas as pd
 
 from pipeline_lib.artifacts.layout import EVENTS, Layout
+from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
@@ -186,7 +187,11 @@ class TimelineBranches(Branches):
         final, rows = " + ".join(self.roles), self.held_out(splits)
         variants = {role: ((role,), True) for role in self.roles} | {final: (self.roles, True)}
         variants["sliding windows"] = (self.roles, False)
-        outputs = {name: self._predict(roles, splits, temporal) for name, (roles, temporal) in variants.items()}
+        outputs = {}
+        with Progress("evaluating", len(variants), "models") as progress:
+            for name, (roles, is_temporal) in variants.items():
+                outputs[name] = self._predict(roles, splits, is_temporal)
+                progress.advance()
         truth = [self.targets[row][:, self.is_event] for row in rows]
         # The bootstrap resamples groups, and stretches of about ten events.
         stretch = round(10 * self.window / self.step)

@@ -71,7 +71,7 @@ class Source(NamedTuple):
 class Track(NamedTuple):
     """A model that is applied to windows of ``span`` seconds. Window i is centered at (i + 0.5) · ``step`` seconds.
 
-    ``forward`` maps a batch on ``device`` to (B, D). ``index`` adds flow to the frames, for models that need it.
+    ``forward`` maps a batch on ``device`` to (B, D). ``read`` adds flow to the frames, for models that need it.
     """
 
     span: float
@@ -81,7 +81,7 @@ class Track(NamedTuple):
     forward: Forward
     device: torch.device
     modalities: Sequence[str] = ("rgb",)
-    index: Callable[[JpegVideo], ClipIndex] = memory_index
+    read: Callable[[JpegVideo], ClipIndex] = memory_index
 
 
 def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num_threads: int) -> Source:
@@ -130,7 +130,7 @@ def _outputs(track: Track, video: JpegVideo, centers: np.ndarray) -> Iterator[np
     if sampling.spacing != "segments":
         # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
         starts = starts.clip(0, max(0, video.num_frames / video.fps - track.span))
-    index = track.index(video).windows(np.zeros(len(starts), int), starts, starts + track.span)
+    index = track.read(video).windows(np.zeros(len(starts), int), starts, starts + track.span)
     reader = ClipReader(index, track.modalities)
     size = max(1, min(_WINDOWS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
     for first in range(0, len(starts), size):

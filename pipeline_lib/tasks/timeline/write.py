@@ -66,8 +66,12 @@ def write_boris(file: TextIO, timelines: Sequence[Timeline], _: Path) -> None:
                 for second in (event.start, event.end)
             ),
         }
-    empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "") | {"modifiers": {}}
-    behaviors = [empty | {"type": "State event", "code": name} for name in timelines[0].classes if name != BACKGROUND]
+    empty = dict.fromkeys(("key", "description", "category", "excluded", "coding map", "color"), "")
+    behaviors = [
+        {**empty, "modifiers": {}, "type": "State event", "code": name}
+        for name in timelines[0].classes
+        if name != BACKGROUND
+    ]
     project = {
         "project_format_version": "7.0",
         "project_name": "flowdistill",

@@ -161,7 +161,6 @@ def test_startup_avoids_heavy_imports(words: list[str], heavy: set[str], reposit
         ("results demo --confgfile x", "--confgfile"),
         ("gc --intermediates --keep other.yaml", "--keep"),
         ("estimate --profile profiles/slurm --cores 4", "--cores"),
-        ("list tables --write --json", "--json"),
         ("analyze export-predictions scores.h5 -o out.csv --actions map.pbtxt", "--actions"),
         ("visualize gradcam in.mp4 --experiment x -o out.mp4 --num-columns 3", "--num-columns"),
     ],

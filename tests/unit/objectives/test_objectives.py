@@ -6,6 +6,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from pipeline_lib.config.objectives import Classification, Distillation
+from pipeline_lib.objectives.base import cross_entropy
 from pipeline_lib.objectives.classification import ClassificationObjective
 from pipeline_lib.objectives.distillation import Adapter, DistillationObjective, distance, resampling
 from pipeline_lib.utils.errors import UserError
@@ -122,3 +123,14 @@ def test_logits_are_distilled_from_logits_alone():
         Distillation(endpoint="blocks.1", teacher_endpoint="logits")
     with pytest.raises(ValueError, match="teacher_endpoint: "):
         Distillation(teacher_endpoint="Mixed_4f")
+
+
+def test_class_weights_weigh_clips_and_leave_the_smoothed_targets_alone() -> None:
+    labels, weights = torch.tensor([0, 0, 1]), torch.tensor([0.5, 1.0, 100.0])
+    targets = 0.9 * torch.eye(3)[labels] + 0.1 / 3
+    logits = targets.log().requires_grad_()
+    cross_entropy(logits, {"labels": labels, "class_weights": weights}, 0.1).backward()
+    assert logits.grad.abs().max() < 1e-6
+    logits = torch.randn(3, 3)
+    expected = torch.nn.functional.cross_entropy(logits, labels, weights)
+    assert cross_entropy(logits, {"labels": labels, "class_weights": weights}) == pytest.approx(expected.item())
