@@ -31,7 +31,7 @@ from pipeline_lib.tasks.files import read_metrics  # noqa: E402
 BATCH = 12
 STARTS = ("random", "labels", "distilled")
 PUBLISHED = {"Kalogeiton et al. 2017": 65.7, "Faster R-CNN + I3D": 73.2, "Faster R-CNN + S3D-G": 75.2}
-"""S3D-G (Xie et al. 2018), Table 6: frame-mAP on JHMDB, mean of three splits, RGB and flow, per cent."""
+"""S3D-G (Xie et al. 2018), Table 6: frame-mAP on JHMDB, mean of three splits, RGB and flow, percent."""
 PROTOCOLS = {"annotated": "annotated boxes", "moved": "moved boxes"}
 PERSONS = {"persons": "detected people"}
 NETWORKS = {
@@ -182,7 +182,7 @@ def memory() -> None:
 def show(layout: Layout, options: argparse.Namespace) -> dict[str, Any]:
     """Print the figures of all detectors; returns them by start and protocol."""
     found = {}
-    say("JHMDB, split 1, by ACT's rules, per cent: frame-mAP and its interval, video-mAP at 0.5, a guess")
+    say("JHMDB, split 1, by ACT's rules, percent: frame-mAP and its interval, video-mAP at 0.5, a guess")
     for start in options.starts:
         for protocol, words in protocols(options).items():
             record = read_metrics(layout.metrics(f"jhmdb_{start}_boxes", "1", "0", protocol))

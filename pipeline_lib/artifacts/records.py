@@ -37,7 +37,7 @@ SHAPES_NO_ARTIFACT = True
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
 MAX_HEADER_BYTES = 100_000_000
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
 SEAL = "checksums"

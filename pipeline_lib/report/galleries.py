@@ -238,7 +238,7 @@ def mistake_galleries(report: Report, comparisons: Sequence[Comparison]) -> list
             parts.Mistake(
                 mistake.truth,
                 mistake.prediction,
-                f"{mistake.confidence:.0%} sure; {mistake.id}",
+                f"probability {mistake.confidence:.2f}; {mistake.id}",
                 _input_clip(shards[mistake.id], mistake.id, config) if config and mistake.id in shards else None,
             )
             for mistake in found.most_confident

@@ -416,7 +416,7 @@ def results_text(report: Report) -> str:
             rows.append(cells)
         manifests = ", ".join(manifest[:12] for manifest in table.manifests)
         plural = "s" if len(table.manifests) > 1 else ""
-        unit = "per cent; " if columns[0].unit == "%" else ""
+        unit = "percent; " if columns[0].unit == "%" else ""
         title = f"{table.dataset}, protocol {table.protocol} ({unit}manifest{plural} {manifests})"
         notes = [f"[{mark}] {text}" for mark, text in table.notes]
         parts.append("\n".join([title, text_table(header, rows, left=range(2 + len(init_header))), *notes]))

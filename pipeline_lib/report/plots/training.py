@@ -231,7 +231,7 @@ def losses(curves: Mapping[str, Sequence[Curve]]) -> list[RenderedPlot]:
             if len(terms) > 1:
                 axes.legend(loc="upper center", ncols=min(3, len(terms)), handlelength=1.2, columnspacing=1.2)
     has_validation = any(VALIDATION in terms for terms in panels.values())
-    dots = " Dots: validation loss, without the distillation term." if has_validation else ""
+    dots = " Dots: cross-entropy on the validation videos." if has_validation else ""
     title = "Training loss by experiment"
     return [RenderedPlot(figure, title, f"The logged loss and its terms, with their moving averages.{dots}")]
 

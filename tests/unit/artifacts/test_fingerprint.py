@@ -152,7 +152,7 @@ def test_an_edit_to_a_data_file_changes_the_fingerprint_of_those_that_read_it(pa
 def test_every_file_of_the_package_that_is_no_module_is_a_data_file_of_one() -> None:
     folder = fingerprint.PACKAGE
     named = {
-        path.parent / name
+        (path.parent / name).resolve()
         for path in folder.rglob("*.py")
         if b"DATA_FILES" in path.read_bytes()
         for name in fingerprint._analyze("", path, path.read_bytes())["data_files"]

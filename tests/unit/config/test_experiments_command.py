@@ -111,7 +111,7 @@ def test_a_terminal_gets_lines_of_its_width(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     for width, shown in (("80", {"experiment", "stage", "description"}), ("160", {"model", "recipe"})):
         monkeypatch.setenv("COLUMNS", width)
-        assert main(["list", "experiments", "--project", str(repository), "demo"]) == 0
+        assert main(["list", "experiments", "--project", str(repository), "demo_d3d"]) == 0
         lines = capsys.readouterr().out.splitlines()
         table = [*lines, ""][: [*lines, ""].index("")]
         assert max(map(len, table)) <= int(width) and shown <= set(table[0].split())

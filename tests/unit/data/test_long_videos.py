@@ -51,7 +51,7 @@ def test_a_video_that_was_cut_before_is_as_long_as_its_file() -> None:
 def test_it_is_refused_where_it_cannot_hold() -> None:
     with pytest.raises(ValidationError, match="probe"):
         DatasetConfig(format="folder", probe="none", max_seconds=60)
-    with pytest.raises(ValidationError, match="keyframes"):
+    with pytest.raises(ValidationError, match="annotations"):
         DatasetConfig(format="ava", max_seconds=60)
     with pytest.raises(ValidationError, match="max_seconds"):
         DatasetConfig(format="rawframes", max_seconds=60)

@@ -35,10 +35,10 @@ def test_config_keys_change_only_with_the_format_version() -> None:
     keys = [
         " ".join(sorted(section)) for section in (*sections, config_of(objective=JointDetection())["head"]["options"])
     ]
-    assert FORMAT_VERSION == 2
+    assert FORMAT_VERSION == 3
     assert keys == [
-        "classes fps fps_range frame_format has_classifier head modality model motion num_classes precision sampling "
-        "task two_dimensional",
+        "classes fps fps_range frame_format has_classifier head modality model motion multi_label num_classes "
+        "precision sampling task two_dimensional",
         "crop fps frame_offset num_frames pad_mode resize short_side spacing stride",
         "fps jpeg_quality motion_crop normalize_contrast short_side",
         "bound compress frame_offset jpeg_quality method parameters subtract_median",

@@ -131,7 +131,7 @@ def test_the_demos_shorter_solution_is_as_good_where_something_moves() -> None:
             fields = np.stack([fast(*pair, parameters) for pair in itertools.pairwise(video)])
             distance = np.hypot(*(np.moveaxis(fields, 1, 0) - np.moveaxis(truth, -1, 0)))
             errors[name] += float(distance[moving].mean())
-    # On these six it errs by 2.0 % more, and rounding moves that by a tenth of a per cent.
+    # On these six it errs by 2.0 % more, and rounding moves that by a tenth of a percent.
     assert errors["shorter"] <= 1.03 * errors["whole"]
 
 

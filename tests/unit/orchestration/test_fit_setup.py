@@ -53,13 +53,12 @@ def test_a_foreign_config_is_never_overwritten(tmp_path: Path) -> None:
     assert (tmp_path / "config.yaml").read_text() == "output: mine\n"
 
 
-def test_a_csv_finds_its_videos_anywhere_and_needs_one_label_each(tmp_path: Path) -> None:
+def test_a_csv_finds_its_videos_anywhere_and_may_give_several_labels(tmp_path: Path) -> None:
     videos, table = tree(tmp_path / "videos", *FOUR), tree(tmp_path / "lists") / "labels.csv"
     table.write_text(f"path,label\n../videos/{FOUR[0]},walk\n{videos / FOUR[2]},run\n")
     assert look(table).dataset.videos == [str(table.parent), str(videos)]
     table.write_text(f"path,label\n../videos/{FOUR[0]},walk|run\n")
-    with pytest.raises(UserError, match="several labels"):
-        look(table)
+    assert look(table).multi_label
     table.write_text("path,label\none.mp4,geh\u00fcbt\n", encoding="cp1252")
     with pytest.raises(UserError, match="UTF-8"):
         look(table)

@@ -91,15 +91,14 @@ def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
 
 def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alone() -> None:
     one = network("r3d_18")
-    evaluated = report(
-        *(result(one, name, share) for name, share in [("clips_10", 0.7), ("clips_1", 0.5), ("whole", 0.9)])
-    )
+    shares = {"clips_10": 0.7, "clips_1": 0.5, "clips_5": 0.6, "whole": 0.9}
+    evaluated = report(*(result(one, name, share) for name, share in shares.items()))
     lines = by_number(evaluated)
-    assert [(clips, own.mean("video_top1")) for clips, own in lines["r3d_18_8f"].items()] == [(1, 0.5), (10, 0.7)]
+    assert list(lines["r3d_18_8f"]) == [1, 5, 10]
     (drawn,) = num_clips(PlotInputs(evaluated, []))
     videos, clips = (one.lines[0].get_xydata() for one in drawn.figure.axes[0].containers)
-    np.testing.assert_allclose(videos, [[1, 50], [10, 70]])
-    np.testing.assert_allclose(clips, [[1, 25], [10, 35]])
+    np.testing.assert_allclose(videos, [[1, 50], [5, 60], [10, 70]])
+    np.testing.assert_allclose(clips, [[1, 25], [5, 30], [10, 35]])
 
 
 def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several() -> None:
@@ -110,7 +109,7 @@ def test_accuracy_over_the_length_of_clips_joins_one_network_trained_on_several(
 
 
 def test_a_network_that_is_evaluated_in_two_ways_has_two_lines() -> None:
-    results = [result(network("r2d_18", n), name, 0.5) for name in ("clips_1", "clips_5") for n in (8, 16)]
+    results = [result(network("r2d_18", n), name, 0.5) for name in ("clips_1", "clips_5") for n in (8, 16, 32)]
     assert list(by_length(report(*results))) == ["r2d_18, tiny, clips_1", "r2d_18, tiny, clips_5"]
 
 
@@ -215,33 +214,33 @@ def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_exp
     assert [row["name"] for row in both["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
 
 
-def curves_of(shares: np.ndarray, split: int = 1, steps: tuple[int, int] = (10, 20)) -> list[Curve]:
+def curves_of(shares: np.ndarray, split: int = 1, steps: tuple[int, ...] = (10, 20, 30)) -> list[Curve]:
     return [Curve(np.array(steps), {"validation_top1": own}, split, seed) for seed, own in enumerate(shares)]
 
 
 def test_a_lead_has_the_interval_of_a_paired_t_test_and_splits_count_alike() -> None:
-    ours, theirs = np.random.default_rng(0).uniform(0.4, 0.6, (2, 5, 2))
+    ours, theirs = np.random.default_rng(0).uniform(0.4, 0.6, (2, 5, 3))
     found = training.leads(curves_of(ours), curves_of(theirs)[::-1])
     expected = ttest_rel(ours, theirs).confidence_interval()
-    assert np.allclose([[found[step].low, found[step].high] for step in (10, 20)], np.transpose(expected))
+    assert np.allclose([[found[step].low, found[step].high] for step in (10, 20, 30)], np.transpose(expected))
     both = training.leads(curves_of(ours) + curves_of(ours[:3] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
     assert both[20].mean == pytest.approx((found[20].mean + 0.1) / 2)
 
 
 def test_leads_are_drawn_of_several_seeds_with_one_schedule() -> None:
-    shares = np.array([[0.2, 0.6], [0.3, 0.7], [0.3, 0.6]])
+    shares = np.array([[0.2, 0.4, 0.6], [0.3, 0.5, 0.7], [0.3, 0.5, 0.6]])
     curves = {
-        "student": curves_of(shares + [0.25, 0.0]),
+        "student": curves_of(shares + [0.25, 0.1, 0.0]),
         "baseline": curves_of(shares),
         "two": curves_of(shares[:2]),
-        "longer": curves_of(shares, steps=(20, 40)),
+        "longer": curves_of(shares, steps=(20, 40, 60)),
     }
     first, *others = (result(reported(name, "train_baseline"), "clips_1", 0.5) for name in (*curves, "ensemble"))
     compared = [Comparison(first, other, Difference(0, 0, 0, 10)) for other in others]
     (drawn,) = plots()["leads"].draw(PlotInputs(dataclasses.replace(report(), curves=curves), compared))
     (axes,) = drawn.figure.axes
     assert axes.get_title("left") == "student\n− baseline"
-    assert np.allclose(axes.lines[0].get_xydata(), [[10, 25], [20, 0]])
+    assert np.allclose(axes.lines[0].get_xydata(), [[10, 25], [20, 10], [30, 0]])
 
 
 @pytest.mark.slow
