@@ -39,7 +39,7 @@ demo: $(BIN)/flowdistill ## every stage on synthetic videos, in a few minutes; i
 
 .PHONY: docs
 docs: $(STAMP) ## build the documentation site into site/; `.venv/bin/mkdocs serve` shows it
-	$(BIN)/mkdocs build --strict --quiet
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict --quiet
 
 .PHONY: format
 format: $(STAMP) ## format Python and Snakemake files

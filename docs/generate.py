@@ -68,17 +68,12 @@ def cli(command: Any = None, path: str = "flowdistill") -> Iterator[str]:
         for name, child in command.commands.items():
             yield from () if child.hidden else cli(child, f"{path} {name}")
         return
-    rows = []
-    for parameter in command.params:
-        is_option, shown = parameter.param_type_name == "option", getattr(parameter, "show_default", None)
-        default = shown if isinstance(shown, str) else f"`{parameter.default}`" if parameter.default else ""
-        names = ", ".join(parameter.opts + parameter.secondary_opts) if is_option else parameter.name.upper()
-        choices = ", ".join(f"`{choice}`" for choice in getattr(parameter.type, "choices", ()))
-        meaning = (parameter.help or "") + f" One of {choices}." * bool(choices)
-        rows.append([f"`{names}`", "required" if parameter.required else default, meaning])
+    context = typer.Context(command)
+    records = filter(None, (parameter.get_help_record(context) for parameter in command.params))
+    rows = [[f"`{names}`", meaning] for names, meaning in records]
     yield f"## {path.removeprefix('flowdistill ')}"
     yield command.help
-    yield _table(["argument", "default", "meaning"], rows) if rows else ""
+    yield _table(["argument", "meaning"], rows) if rows else ""
 
 
 def api() -> Iterator[str]:
@@ -95,10 +90,11 @@ def tables() -> Iterator[str]:
         for row in table.rows:
             ours = ", ".join(f"`{one}`" for one in (*row.ours, *filter(None, [row.command]))) or row.standing()
             numbers = [f"{row.reported[column]:g}" if column in row.reported else "" for column in table.columns]
-            rows.append([row.label, *numbers, ours + (f" ({row.differs})" if row.differs else "")])
+            rows.append([row.label, *numbers, ours])
         yield f"## {table.source}"
         yield f"`{name}`: {table.description}."
         yield _table(["", *(column.label for column in table.columns.values()), "ours"], rows)
+        yield from (f"**{row.label}.** {row.differs}" for row in table.rows if row.differs)
         yield from table.notes
 
 

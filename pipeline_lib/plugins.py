@@ -58,7 +58,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
         head: The final submodule, which maps pooled features (B, C) to logits. Needed to replace the classifier: for
             fine-tuning on other classes, linear probing, self-supervised pretraining and detection.
 
-    Example:
+    Examples:
         >>> from torchvision.models.video import r3d_18
         >>> from pipeline_lib import register_model
         >>> @register_model("my_r3d", layers=["layer3", "layer4"], head="fc")  # doctest: +SKIP
@@ -98,7 +98,7 @@ def register_objective(
         modalities: Clips that the loss reads itself, in addition to the inputs of student and teacher.
         teacher: Whether the experiment needs a ``teacher``.
 
-    Example:
+    Examples:
         >>> import torch.nn.functional as F
         >>> from pipeline_lib import register_objective
         >>> @register_objective("focal")  # doctest: +SKIP
@@ -123,7 +123,7 @@ def register_distance(name: str) -> Callable[[Function], Function]:
 
     It maps float32 student and teacher outputs of equal shape, (B, C) or (B, C, T, H, W), to a scalar.
 
-    Example:
+    Examples:
         >>> from pipeline_lib import register_distance
         >>> @register_distance("l1")  # doctest: +SKIP
         ... def l1(student, teacher):
@@ -145,7 +145,7 @@ def register_dataset(name: str, *, annotations: Sequence[str] = ()) -> Callable[
         name: The format's name in configs.
         annotations: Required keys of the dataset's ``annotations``. Only edits to files named there are noticed.
 
-    Example:
+    Examples:
         >>> from pipeline_lib import Video, register_dataset
         >>> @register_dataset("pairs", annotations=["list"])  # doctest: +SKIP
         ... def read_pairs(config):

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 def fit(
     videos: Annotated[
         Path,
-        Argument(help="A folder per class; a CSV (path, label[, start, end][, group][, subset]); or a BORIS file."),
+        Argument(help="A folder per class, a CSV (path, label; optional: start, end, group, subset), or a BORIS file."),
     ],
     output: Annotated[Path, common.output_option("Folder for the config, the model and the report.")],
     backbone: Annotated[

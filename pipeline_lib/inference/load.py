@@ -47,7 +47,7 @@ def load_model(
     Raises:
         UserError: If the weights are missing, corrupt, from a newer version, or cannot be downloaded.
 
-    Example:
+    Examples:
         >>> from pipeline_lib import load_model
         >>> predictor = load_model("d3d_demo", device="cpu")
         >>> len(predictor.predict("video.mp4").topk(3))
@@ -105,7 +105,7 @@ def create_model(
     Raises:
         UserError: If the name or an option is unknown, or the pretrained weights are unavailable or do not fit.
 
-    Example:
+    Examples:
         >>> import torch
         >>> from pipeline_lib import create_model
         >>> model = create_model("s3dg_slim", num_classes=10, depth_multiplier=0.25)

@@ -83,7 +83,7 @@ class Prediction:
         Raises:
             UserError: If ``k`` is less than 1.
 
-        Example:
+        Examples:
             >>> import numpy as np
             >>> Prediction(("run", "sit", "wave"), np.array([0.2, 0.1, 0.7]), num_clips=1, num_frames=16).topk(2)
             [('wave', 0.7), ('run', 0.2)]
@@ -152,7 +152,7 @@ class Predictor:
         Raises:
             UserError: If the model is not a classifier, the video is unreadable, or an argument is invalid.
 
-        Example:
+        Examples:
             >>> import torch
             >>> from pipeline_lib import load_model
             >>> predictor = load_model("d3d_demo")
@@ -180,7 +180,7 @@ class Predictor:
         Raises:
             UserError: If the endpoint is unknown, the video is unreadable, or an argument is invalid.
 
-        Example:
+        Examples:
             >>> from pipeline_lib import load_model
             >>> features = load_model("d3d_demo").features("video.mp4", "Mixed_4f", num_clips=2)
             >>> len(features), features.ndim
@@ -220,7 +220,7 @@ class Predictor:
         Raises:
             UserError: If the model is not a classifier, the class or endpoint is invalid, or the video is unreadable.
 
-        Example:
+        Examples:
             >>> from pipeline_lib import load_model
             >>> cam = load_model("d3d_demo").gradcam("video.mp4")
             >>> cam.maps.shape == cam.frames.shape[:-1]
@@ -270,7 +270,7 @@ class Predictor:
             UserError: If a frame or an argument is invalid, or the model was trained with ``spacing: segments`` and
                 ``window`` is not given.
 
-        Example:
+        Examples:
             >>> import numpy as np
             >>> from pipeline_lib import load_model
             >>> camera = (np.zeros((64, 64, 3), np.uint8) for _ in range(24))

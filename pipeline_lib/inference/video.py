@@ -297,7 +297,7 @@ def compute_flow(
     Raises:
         UserError: If the frames have the wrong dtype or shape, there are too few, or an argument is invalid.
 
-    Example:
+    Examples:
         >>> import torch
         >>> from pipeline_lib import compute_flow
         >>> frames = torch.randint(0, 256, (5, 48, 64, 3), dtype=torch.uint8)

@@ -65,7 +65,7 @@ class Backbone(nn.Module):
     Raises:
         UserError: If the model cannot be downloaded, or is not a supported vision model in safetensors format.
 
-    Example:
+    Examples:
         >>> backbone = Backbone("timm/resnet18.a1_in1k").eval()  # doctest: +SKIP
         >>> backbone(torch.zeros(1, 3, 8, 224, 224)).shape  # doctest: +SKIP
         torch.Size([1, 512])

@@ -148,7 +148,7 @@ def list_models(pattern: str = "*", *, pretrained: bool = False) -> list[str]:
         pattern: A shell-style wildcard filter.
         pretrained: List only models with downloadable pretrained weights.
 
-    Example:
+    Examples:
         >>> from pipeline_lib import list_models
         >>> list_models("r2plus1d*")
         ['r2plus1d_18', 'r2plus1d_34']

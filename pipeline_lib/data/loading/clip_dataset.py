@@ -52,7 +52,7 @@ class ClipDataset(Dataset[tuple[torch.Tensor, int]]):
     Raises:
         UserError: If the manifest, frames or flow have not been built, or an argument is invalid.
 
-    Example:
+    Examples:
         >>> from torch.utils.data import DataLoader
         >>> from pipeline_lib import ClipDataset
         >>> dataset = ClipDataset("synthetic", modality="flow", num_frames=8, short_side=64, crop=56)

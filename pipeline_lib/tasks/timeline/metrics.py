@@ -50,7 +50,7 @@ def segmentation_metrics(predicted: Sequence[np.ndarray], truth: Sequence[np.nda
         ``f1_10``, ``f1_25`` and ``f1_50``: segmental F1 at these IoUs, over all segments. ``edit``: the mean over
         recordings. ``accuracy`` and ``macro_f1``: frame-wise, with background as a class.
 
-    Example:
+    Examples:
         >>> truth = np.repeat(np.eye(2, dtype=bool), 4, axis=0)
         >>> metrics = segmentation_metrics([np.roll(truth, 1, axis=0)], [truth])
         >>> metrics["accuracy"], metrics["f1_50"]
