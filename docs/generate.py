@@ -86,14 +86,15 @@ def api() -> Iterator[str]:
 def tables() -> Iterator[str]:
     """Yield every table of the papers, with the experiments that reproduce its rows."""
     for name, table in load_plan(ROOT).configuration.tables.items():
-        rows = []
+        rows, columns = [], [column for column in table.columns if any(column in row.reported for row in table.rows)]
         for row in table.rows:
-            ours = ", ".join(f"`{one}`" for one in (*row.ours, *filter(None, [row.command]))) or row.standing()
-            numbers = [f"{row.reported[column]:g}" if column in row.reported else "" for column in table.columns]
-            rows.append([row.label, *numbers, ours])
+            ours = [f"`{one}`" for one in (*row.ours, *filter(None, [row.command]))]
+            ours = ours if len(ours) <= 3 else [ours[0], "…", ours[-1]]
+            numbers = [f"{row.reported[column]:g}" if column in row.reported else "" for column in columns]
+            rows.append([row.label, *numbers, ", ".join(ours) or row.standing()])
         yield f"## {table.source}"
         yield f"`{name}`: {table.description}."
-        yield _table(["", *(column.label for column in table.columns.values()), "ours"], rows)
+        yield _table(["", *(table.columns[column].label for column in columns), "ours"], rows)
         yield from (f"**{row.label}.** {row.differs}" for row in table.rows if row.differs)
         yield from table.notes
 
