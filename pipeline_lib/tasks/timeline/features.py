@@ -126,9 +126,12 @@ class Extractor:
         """
         if output.is_file() and video.is_file() and output.stat().st_mtime >= video.stat().st_mtime:
             return f"{output}: finished earlier"
-        source = open_file(
-            video, lambda fps: [self._track(model, fps).frame_format for model in self.models], self.num_threads
-        )
+
+        def formats(fps: float) -> list[FrameFormat]:
+            # At the video's own rate, because T has to match the number of its frames.
+            return [self._track(model, fps).frame_format.model_copy(update={"fps": None}) for model in self.models]
+
+        source = open_file(video, formats, self.num_threads)
         tracks, cache = [self._track(model, source.native_fps) for model in self.models], output.with_suffix(".part")
         scan = Scan(source, tracks, cache, digest(file_identity(video)))
         length, widths = scan.shapes[0][0], [width for _, width in scan.shapes]
