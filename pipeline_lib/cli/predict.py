@@ -213,7 +213,7 @@ def _each_video(patterns: Sequence[str], work: Callable[[str], None]) -> int:
                 raise UserError(f"{video}: {problem}.")
             work(video)
         except UserError as error:
-            print(error, file=sys.stderr, flush=True)
+            print(error if Path(video).name in str(error) else f"{video}: {error}", file=sys.stderr, flush=True)
             status = 1
     return status
 
@@ -274,7 +274,7 @@ def features(
 
     files = Counter(Path(video).stem for video, problem in set(expand_videos(videos)) if not problem)
     if repeated := [name for name, count in files.items() if count > 1]:
-        raise UserError(f"Several videos are called {repeated[0]}, and would share one .npy file. Extract them apart.")
+        raise UserError(f"Several videos are called {repeated[0]}, and would share one .npy file. Use two folders.")
     models, default_window = load_parts(model, flow, options.load_any)
     extractor = Extractor(models, stride, window, default_window, layout == "ms-tcn", options.device, options.threads)
     extractor.claim(output)

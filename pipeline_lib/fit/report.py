@@ -82,6 +82,8 @@ def sentences(results: Mapping[str, Any]) -> dict[str, str]:
         )
     else:
         final = f"After the evaluation it was refitted on all {results['num_train']} labeled {unit}."
+    if not results["models"][results["final"]][results["metric"]]:
+        final += " Do not use it: it got nothing right, and needs more labels or a longer training."
     branches = ", ".join(
         f"{name} {weight:.2f}" if weight else f"{name} 0 (it did not help and is not computed)"
         for name, weight in weights.items()

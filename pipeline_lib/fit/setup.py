@@ -324,7 +324,10 @@ def config_text(
         if crop_to_motion:
             raise UserError("--crop-to-motion applies to trimmed clips, not to recordings with events.")
     elif scan.num_train < 2 * num_folds:
-        raise UserError(f"{videos}: {scan.num_train} training videos are too few for {num_folds} folds.")
+        raise UserError(
+            f"{videos}: {scan.num_train} training videos are too few for {num_folds} folds, which need "
+            f"{2 * num_folds}. Add videos, or use fewer --folds."
+        )
     stats = measure(scan, cores())
     backbone, backbone_side = (None, 0) if backbone is None else pin(backbone)
     if not crop_to_motion and not scan.num_windows and has_small_subject(stats):

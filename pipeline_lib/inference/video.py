@@ -223,7 +223,8 @@ class JpegFlow:
     def __init__(self, video: JpegVideo, motion: Motion, method: MotionMethod) -> None:
         if video.num_frames <= abs(motion.frame_offset):
             raise UserError(
-                f"flow needs at least {abs(motion.frame_offset) + 1} frames, but the video has {video.num_frames}."
+                f"flow needs at least {abs(motion.frame_offset) + 1} frames, but the video has {video.num_frames} at "
+                f"{video.fps:.4g} fps."
             )
         self.video, self.motion, self.method = video, motion, method
         thumbnails = (thumbnail(video.jpeg(position)) for position in range(video.num_frames))

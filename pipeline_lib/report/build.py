@@ -29,7 +29,7 @@ from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.data.manifest.findings import findings_html
 from pipeline_lib.report.collect import Report, collect
-from pipeline_lib.report.compare import Comparison, PlotInputs, compare, teacher_distances
+from pipeline_lib.report.compare import Comparison, PlotInputs, compare, pair_labels, teacher_distances
 from pipeline_lib.report.galleries import (
     Gallery,
     MistakeGallery,
@@ -93,18 +93,18 @@ def _tiles(report: Report, comparisons: list[Comparison]) -> list[Tile]:
     for result in headlines(report, comparisons)[:1]:
         column, metrics = load_presentation(result.task).columns[0], result.runs[0].metrics["metrics"]
         detail = f"{result.name} on {result.num_videos} videos of {result.experiment.dataset}"
+        if len({one.protocol for one in report.results}) > 1:
+            detail += f", {result.protocol}"
         if len(result.runs) > 1:
             detail += f"; mean of {len(result.runs)} runs"
         elif column.interval and column.interval[0] in metrics:
             detail += "; 95% CI " + " to ".join(column.shown(column.factor * metrics[key]) for key in column.interval)
         score = f"{column.shown(column.factor * result.mean(column.name))} {column.unit}".replace(" %", "%")
         tiles.append(Tile("How good is the model?", f"{score} {column.label}", f"{detail}."))
-    for entry in comparisons[:1]:
+    for entry, label in zip(comparisons[:1], pair_labels(comparisons), strict=False):
         if (delta := entry.difference) is not None:
             mean, low, high = map(entry.column.signed, (delta.mean, delta.low, delta.high))
-            detail = (
-                f"{entry.label}: {mean} {entry.column.unit_of_difference} (95% CI {low} to {high}, over {delta.over})."
-            )
+            detail = f"{label}: {mean} {entry.column.unit_of_difference} (95% CI {low} to {high}, over {delta.over})."
             is_taught = entry.first.experiment.stage in ("distill", "finetune") and entry.second.experiment.is_baseline
             sign = {"better": 1, "worse": -1}.get(entry.verdict.split()[0], 0)
             tiles.append(verdict_tile("Did distillation help?" if is_taught else "Is it better?", sign, sign, detail))

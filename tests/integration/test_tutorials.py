@@ -88,6 +88,9 @@ def test_features_are_finished_once_and_never_mixed(recordings: Path, monkeypatc
     before, command = Path("features/long.npy").stat(), ["features", "run", "long.mp4", "--stride", "8", "-o"]
     assert main([*command, "features"]) == 0 and Path("features/long.npy").stat().st_mtime_ns == before.st_mtime_ns
     assert main([*command, "features", "--flow", "none"]) == 2
+    Path("other").mkdir()
+    shutil.copyfile("videos/subject3_adl_07.mp4", "other/long.mp4")
+    assert main(["features", "run", "other/long.mp4", "--stride", "8", "-o", "features"]) == 1
     assert main([*command, "transposed", "--layout", "ms-tcn", "--flow", "none"]) == 0
     np.testing.assert_allclose(np.load("transposed/long.npy").T, np.load("features/long.npy")[:, :128], atol=1e-4)
 

@@ -67,9 +67,12 @@ def parse_subset(text: str, path: Path, line: int, column: str) -> str:
 def _seconds(text: str, path: Path, line: int, column: str) -> float:
     """Parse a time in seconds, given as a number or as ``[hours:]minutes:seconds``."""
     clock = _CLOCK.fullmatch(text)
-    if clock is None:
+    if clock is not None:
+        return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
+    try:
         return number(text, path, line, column)
-    return 3600 * int(clock[1] or 0) + 60 * int(clock[2]) + float(clock[3])
+    except UserError as error:
+        raise UserError(f"{error} Write a time as 83.5, 1:23.5 or 0:01:23.5.") from None
 
 
 def parse_interval(row: dict[str, str], path: Path, line: int) -> tuple[float | None, float | None]:

@@ -188,7 +188,10 @@ def group_videos(
         dataset: Without ``infers_groups``, only given groups and identical files count.
     """
     names = [video.group for video in videos]
-    evidence = ["given groups"] * any(names) + ["identical files"] * any(probe.content_digest for probe in probes)
+    # The chunks of a long recording are named after it, and so is their group unless the user gives one.
+    are_recordings = dataset.window is not None and all(one.id.rpartition("_")[0] == one.group for one in videos)
+    evidence = ["recordings" if are_recordings else "given groups"] * any(names)
+    evidence += ["identical files"] * any(probe.content_digest for probe in probes)
     has_signatures = dataset.infers_groups and any(probe.signature for probe in probes)
     signatures = decode_signatures([probe.signature for probe in probes]) if has_signatures else None
     plain, copies = _duplicates(videos, probes, signatures)
@@ -216,6 +219,8 @@ def group_videos(
             doubt = "It may be optimistic: both sides show the same scene."
     elif dataset.infers_groups and not any(names):
         doubt = "It may be optimistic: no groups are known, and only `probe: decode` compares the content."
+    elif are_recordings:
+        doubt = "Scenes were not compared. If recordings share a subject or a session, name it in the column `group`."
     # Prefer a name that the user knows.
     best: dict[int, tuple[bool, str]] = {}
     for part, name, video in zip(partition.tolist(), names, videos, strict=True):

@@ -9,6 +9,7 @@ import itertools
 import json
 import logging
 import math
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -36,6 +37,7 @@ WINDOWS_PER_SPAN = 4
 """Training windows overlap, so that this many cover each moment."""
 # Annotators round the end of the last event up.
 _TOLERANCE_SECONDS = 1.0
+_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))")
 
 
 class Event(NamedTuple):
@@ -154,7 +156,14 @@ def read_rows(path: Path) -> list[Row] | None:
         if "start (s)" not in first:
             raise UserError(f"{path}: in BORIS, choose Export events → Aggregated events, or give the .boris project.")
         return list(_read_boris_export(path))
-    return list(_read_csv(path)) if {"start", "end"} & first.keys() else None
+    if {"start", "end"} & first.keys():
+        return list(_read_csv(path))
+    if len(times := [column for column in first if _TIME_COLUMN.search(column)]) > 1:
+        raise UserError(
+            f"{path}: the columns {', '.join(times)} would be ignored. Call them start and end, in seconds. If the "
+            "videos are already trimmed, remove them."
+        )
+    return None
 
 
 def read_recordings(dataset: DatasetConfig) -> list[Recording]:

@@ -122,10 +122,17 @@ class Extractor:
     def write(self, video: Path, output: Path) -> str:
         """Write a float32 array unless one is newer than the video, and describe it.
 
-        Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉.
+        Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A file
+        ``.npy.json`` beside it records the video, and the frame rate and duration that were decoded.
         """
-        if output.is_file() and video.is_file() and output.stat().st_mtime >= video.stat().st_mtime:
-            return f"{output}: finished earlier"
+        sidecar = output.with_suffix(".npy.json")
+        if output.is_file() and sidecar.is_file() and video.exists():
+            record = json.loads(sidecar.read_text())
+            is_same = record["size"] == file_identity(video)[0]
+            if not is_same and record["video"] != str(video.resolve()):
+                raise UserError(f"{video}: {output} holds the features of {record['video']}. Choose another folder.")
+            if is_same and output.stat().st_mtime >= video.stat().st_mtime:
+                return f"{output}: finished earlier, {record['seconds']:.1f} s"
 
         def formats(fps: float) -> list[FrameFormat]:
             # At the video's own rate, because T has to match the number of its frames.
@@ -143,5 +150,7 @@ class Extractor:
             )  # type: ignore[no-untyped-call]
             for first in range(0, length, _ROWS_PER_WRITE):
                 file.write(np.hstack([scan.read(i, first, _ROWS_PER_WRITE) for i in range(len(tracks))]).tobytes())
+        record = {"video": str(video.resolve()), "size": file_identity(video)[0]}
+        write_json(sidecar, record | {"fps": source.native_fps, "seconds": scan.seconds})
         shutil.rmtree(cache)
         return f"{output}: {shape}, D = {' + '.join(map(str, widths))}, {source.native_fps:g} fps"

@@ -93,6 +93,8 @@ def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num
     except DecodingError as error:
         raise UserError(f"{path}: {error}.") from None
     native_fps = native.min_fps or native.source_fps or DEFAULT_FPS
+    if probe.seconds and probe.fps and not 0.98 < probe.fps / native_fps < 1.02:
+        logger.warning(f"{path} has a variable frame rate. Frames are counted at a constant {native_fps:.5g} fps.")
     needed = formats(native_fps)
     if any(frame_format.motion_crop for frame_format in needed):
         raise UserError("This model crops whole clips to their motion, so it cannot take windows of a recording.")

@@ -167,7 +167,7 @@ def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
         case ["make", *rest]:
             check_make(rest)
         case ["python", file, *_] if file.endswith(".py"):
-            if not (REPOSITORY / file).exists():
+            if not any((folder / file).exists() for folder in (REPOSITORY, REPOSITORY / "examples/plugin")):
                 raise ValueError(f"there is no file {file}")
         case [".", ".venv/bin/activate"]:
             return

@@ -85,8 +85,8 @@ def test_the_page_is_self_contained_and_well_formed(tree: Layout, tmp_path: Path
     for anchor in set(re.findall(r'<a href="#(\w+)"', content)):
         assert f'id="{anchor}"' in content
     assert "&lt;d3d&gt; &amp; co" in content
-    # A split that leaks is named above the first number, and again among the data checks.
-    assert content.count("Groups &lt;leak&gt;.") == 2 and content.index("Groups &lt;") < content.index('class="tiles"')
+    # A split that leaks is named in a tile, and again among the data checks.
+    assert content.count("Groups &lt;leak&gt;.") == 2 and content.index("Groups &lt;") < content.index("<table")
 
 
 def test_the_page_carries_its_record(tree: Layout, capsys: pytest.CaptureFixture[str]) -> None:
@@ -319,9 +319,8 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
     assert pair_labels(comparisons[::2]) == ["d3d − baseline", "rgb_flow − baseline"]
     content = page(report)
     tiles = re.findall(r'<div class="tile">.*?</div>', content, re.DOTALL)
-    assert "two_clips" in tiles[0] and "reversed" in tiles[1]
-    assert comparisons[0].verdict in tiles[0] and "videos only" in tiles[0]
-    matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("<h2")[0], re.DOTALL)
+    assert "two_clips" in tiles[0] and "two_clips" in tiles[1] and "videos only" in tiles[1]
+    matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("</details")[0], re.DOTALL)
     assert len(matrices) == len(set(matrices)) == 8
     text = text_of(content)
     assert "d3d teacher two_clips" in text and "d3d teacher reversed" in text
@@ -330,15 +329,13 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
 def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
     names = [result.name for result in report.results]
-    assert not any(" on " in tile["label"] for tile in _tiles(report, []))
     for result in report.results[1:]:
         result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
         result.runs[0].metrics["metrics"]["video_top1"] = 1.0
         result.runs = result.runs[:1] * 2
     report.results[0].runs = report.results[0].runs[:1]
-    labels = [tile["label"] for tile in _tiles(report, [])]
-    assert labels[0] == f"{names[0]}, Video@1 on {report.results[0].experiment.dataset} (one run)"
-    assert all(label.endswith(" on easier (mean of 2 runs)") for label in labels[1:])
+    detail = _tiles(report, [])[0].detail
+    assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 
 def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPatch) -> None:

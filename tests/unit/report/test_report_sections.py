@@ -156,7 +156,7 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
         return found
 
     steps = [{"step": n, "lr": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
-    evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (4, 8)]
+    evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (2, 4, 8)]
     full, short = curve(*steps, *evaluated), curve({"step": 1, "total": 2.0, "lr": 0.1, "top1": 0.5})
     assert written(losses({"whole": [full], "one_line": [short]})) >= {"whole", "validation", "loss"}
     assert not {"one_line"} & written(losses({"whole": [full], "one_line": [short]}))
@@ -169,13 +169,13 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
 
 
 def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
-    values = {"top1": np.array([0.25, 0.5, 1.0]), "validation_top1": np.array([np.nan, 0.5, 0.75])}
-    log = Curve(np.array([10, 20, 30]), values)
+    values = {"top1": np.array([0.25, 0.5, 1.0, 1.0]), "validation_top1": np.array([np.nan, 0.5, 0.75, 0.75])}
+    log = Curve(np.array([10, 20, 30, 40]), values)
     (drawn,) = errors({"first": [log], "unvalidated": [Curve(log.steps, {"top1": values["top1"]})]})
     training, validation = drawn.figure.axes
     assert [axes.get_title(loc="left") for axes in drawn.figure.axes] == ["training clips", "validation videos"]
-    np.testing.assert_allclose(training.lines[0].get_xydata(), [[10, 75], [20, 50], [30, 0]])
-    np.testing.assert_allclose(validation.lines[0].get_xydata(), [[20, 50], [30, 25]])
+    np.testing.assert_allclose(training.lines[0].get_xydata(), [[10, 75], [20, 50], [30, 0], [40, 0]])
+    np.testing.assert_allclose(validation.lines[0].get_xydata(), [[20, 50], [30, 25], [40, 25]])
     assert {"first", "unvalidated"} <= written([drawn])
 
 

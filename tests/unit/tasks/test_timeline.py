@@ -107,6 +107,12 @@ def test_a_bad_event_is_reported_with_its_line(folder: Path, row: str) -> None:
         look(listed(folder, "long.mp4,walk,0,4", row))
 
 
+def test_times_under_other_names_are_not_ignored(folder: Path) -> None:
+    (folder / "other.csv").write_text("path,label,start_time,end_time\nlong.mp4,walk,0,4")
+    with pytest.raises(UserError, match="start_time, end_time"):
+        look(folder / "other.csv")
+
+
 def test_fewer_recordings_than_folds_are_refused(folder: Path) -> None:
     with pytest.raises(UserError, match="--folds"):
         config_text(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2"), None, None, False, False)
