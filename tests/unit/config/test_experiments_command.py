@@ -94,7 +94,7 @@ def test_words_stages_and_data_sets_choose(repository: Path, capsys: pytest.Capt
 
     assert names("--stage", "pretrain", "--dataset", "synthetic_long") == ["modist_demo", "rgb_only_demo"]
     # A name stands for itself, or for a target's experiments; other words are looked for in the whole line.
-    assert names("demo", "AT MIXED_4F") == ["d3d_demo"]
+    assert names("demo_d3d", "AT MIXED_4F") == ["d3d_demo"]
     assert "baseline_demo" in names("spatial stream (rgb), trained")
     for words, message in (
         (("--stage", "distil"), "`distill`"),
