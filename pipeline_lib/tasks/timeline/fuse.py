@@ -1,15 +1,15 @@
-"""Fuse appearance and motion over whole recordings, train the temporal model, and evaluate the timelines."""
+"""Fuse appearance and motion over whole recordings, fit the temporal model, and evaluate the timelines."""
 
 import math
 import shutil
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
+import torch
 
 from pipeline_lib.artifacts.layout import EVENTS, Layout
 from pipeline_lib.artifacts.progress import Progress
@@ -24,21 +24,24 @@ from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.report.parts import MAX_MISTAKES, Mistake
 from pipeline_lib.tasks.timeline.events import BACKGROUND, Event, active
 from pipeline_lib.tasks.timeline.metrics import match_segments, segmentation_metrics, segments
-from pipeline_lib.tasks.timeline.model import (
-    TemporalModel,
-    centers,
-    decide,
-    interpolate,
-    smooth,
-    time_step,
-    train_temporal,
-)
+from pipeline_lib.tasks.timeline.model import centers, decide, fit_bias, interpolate, posterior, smooth, time_step
 from pipeline_lib.tasks.timeline.scan import Scan, Source, Track
 from pipeline_lib.tasks.timeline.write import ethogram
 
 SMOOTHING_WIDTHS = (1, 3, 5, 9, 13, 17)
 """The moving averages, in steps, among which the sliding-window baseline chooses on the training folds."""
+PENALTIES = (0, 2, 4, 6, 8, 12, 16)
+"""The same for the temporal model: the cost of changing the class, in nats."""
 MAX_ETHOGRAMS = 4
+
+
+class Decoder(NamedTuple):
+    """Turns a recording's logits into probabilities, as ``function(logits + bias, setting, multi_label)``."""
+
+    function: Callable[[np.ndarray, int, bool], np.ndarray]
+    bias: np.ndarray
+    setting: int
+    thresholds: tuple[float, ...] | None
 
 
 @dataclass
@@ -96,7 +99,6 @@ class TimelineBranches(Branches):
         targets = np.concatenate(self.targets)
         self.labels = targets if self.multi_label else targets.argmax(axis=1)
         self.is_event = np.array(self.classes) != BACKGROUND
-        self.temporal = cache(self._temporal)
 
     def held_out(self, splits: Sequence[int], subset: str = "validation") -> list[int]:
         """Return the positions in ``recordings`` of the splits' subsets."""
@@ -144,41 +146,30 @@ class TimelineBranches(Branches):
         weights, sizes = self.select(roles, folds), [len(self.targets[row]) for row in self.held_out(splits)]
         return np.split(np.concatenate([self.fused(weights, split) for split in splits]), np.cumsum(sizes)[:-1])
 
-    def _temporal(self, roles: tuple[str, ...], folds: tuple[int, ...]) -> TemporalModel:
-        if len(
-            used := tuple(role for role, w in zip(roles, self.select(roles, folds).values(), strict=True) if w)
-        ) < len(roles):
-            return self.temporal(used, folds)
-        targets = [self.targets[row] for row in self.held_out(folds)]
-        return train_temporal(self.by_recording(roles, folds, folds), targets, self.multi_label)
-
-    def decoder(
-        self, roles: tuple[str, ...], folds: tuple[int, ...], is_temporal: bool
-    ) -> tuple[Callable[[np.ndarray], np.ndarray], tuple[float, ...] | None]:
-        """Fit on the folds a function from a recording's logits to probabilities, and its thresholds."""
+    def decoder(self, roles: tuple[str, ...], folds: tuple[int, ...], is_temporal: bool) -> Decoder:
+        """Choose the decoder with the best F1@0.5 on the folds."""
         logits, targets = self.by_recording(roles, folds, folds), [self.targets[row] for row in self.held_out(folds)]
-        candidates: list[Callable[[np.ndarray], np.ndarray]] = (
-            [self.temporal(roles, folds).probabilities]
-            if is_temporal
-            else [lambda x, width=width: smooth(x, width, self.multi_label) for width in SMOOTHING_WIDTHS]  # type: ignore[misc]
+        bias = fit_bias(
+            np.concatenate(logits), np.concatenate(targets), self.classes.index(BACKGROUND), self.multi_label
         )
-        scored = []
-        for function in candidates:
-            probabilities, thresholds = list(map(function, logits)), None
+        function, scored = posterior if is_temporal else smooth, []
+        for setting in PENALTIES if is_temporal else SMOOTHING_WIDTHS:
+            probabilities, thresholds = [function(values + bias, setting, self.multi_label) for values in logits], None
             if self.multi_label:
                 thresholds = choose_thresholds(np.concatenate(probabilities), np.concatenate(targets))
             predicted = [decide(values, thresholds)[:, self.is_event] for values in probabilities]
             score = segmentation_metrics(predicted, [values[:, self.is_event] for values in targets])["f1_50"]
-            scored.append((score, function, thresholds))
-        return max(scored, key=lambda entry: entry[0])[1:]
+            scored.append((score, Decoder(function, bias, setting, thresholds)))
+        return max(scored, key=lambda entry: entry[0])[1]
 
     def _predict(self, roles: tuple[str, ...], splits: list[int], is_temporal: bool) -> list[tuple[np.ndarray, ...]]:
         """Return the probabilities and the decisions of each held-out recording, without background."""
         outputs = []
         for split in splits:
             folds = self.folds(but=split)
-            function, thresholds = self.decoder(roles, folds, is_temporal)
-            probabilities = map(function, self.by_recording(roles, folds, [split]))
+            function, bias, setting, thresholds = self.decoder(roles, folds, is_temporal)
+            logits = self.by_recording(roles, folds, [split])
+            probabilities = (function(values + bias, setting, self.multi_label) for values in logits)
             outputs += [(one[:, self.is_event], decide(one, thresholds)[:, self.is_event]) for one in probabilities]
         return list(zip(*outputs, strict=True))
 
@@ -243,10 +234,10 @@ class TimelineBranches(Branches):
         return mistakes
 
     def final_model(self) -> Fused:
-        """Add the temporal model, trained on all out-of-fold logits, and its thresholds."""
+        """Add the temporal model, fitted on all out-of-fold logits, and its thresholds."""
         config, tensors, weights = super().final_model()
-        _, thresholds = self.decoder(self.roles, self.folds(), is_temporal=True)
-        tensors |= self.temporal(self.roles, self.folds()).state_dict(prefix="temporal.")
+        _, bias, penalty, thresholds = self.decoder(self.roles, self.folds(), is_temporal=True)
+        tensors |= {"temporal.bias": torch.from_numpy(bias), "temporal.penalty": torch.tensor([float(penalty)])}
         return config.model_copy(update={"window": self.window, "thresholds": thresholds}), tensors, weights
 
     def finish(self) -> dict[str, float]:

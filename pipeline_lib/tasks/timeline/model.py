@@ -8,9 +8,8 @@ from pathlib import Path
 
 import numpy as np
 import torch
-import torch.nn.functional as F
 from scipy.ndimage import uniform_filter1d
-from torch import Tensor, nn
+from scipy.special import logit, softmax
 
 from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.data.manifest.content import file_identity
@@ -21,7 +20,6 @@ from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
 from pipeline_lib.utils.errors import UserError
 
 STEPS_PER_WINDOW, MAX_STEPS_PER_SECOND = 8, 8
-_WIDTH, _DILATIONS = 16, (1, 2, 4, 8, 16)
 
 
 def time_step(window: float) -> float:
@@ -29,80 +27,41 @@ def time_step(window: float) -> float:
     return max(window / STEPS_PER_WINDOW, 1 / MAX_STEPS_PER_SECOND)
 
 
-class TemporalModel(nn.Module):
-    """Refines logits (B, T, C) with dilated residual convolutions, like a later stage of MS-TCN.
+def fit_bias(logits: np.ndarray, targets: np.ndarray, label: int, multi_label: bool) -> np.ndarray:
+    """Return the bias (C,) with which logits (N, C) predict one class as often as it occurs in bool targets (N, C).
 
-    All classes share the filters and see each other through their maximum. That makes about 5,000 parameters, which a
-    few dozen events can train.
+    Training thins out the background, which shifts the networks' prior. A bias for every class was less accurate.
     """
 
-    def __init__(self, num_classes: int, multi_label: bool) -> None:
-        super().__init__()
-        self.multi_label = multi_label
-        self.embedding = nn.Parameter(torch.zeros(num_classes, _WIDTH, 1))
-        self.bias = nn.Parameter(torch.zeros(num_classes))
-        self.input, self.output = nn.Conv1d(2, _WIDTH, 1), nn.Conv1d(_WIDTH, 1, 1)
-        self.dilated = nn.ModuleList(nn.Conv1d(_WIDTH, _WIDTH, 3, padding=d, dilation=d) for d in _DILATIONS)
-        self.others = nn.ModuleList(nn.Conv1d(_WIDTH, _WIDTH, 1) for _ in _DILATIONS)
-        nn.init.zeros_(self.output.weight)
+    def log_odds(values: np.ndarray) -> float:
+        return float(logit((values[:, label].sum(dtype=np.float64) + 1) / (len(values) + 2)))
 
-    def forward(self, logits: Tensor) -> Tensor:
-        """Map logits (B, T, C) to logits of the same shape."""
-        logits = (logits if self.multi_label else logits.log_softmax(dim=-1)).clamp(-8, 8)
-        inputs = torch.stack([logits / 4, 2 * activation(logits, self.multi_label)], dim=1).permute(0, 3, 1, 2)
-        classes = inputs.shape[:2]
-        x_BCDT = self.input(inputs.flatten(0, 1)).unflatten(0, classes) + self.embedding
-        for dilated, others in zip(self.dilated, self.others, strict=True):
-            x_BCDT = x_BCDT + F.relu(
-                dilated(x_BCDT.flatten(0, 1)).unflatten(0, classes) + others(x_BCDT.amax(dim=1))[:, None]
-            )
-        refinement: Tensor = self.output(x_BCDT.flatten(0, 1)).view(*classes, -1).transpose(1, 2)
-        return logits + 2 * refinement + 4 * self.bias
-
-    def probabilities(self, logits: np.ndarray) -> np.ndarray:
-        """Map the logits (T, C) of a recording to probabilities, in pieces that bound the memory."""
-        inputs, reach, size = torch.from_numpy(logits).float()[None], sum(_DILATIONS), 2048
-        with torch.inference_mode():
-            pieces = [
-                self(inputs[:, max(0, first - reach) : first + size + reach])[0, min(first, reach) :][:size]
-                for first in range(0, len(logits), size)
-            ]
-            return activation(torch.cat(pieces), self.multi_label).numpy()
+    bias = np.zeros(logits.shape[1], np.float32)
+    for _ in range(30):
+        bias[label] += log_odds(targets) - log_odds(activation(torch.from_numpy(logits + bias), multi_label).numpy())
+    return bias
 
 
-def train_temporal(logits: Sequence[np.ndarray], targets: Sequence[np.ndarray], multi_label: bool) -> TemporalModel:
-    """Train on the out-of-fold logits (T, C) and bool targets (T, C) of some recordings.
+def posterior(logits: np.ndarray, penalty: float, multi_label: bool) -> np.ndarray:
+    """Map logits (T, C) to the state probabilities (T, C) of a hidden Markov model, by the forward-backward algorithm.
 
-    The loss is MS-TCN's (section 3.3): cross-entropy plus 0.15 times the squared change of the log probabilities,
-    truncated at 4.
+    Changing the state costs about ``penalty`` nats, so a short event needs strong evidence, and, unlike with a moving
+    average, strong evidence keeps it. With ``multi_label``, each class has its own chain of two states.
+
+    Examples:
+        >>> posterior(np.array([[2.0, 0.0], [0.0, 1.0], [2.0, 0.0]]), 4, False).argmax(axis=1).tolist()
+        [0, 0, 0]
     """
-    num_steps, batch_size, length = 400, 6, 96
-    rng, sizes = np.random.default_rng(0), np.array([len(values) for values in logits])
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
-        model = TemporalModel(logits[0].shape[1], multi_label)
-    optimizer = torch.optim.AdamW(model.parameters(), 0.005, weight_decay=0.1)
-    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, num_steps)
-    for _ in range(num_steps):
-        crops = []
-        for recording in rng.choice(len(sizes), batch_size, p=sizes / sizes.sum()):
-            # Events may be faster or slower, and a symmetric window makes their reversal as plausible.
-            speed = rng.choice([-1, 1]) * math.exp(rng.uniform(-0.2, 0.2))
-            rows = np.rint(rng.uniform(0, sizes[recording]) + speed * (np.arange(length) - length / 2)).astype(int)
-            crops.append([values[recording].take(rows, axis=0, mode="clip") for values in (logits, targets)])
-        inputs, labels = torch.tensor(np.array(crops), dtype=torch.float32).unbind(dim=1)
-        outputs = model(inputs)
-        if multi_label:
-            loss, logs = F.binary_cross_entropy_with_logits(outputs, labels), F.logsigmoid(outputs)
-        else:
-            logs = outputs.log_softmax(dim=-1)
-            loss = -(logs * labels).sum() / labels.sum()
-        smoothing = (logs[:, 1:] - logs[:, :-1].detach()).square().clamp(max=16).mean()
-        optimizer.zero_grad()
-        torch.autograd.backward(loss + 0.15 * smoothing)
-        optimizer.step()
-        schedule.step()
-    return model.eval()
+    emissions = softmax(np.stack([logits, 0 * logits], axis=-1) if multi_label else logits, axis=-1).astype(np.float64)
+    switch, result = math.exp(-penalty), emissions.copy()
+    for steps in (range(len(logits)), reversed(range(len(logits)))):
+        message = np.ones_like(emissions[0])
+        for step in steps:
+            result[step] *= message
+            message = message * emissions[step]
+            message = message / message.sum(axis=-1, keepdims=True) + switch
+    result /= result.sum(axis=-1, keepdims=True)
+    return np.asarray(result[..., 0] if multi_label else result, np.float32)
 
 
 def centers(count: int, step: float) -> np.ndarray:
@@ -205,9 +164,8 @@ def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path |
         for number, track in enumerate(tracks):
             logits.append(interpolate(scan.read(number), centers(scan.shapes[number][0], track.step), times))
     if predictor.temporal:
-        model = TemporalModel(len(config.classes), config.multi_label)
-        model.load_state_dict(predictor.temporal)
-        probabilities = model.probabilities(np.sum(logits, axis=0))
+        bias, penalty = predictor.temporal["bias"].numpy(), float(predictor.temporal["penalty"])
+        probabilities = posterior(np.sum(logits, axis=0) + bias, penalty, config.multi_label)
     else:
         probabilities = smooth(np.sum(logits, axis=0), round(config.window / step) | 1, config.multi_label)
     frames = centers(max(1, round(scan.seconds * source.native_fps)), 1 / source.native_fps)

@@ -167,7 +167,7 @@ def check_command(words: Sequence[str], plan: Plan, is_run: bool) -> None:
         case ["make", *rest]:
             check_make(rest)
         case ["python", file, *_] if file.endswith(".py"):
-            if not any((folder / file).exists() for folder in (REPOSITORY, REPOSITORY / "examples/plugin")):
+            if not (REPOSITORY / file).exists():
                 raise ValueError(f"there is no file {file}")
         case [".", ".venv/bin/activate"]:
             return
@@ -189,6 +189,9 @@ def check_block(block: Block) -> None:
         raise ValueError(WHAT_TO_DO)
     if block.language == "sh":
         for words in commands(block.text):
+            if words[0] == "cd" and (REPOSITORY / words[1]).is_dir() and not is_run:
+                # The rest belongs to an example's own project, whose test runs it.
+                break
             if problem := problem_of(lambda words=words: check_command(words, plan_of(block.path), is_run)):  # type: ignore[misc]
                 raise ValueError(f"`{' '.join(words)}`: {problem}")
     elif block.language == "json":

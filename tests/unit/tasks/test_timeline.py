@@ -19,7 +19,7 @@ from pipeline_lib.fit.setup import config_text, look
 from pipeline_lib.tasks.timeline import scan, write
 from pipeline_lib.tasks.timeline.events import Event, read_recordings, read_rows
 from pipeline_lib.tasks.timeline.metrics import segmentation_metrics
-from pipeline_lib.tasks.timeline.model import TemporalModel, Timeline, train_temporal
+from pipeline_lib.tasks.timeline.model import Timeline, fit_bias, posterior
 from pipeline_lib.utils.errors import UserError
 
 
@@ -194,7 +194,7 @@ def test_the_temporal_model_removes_flicker(multi_label: bool) -> None:
     rng = np.random.default_rng(0)
     targets = [np.repeat(rng.integers(3, size=80), 12)[:, None] == np.arange(3) for _ in range(2)]
     logits = [2 * labels - 1 + rng.normal(size=labels.shape) for labels in targets]
-    probabilities = train_temporal(logits[:1], targets[:1], multi_label).probabilities(logits[1])
+    probabilities = posterior(logits[1], 4, multi_label)
     before, after = (
         segmentation_metrics([scores.argmax(axis=1)[:, None] == np.arange(3)], targets[1:])["f1_50"]
         for scores in (logits[1], probabilities)
@@ -202,8 +202,17 @@ def test_the_temporal_model_removes_flicker(multi_label: bool) -> None:
     assert before < 0.5 and after > 0.9
 
 
-def test_long_recordings_are_refined_in_pieces_without_seams() -> None:
-    model, logits = TemporalModel(3, False), torch.randn(5000, 3)
-    torch.nn.init.normal_(model.output.weight)
-    expected = model(logits[None])[0].softmax(dim=1).detach().numpy()
-    np.testing.assert_allclose(model.probabilities(logits.numpy()), expected, atol=1e-4)
+def test_the_posterior_is_the_sum_over_all_paths() -> None:
+    logits, expected = np.random.default_rng(0).normal(size=(5, 3)), np.zeros((5, 3))
+    transitions = np.eye(3) + np.exp(-2.0)
+    for path in itertools.product(range(3), repeat=5):
+        expected[range(5), path] += np.exp(logits[range(5), path].sum()) * transitions[path[:-1], path[1:]].prod()
+    np.testing.assert_allclose(posterior(logits, 2, False), expected / expected.sum(axis=1, keepdims=True), rtol=1e-5)
+    binary = posterior(logits[:, :2] * [1, 0], 2, False)[:, 0]
+    np.testing.assert_allclose(posterior(logits, 2, True)[:, 0], binary, rtol=1e-5)
+
+
+def test_the_bias_restores_the_prior() -> None:
+    targets = np.repeat(np.eye(2, dtype=bool), [9000, 1000], axis=0)
+    bias = fit_bias(np.zeros(targets.shape, np.float32), targets, 0, False)
+    assert bias[0] - bias[1] == pytest.approx(np.log(9), abs=0.01)
