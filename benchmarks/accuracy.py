@@ -2,7 +2,7 @@
 
     python benchmarks/accuracy.py --media FOLDER --output RUNS [DATASET ...]
 
-FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/fit.md). All four take hours on 2 cores.
+FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/results.md). All four take hours on 2 cores.
 The runs and the reference's features are kept in RUNS, so the same command resumes; CPU times count only this call.
 """
 
