@@ -12,14 +12,14 @@ from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.training import Recipe, SamplingConfig
 from pipeline_lib.data.loading.batches import CHANNELS
+from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training.build_model import build_network, build_pathway
 
 WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
 EXPERIMENTS = {
-    name: Experiment.model_validate(values)
-    for path in sorted((WORKFLOW / "experiments").glob("*.yaml"))
-    for name, values in yaml.safe_load(path.read_text()).items()
-    if not name.startswith("_") and "members" not in values
+    name: experiment
+    for name, experiment in load_plan(WORKFLOW.parent, []).configuration.experiments.items()
+    if isinstance(experiment, Experiment)
 }
 
 
@@ -89,4 +89,6 @@ def test_the_teacher_has_the_endpoint(name):
     teacher = EXPERIMENTS[experiment.teacher]
     with torch.device("meta"):
         network = build_network(teacher.model, 7, teacher.modality)
-    assert experiment.objective.teacher_layer_name in network.endpoints
+    objective = experiment.objective
+    names = objective.endpoints if objective.name == "stem_distillation" else [objective.teacher_layer_name]
+    assert set(names) <= set(network.endpoints)
