@@ -105,7 +105,7 @@ def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: p
 
 def test_a_click_in_the_ethogram_seeks(recordings: Path) -> None:
     if not (chromium := shutil.which("chromium")):
-        pytest.skip("needs chromium")
+        pytest.skip("no `chromium` on PATH, and pip cannot install one: apt-get install chromium")
     with sync_playwright() as playwright:
         page = playwright.chromium.launch(executable_path=chromium).new_page()
         page.goto((recordings / "timeline.html").as_uri())
