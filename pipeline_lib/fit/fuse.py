@@ -1,11 +1,12 @@
 """Fuse appearance and motion: evaluate each combination on held-out videos, and write the final model."""
 
+import itertools
 import time
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import pandas as pd
@@ -57,6 +58,14 @@ INVERSE_REGULARIZATIONS = (0.001, 0.01, 0.1, 1.0)
 """The values of scikit-learn's ``C`` that are tried."""
 
 
+class Probe(NamedTuple):
+    """A logistic regression on the frozen features ``start:stop``: the global ones, or the motion-pooled ones."""
+
+    start: int
+    stop: int
+    inverse_regularization: float
+
+
 Fused = tuple[FusedConfig, dict[str, torch.Tensor], dict[str, float]]
 """A model's config, its tensors and the weight of each branch."""
 
@@ -70,6 +79,7 @@ class Branches:
         videos: The manifest's rows.
         labels: Their int class indices (N,), or bool (N, num_classes) if the student is multi-label.
         features: Frozen features by video id.
+        embedding: The record of how they were computed.
         seconds: Measured inference times per video, by role.
     """
 
@@ -87,6 +97,7 @@ class Branches:
         if spec.fusion.backbone is not None:
             features = pd.concat([read_table(path).to_pandas() for path in spec.embedding_shards(layout)])
             self.features = features.set_index("id")["features"]
+            self.embedding = require_record(spec.embedding_shards(layout)[0])
             ids &= set(self.features.index)
         self.videos = videos[videos.index.isin(ids)].copy()
         self.labels = np.array([np.isin(self.classes, labels) for labels in self.videos["labels"]])
@@ -117,13 +128,19 @@ class Branches:
         path = self.layout.weights(self.spec.fusion.members[role], split, self.spec.runs[role][0])
         return load_trained(path, self.spec.device)
 
-    def _classifier(self, split: int, inverse_regularization: float) -> tuple[np.ndarray, np.ndarray]:
+    def _training_set(self, split: int) -> tuple[np.ndarray, np.ndarray]:
         train = self.subset(split, "train")
-        options = (len(self.classes), inverse_regularization, self.balanced)
-        return fit_classifier(self._features(train), self.labels[train], *options)
+        return self._features(train), self.labels[train]
 
-    def _logits(self, branch: str | float, split: int) -> np.ndarray:
-        """Predict a split's held-out videos with a member, or with the appearance classifier that has this ``C``."""
+    def _classifier(self, split: int, probe: Probe) -> tuple[np.ndarray, np.ndarray]:
+        """Fit a probe, and return its weight for all features (num_classes, D) and its bias."""
+        features, labels = self._training_set(split)
+        options = (len(self.classes), probe.inverse_regularization, self.balanced)
+        weight, bias = fit_classifier(features[:, probe.start : probe.stop], labels, *options)
+        return np.pad(weight, [(0, 0), (probe.start, features.shape[1] - probe.stop)]), bias
+
+    def _logits(self, branch: str | Probe, split: int) -> np.ndarray:
+        """Predict a split's held-out videos with a member or a probe."""
         rows = self.subset(split)
         if not isinstance(branch, str):
             weight, bias = self.classifier(split, branch)
@@ -170,26 +187,29 @@ class Branches:
         seconds["appearance"] = [value for figures in sidecars if (value := figures.get("seconds_per_video"))]
         return {name: 1000 * float(np.median(values)) for name, values in seconds.items() if values}
 
-    def _select(self, roles: tuple[str, ...], folds: tuple[int, ...]) -> dict[str | float, float]:
-        """Choose the weights of these branches, and the appearance classifier's ``C``, on the folds' predictions."""
+    def _select(self, roles: tuple[str, ...], folds: tuple[int, ...]) -> dict[str | Probe, float]:
+        """Choose the weights of these branches, and each probe's ``C``, on the folds' predictions."""
         labels = self.labels[np.concatenate([self.subset(fold) for fold in folds])]
 
-        def out_of_fold(branch: str | float) -> np.ndarray:
+        def out_of_fold(branch: str | Probe) -> np.ndarray:
             return np.concatenate([self.logits(branch, fold) for fold in folds])
 
-        def loss(branch: float) -> float:
-            return float(calibrate({"": out_of_fold(branch)}, labels, self.balanced)[1].mean())
+        def loss(probe: Probe) -> float:
+            return float(calibrate({probe: out_of_fold(probe)}, labels, self.balanced)[1].mean())
 
-        keys = {role: min(INVERSE_REGULARIZATIONS, key=loss) if role == "appearance" else role for role in roles}
-        logits = {role: out_of_fold(key) for role, key in keys.items()}
-        weights = fusion_weights(logits, labels, self.balanced, self.rows_per_sample)
-        return {keys[role]: weight for role, weight in weights.items()}
+        branches: list[str | Probe] = [role for role in roles if role != "appearance"]
+        if "appearance" in roles:
+            # One regression on all features would let the weaker kind dilute the stronger one.
+            for start, stop in itertools.pairwise(itertools.accumulate(self.embedding["widths"], initial=0)):
+                branches.append(min((Probe(start, stop, value) for value in INVERSE_REGULARIZATIONS), key=loss))
+        logits = {branch: out_of_fold(branch) for branch in branches}
+        return fusion_weights(logits, labels, self.balanced, self.rows_per_sample)
 
-    def fused(self, weights: Mapping[str | float, float], split: int) -> np.ndarray:
+    def fused(self, weights: Mapping[str | Probe, float], split: int) -> np.ndarray:
         """Return the weighted sum of the logits of a split's held-out videos."""
         return np.asarray(np.sum([weight * self.logits(key, split) for key, weight in weights.items()], axis=0))
 
-    def _thresholds(self, weights: Mapping[str | float, float], folds: tuple[int, ...]) -> tuple[float, ...]:
+    def _thresholds(self, weights: Mapping[str | Probe, float], folds: tuple[int, ...]) -> tuple[float, ...]:
         probabilities = expit(np.concatenate([self.fused(weights, fold) for fold in folds]))
         return choose_thresholds(probabilities, self.labels[np.concatenate([self.subset(fold) for fold in folds])])
 
@@ -255,27 +275,28 @@ class Branches:
         fields["window"] = float(np.median(index.video_frames / np.where(index.fps > 0, index.fps, DEFAULT_FPS)))
         fields["thresholds"] = self._thresholds(weights, self.folds()) if self.multi_label else None
         tensors: dict[str, torch.Tensor] = {}
-        for key, weight in weights.items():
-            if weight and not isinstance(key, str):
-                for name, values in zip(("weight", "bias"), self.classifier(spec.final_split, key), strict=True):
-                    tensors[f"classifier.{name}"] = torch.tensor(weight * values, dtype=torch.float32)
-                record = require_record(spec.embedding_shards(self.layout)[0])
-                fields["inputs"]["appearance"] = Branch(
-                    frame_format=record["frame_format"], sampling=record["sampling"]
-                )
-                fields["backbone"] = fusion.backbone
-            elif weight:
-                student = self.model("student", spec.final_split)
-                tensors |= student.network.state_dict(prefix="student.") | {"motion_weight": torch.tensor(weight)}
-                assert student.config.frame_format is not None
-                fields["inputs"]["motion"] = Branch(
-                    frame_format=student.config.frame_format,
-                    sampling=student.sampling,
-                    num_clips=fusion.num_clips,
-                    zoom=fusion.zoom,
-                )
-                fields["student"] = student.config
-        return FusedConfig(**fields), tensors, dict(zip(self.roles, weights.values(), strict=True))
+        probes = {key: weight for key, weight in weights.items() if isinstance(key, Probe) and weight}
+        if probes:
+            for position, name in enumerate(("classifier.weight", "classifier.bias")):
+                terms = [weight * self.classifier(spec.final_split, key)[position] for key, weight in probes.items()]
+                tensors[name] = torch.tensor(np.sum(terms, axis=0), dtype=torch.float32)
+            fields["inputs"]["appearance"] = Branch(
+                frame_format=self.embedding["frame_format"], sampling=self.embedding["sampling"]
+            )
+            fields["backbone"] = fusion.backbone
+        if weight := weights["student"]:
+            student = self.model("student", spec.final_split)
+            tensors |= student.network.state_dict(prefix="student.") | {"motion_weight": torch.tensor(weight)}
+            assert student.config.frame_format is not None
+            fields["inputs"]["motion"] = Branch(
+                frame_format=student.config.frame_format,
+                sampling=student.sampling,
+                num_clips=fusion.num_clips,
+                zoom=fusion.zoom,
+            )
+            fields["student"] = student.config
+        by_role = {"appearance": sum(probes.values(), 0.0), "student": weight}
+        return FusedConfig(**fields), tensors, {role: by_role[role] for role in self.roles}
 
 
 def fuse(spec: FusionSpec, root: Path, kind: type[Branches] = Branches) -> None:

@@ -262,6 +262,7 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, 
             features = np.split(np.fromfile(journal.blob, np.float32), len(ids)) if ids else []
             table = pa.table({"id": pa.array(ids, pa.string()), "features": pa.array(features, pa.list_(pa.float32()))})
             preprocessing = {"sampling": sampling.model_dump(), "frame_format": shard.record["parameters"]["frames"]}
-            write_table(output, table, stage.record | preprocessing)
+            widths = [part.shape[1] for part in backbone.pooled(torch.zeros(1, *backbone.clip_shape).to(torch_device))]
+            write_table(output, table, stage.record | preprocessing | {"widths": widths})
             journal.remove()
         stage.finish({"videos": len(ids), "seconds_per_video": float(np.median(seconds)) if seconds else None})

@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from scipy.optimize import minimize
@@ -16,6 +16,7 @@ from sklearn.utils.class_weight import compute_sample_weight
 
 from pipeline_lib.tasks.classification.metrics import wilson_interval
 
+Key = TypeVar("Key")
 Statistic = Callable[[np.ndarray], float]
 """A metric as a function of how often each sample is counted."""
 
@@ -45,7 +46,7 @@ def fit_classifier(
     return weight, bias
 
 
-def calibrate(logits: Mapping[str, np.ndarray], labels: np.ndarray, balanced: bool) -> tuple[dict, np.ndarray]:
+def calibrate(logits: Mapping[Key, np.ndarray], labels: np.ndarray, balanced: bool) -> tuple[dict, np.ndarray]:
     """Find the non-negative weights of the branches' logits that minimize the cross-entropy of their sum.
 
     Returns:
@@ -73,20 +74,23 @@ def calibrate(logits: Mapping[str, np.ndarray], labels: np.ndarray, balanced: bo
 
 
 def fusion_weights(
-    logits: Mapping[str, np.ndarray], labels: np.ndarray, balanced: bool, rows_per_sample: int = 1
-) -> dict[str, float]:
-    """Choose calibrated weights from out-of-fold logits.
+    logits: Mapping[Key, np.ndarray], labels: np.ndarray, balanced: bool, rows_per_sample: int = 1
+) -> dict[Key, float]:
+    """Choose calibrated weights from out-of-fold logits, by forward selection.
 
-    The best branch is used alone, unless adding the others lowers the loss by more than one standard error. For that
-    error, ``rows_per_sample`` consecutive rows count as one.
+    It starts with the best branch, and adds the next best while that lowers the loss by more than one standard error.
+    For that error, ``rows_per_sample`` consecutive rows count as one.
     """
-    singles = [calibrate({name: values}, labels, balanced) for name, values in logits.items()]
-    single, single_losses = min(singles, key=lambda result: result[1].mean())
-    joint, joint_losses = calibrate(logits, labels, balanced)
-    samples = np.arange(len(labels)) // rows_per_sample
-    gains = np.bincount(samples, single_losses - joint_losses) / rows_per_sample
-    helps = gains.mean() > max(gains.std() / np.sqrt(len(gains)), 1e-3)
-    return dict.fromkeys(logits, 0.0) | (joint if helps else single)
+    weights: dict[Key, float] = {}
+    samples, losses = np.arange(len(labels)) // rows_per_sample, np.zeros(len(labels))
+    while unused := [key for key in logits if key not in weights]:
+        trials = [calibrate({key: logits[key] for key in (*weights, added)}, labels, balanced) for added in unused]
+        new_weights, new_losses = min(trials, key=lambda trial: trial[1].mean())
+        gains = np.bincount(samples, losses - new_losses) / rows_per_sample
+        if weights and gains.mean() <= max(gains.std() / np.sqrt(len(gains)), 1e-3):
+            break
+        weights, losses = new_weights, new_losses
+    return dict.fromkeys(logits, 0.0) | weights
 
 
 def choose_thresholds(probabilities: np.ndarray, labels: np.ndarray) -> tuple[float, ...]:

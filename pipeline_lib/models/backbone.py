@@ -1,9 +1,11 @@
 """Pretrained timm and transformers backbones from the Hugging Face Hub, as video models.
 
 Image models embed each frame, and the embeddings are averaged. Video models (X-CLIP, VideoMAE, TimeSformer, ViViT and
-V-JEPA 2) embed the clip. Only safetensors files are read, and no code from a repository is run.
+V-JEPA 2) embed the clip. Image models and X-CLIP also give motion-pooled features. Only safetensors files are read, and
+no code from a repository is run.
 """
 
+import math
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,6 +13,7 @@ import numpy as np
 import torch
 import transformers
 from torch import Tensor, nn
+from torch.nn import functional as F
 
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.models.base import ClipInput, PooledHead, StagedNetwork
@@ -53,11 +56,34 @@ def preprocessing(folder: Path) -> Preprocessing:
     return Preprocessing(pixels.shape[-1], black, white)
 
 
+def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
+    """Average features over time, and over space with the squared frame differences as weights.
+
+    Global pooling drowns a small subject in its background. This describes what moves, wherever it is in the frame.
+
+    Args:
+        features: Feature maps (B · T, D, h, w), or tokens (B · T, N, D) that end with a square grid of patches.
+        video_BTCHW: The normalized frames that they come from.
+
+    Returns:
+        Features (B, D). Where nothing moves, all positions count equally.
+    """
+    if features.ndim == 3:
+        side = math.isqrt(features.shape[1])
+        features = features[:, -side * side :].transpose(1, 2).unflatten(2, (side, side))
+    patches = F.layer_norm(features.flatten(2).transpose(1, 2), features.shape[1:2])
+    energy = (video_BTCHW[:, 1:] - video_BTCHW[:, :-1]).square().sum(dim=(1, 2))
+    weights = F.adaptive_avg_pool2d(energy, (features.shape[2], features.shape[3])).flatten(1) + 1e-5
+    weights = weights / weights.sum(dim=1, keepdim=True)
+    return torch.sum(patches.unflatten(0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
+
+
 class Backbone(nn.Module):
     """Maps float clips (B, 3, T, H, W) in [-1, 1] to pooled features (B, D), using pretrained weights.
 
     Args:
         name: ``OWNER/NAME[@REVISION]`` on the Hub, or a folder with the model's files.
+        motion_pooling: Append the middle layer's ``motion_pool`` to the global features, for image models and X-CLIP.
 
     Attributes:
         input: The clip length and size that the model needs. Image models take any length.
@@ -68,10 +94,10 @@ class Backbone(nn.Module):
     Examples:
         >>> backbone = Backbone("timm/resnet18.a1_in1k").eval()  # doctest: +SKIP
         >>> backbone(torch.zeros(1, 3, 8, 224, 224)).shape  # doctest: +SKIP
-        torch.Size([1, 512])
+        torch.Size([1, 640])
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, motion_pooling: bool = True) -> None:
         super().__init__()
         folder, device = fetch(name), torch.get_default_device()
         with torch.device("cpu"):
@@ -99,6 +125,9 @@ class Backbone(nn.Module):
         if self.family == "xclip":
             self.projection, self.temporal = model.visual_projection, model.mit
         config = self.model.config
+        # Not every timm model exposes its intermediate layers.
+        timm_model = getattr(model, "timm_model", None)
+        self.motion_pooling = motion_pooling and (timm_model is None or hasattr(timm_model, "forward_intermediates"))
         self.input = ClipInput(3, getattr(config, "num_frames", getattr(config, "frames_per_clip", None)), side)
         self.scale: Tensor
         self.shift: Tensor
@@ -112,14 +141,14 @@ class Backbone(nn.Module):
         assert self.input.side is not None
         return 3, self.input.num_frames or IMAGE_MODEL_FRAMES, self.input.side, self.input.side
 
-    def forward(self, clip_BCTHW: Tensor) -> Tensor:
-        """Embed a batch of clips."""
+    def pooled(self, clip_BCTHW: Tensor) -> list[Tensor]:
+        """Return the global features (B, D) of a batch of clips, then any motion-pooled ones."""
         video = (clip_BCTHW.transpose(1, 2) * self.scale + self.shift).contiguous()
         if self.family == "vjepa2":
-            return torch.mean(self.model(video, skip_predictor=True).last_hidden_state, dim=1)
+            return [self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)]
         if self.family != "xclip" and self.input.num_frames:
-            return torch.mean(self.model(pixel_values=video).last_hidden_state, dim=1)
-        output = self.model(pixel_values=video.flatten(0, 1))
+            return [self.model(pixel_values=video).last_hidden_state.mean(dim=1)]
+        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=self.motion_pooling)
         if self.family in _POOLED:
             features = output.pooler_output
         elif output.last_hidden_state.ndim == 4:
@@ -128,9 +157,17 @@ class Backbone(nn.Module):
             # The class token and the mean token, as in DINOv2's linear probe (Oquab et al. 2023, appendix B.3).
             features = torch.cat([output.last_hidden_state[:, 0], output.last_hidden_state.mean(dim=1)], dim=1)
         frames = features.view(video.shape[0], video.shape[1], -1)
+        features = frames.mean(dim=1)
         if self.family == "xclip":
-            return torch.cat([frames.mean(dim=1), self.temporal(self.projection(frames)).pooler_output], dim=1)
-        return torch.mean(frames, dim=1)
+            features = torch.cat([features, self.temporal(self.projection(frames)).pooler_output], dim=1)
+        if not self.motion_pooling:
+            return [features]
+        # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
+        return [features, motion_pool(output.hidden_states[len(output.hidden_states) // 2], video)]
+
+    def forward(self, clip_BCTHW: Tensor) -> Tensor:
+        """Embed a batch of clips."""
+        return torch.cat(self.pooled(clip_BCTHW), dim=1)
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
@@ -142,7 +179,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     config = parsed(PretrainedOptions, options, "model.options")
     if in_channels != 3:
         raise UserError(f"{config.backbone} takes RGB; choose another model for flow.")
-    backbone = Backbone(config.backbone)
+    backbone = Backbone(config.backbone, motion_pooling=False)
     with torch.no_grad():
         width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
     # These never get a gradient.

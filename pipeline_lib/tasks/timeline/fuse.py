@@ -18,8 +18,8 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.loading.index import ClipIndex, OpenShards
 from pipeline_lib.fit.config import FusionSpec
-from pipeline_lib.fit.fuse import Branches, Fused
-from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, fit_classifier, per_class
+from pipeline_lib.fit.fuse import Branches, Fused, Probe
+from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, per_class
 from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.report.parts import MAX_MISTAKES, Mistake
 from pipeline_lib.tasks.timeline.events import BACKGROUND, Event, active
@@ -111,18 +111,15 @@ class TimelineBranches(Branches):
         times = [start + centers(len(part), self.window) for start, part in zip(starts, parts, strict=True)]
         return np.concatenate(parts).astype(np.float64), np.concatenate(times)
 
-    def _classifier(self, split: int, inverse_regularization: float) -> tuple[np.ndarray, np.ndarray]:
+    def _training_set(self, split: int) -> tuple[np.ndarray, np.ndarray]:
         recordings = [self.recordings[row] for row in self.held_out([split], "train")]
         features, times = zip(*map(self._appearance, recordings), strict=True)
         targets = np.concatenate(
             [active(one.events, self.classes, t) for one, t in zip(recordings, times, strict=True)]
         )
-        labels = targets if self.multi_label else targets.argmax(axis=1)
-        return fit_classifier(
-            np.concatenate(features), labels, len(self.classes), inverse_regularization, self.balanced
-        )
+        return np.concatenate(features), targets if self.multi_label else targets.argmax(axis=1)
 
-    def _logits(self, branch: str | float, split: int) -> np.ndarray:
+    def _logits(self, branch: str | Probe, split: int) -> np.ndarray:
         recordings, parts = [self.recordings[row] for row in self.held_out([split])], []
         if not isinstance(branch, str):
             weight, bias = self.classifier(split, branch)

@@ -16,11 +16,11 @@ from pipeline_lib.utils.errors import UserError
 pytestmark = pytest.mark.slow
 
 
-def embed(name: str, frames: np.ndarray) -> torch.Tensor:
+def embed(name: str, frames: np.ndarray) -> list[torch.Tensor]:
     from pipeline_lib.models.backbone import Backbone
 
     with torch.no_grad():
-        return Backbone(name).eval()(normalize_rgb(torch.from_numpy(frames)[None]))[0]
+        return [part[0] for part in Backbone(name).eval().pooled(normalize_rgb(torch.from_numpy(frames)[None]))]
 
 
 def noise(num_frames: int, side: int) -> np.ndarray:
@@ -45,6 +45,7 @@ def test_each_family_gets_its_own_preprocessing_and_can_be_trained(family: str, 
     logits.square().sum().backward()
     assert logits.shape == (2, 3)
     assert [name for name, weight in model.named_parameters() if weight.requires_grad and weight.grad is None] == []
+    assert len(embed(name, frames)) == (2 if family in ("vit", "clip", "resnet", "xclip") else 1)
     with torch.device("meta"):
         assert create_model("hub", backbone=name).endpoint_shapes()["features"][1:] == (1, 1, 1)
 
@@ -55,7 +56,7 @@ def test_timm_features_are_the_mean_over_frames() -> None:
     model, frames = timm.create_model("resnet18.a1_in1k", pretrained=True, num_classes=0).eval(), noise(2, 224)
     mean, std = (torch.tensor(model.pretrained_cfg[key]).view(3, 1, 1) for key in ("mean", "std"))
     expected = model((torch.from_numpy(frames).permute(0, 3, 1, 2) / 255 - mean) / std).mean(dim=0)
-    torch.testing.assert_close(embed("timm/resnet18.a1_in1k", frames), expected, atol=1e-3, rtol=1e-3)
+    torch.testing.assert_close(embed("timm/resnet18.a1_in1k", frames)[0], expected, atol=1e-3, rtol=1e-3)
 
 
 def test_xclip_gives_the_video_features_of_its_authors() -> None:
@@ -65,11 +66,27 @@ def test_xclip_gives_the_video_features_of_its_authors() -> None:
     pixels = AutoImageProcessor.from_pretrained(folder)(list(frames), return_tensors="pt")["pixel_values"]
     with torch.no_grad():
         expected = XCLIPModel.from_pretrained(folder).eval().get_video_features(pixels).pooler_output[0]
-    torch.testing.assert_close(embed(DEFAULT_BACKBONE, frames)[-len(expected) :], expected, atol=1e-2, rtol=1e-3)
+    torch.testing.assert_close(embed(DEFAULT_BACKBONE, frames)[0][-len(expected) :], expected, atol=1e-2, rtol=1e-3)
 
 
 def test_dinov2_gives_the_class_token_and_the_mean_token() -> None:
-    assert embed("facebook/dinov2-small", noise(1, 224)).shape == (2 * 384,)
+    assert [len(part) for part in embed("facebook/dinov2-small", noise(1, 224))] == [2 * 384, 384]
+
+
+@pytest.mark.parametrize("as_tokens", [False, True])
+def test_motion_pooling_weights_positions_by_their_squared_frame_differences(as_tokens: bool) -> None:
+    from pipeline_lib.models.backbone import motion_pool
+
+    maps = torch.randn(2, 3, 5, 2, 2, generator=torch.Generator().manual_seed(0))
+    patches = ((maps - maps.mean(2, keepdim=True)) / maps.std(2, correction=0, keepdim=True)).mean(dim=1)
+    video = torch.zeros(2, 3, 3, 8, 8)
+    video[0, 1, :, :4, 4:], video[0, 1, :, 4:, :4] = 1, 2
+    features = maps.flatten(0, 1)
+    if as_tokens:
+        features = torch.cat([torch.ones(6, 1, 5), features.flatten(2).transpose(1, 2)], dim=1)
+    moving, still = motion_pool(features, video)
+    torch.testing.assert_close(moving, (patches[0, :, 0, 1] + 4 * patches[0, :, 1, 0]) / 5, atol=1e-3, rtol=0)
+    torch.testing.assert_close(still, patches[1].mean(dim=(1, 2)), atol=1e-3, rtol=0)
 
 
 def test_pickled_or_incomplete_weights_are_refused(tmp_path: Path) -> None:

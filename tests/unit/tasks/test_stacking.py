@@ -39,7 +39,9 @@ def test_the_folded_classifier_equals_scikit_learns_pipeline(present: tuple[int,
 
 
 def test_independent_branches_get_their_bayes_weights() -> None:
-    weights = fusion_weights({"appearance": evidence(2.0), "student": evidence(1.0)}, LABELS, balanced=False)
+    branches = {"appearance": evidence(2.0), "student": evidence(1.0), "noise": evidence(0.0)}
+    weights = fusion_weights(branches, LABELS, balanced=False)
+    assert weights.pop("noise") == 0
     assert weights == pytest.approx({"appearance": 2.0, "student": 1.0}, abs=0.15)
 
 
