@@ -3,7 +3,6 @@
 import fcntl
 import logging
 import os
-import resource
 import select
 import signal
 import subprocess
@@ -20,7 +19,15 @@ import numpy as np
 
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.manifest.content import read_frame_folder
-from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SOURCE_KEYS, SQUARE_TOLERANCE, ffmpeg_executable
+from pipeline_lib.data.video.ffmpeg import (
+    DECODER_BYTES,
+    FORMATS,
+    PROTOCOLS,
+    SOURCE_KEYS,
+    SQUARE_TOLERANCE,
+    ffmpeg_executable,
+    limit_memory,
+)
 from pipeline_lib.data.video.timing import measure_timing
 from pipeline_lib.utils.errors import UserError
 
@@ -44,9 +51,7 @@ _IMAGES_PER_SECOND = 25.0
 # Use accurate rounding below this short side. swscale's fast path darkens luma when converting the color matrix, by 1
 # to 2 levels at typical sizes but by 6 at 20× downscaling.
 _SMALL_SIDE = 64
-# Memory limit against malicious files that declare huge frames. It is ample for 8K, and each thread buffers its own
-# frames.
-_MEMORY_BYTES = 6 << 30
+# Each thread buffers its own frames.
 _MEMORY_BYTES_PER_THREAD = 1 << 29
 # Timestamps and annotations are often rounded to milliseconds.
 ROUNDING_SECONDS = 0.0011
@@ -77,11 +82,8 @@ class DecodingOptions:
         short_side: Larger videos are downscaled to this short side, in pixels.
         fps: Highest output frame rate. None keeps every frame.
         keep_corrupt: Whether to ignore errors and keep the frames that decode.
-        start: Start of the segment to decode, in seconds.
-        end: End of the segment to decode, in seconds.
-        num_threads: Number of decoder threads.
-        stall_seconds: Timeout per frame.
-        total_seconds: Timeout for the whole video.
+        start, end: The segment to decode, in seconds.
+        stall_seconds, total_seconds: Timeouts per frame and for the whole video.
         max_frames: Stop after this many frames.
         square: Resize to exactly ``short_side`` × ``short_side`` instead.
         normalize_contrast: Whether to stretch the levels to the full range.
@@ -179,19 +181,28 @@ def image_filters(options: DecodingOptions) -> list[Filter]:
     return [*filters, ("scale", size | flags | {"out_color_matrix": "bt601"}), ("format", {"pix_fmts": "yuv420p"})]
 
 
+@contextmanager
+def _running(command: list[str], num_threads: int, show_errors: bool = False) -> Iterator["subprocess.Popen[bytes]"]:
+    """Run ffmpeg with a memory limit and its output in a pipe, and kill it on exit."""
+    stderr = None if show_errors else subprocess.DEVNULL
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, bufsize=0)
+    with process:
+        try:
+            with suppress(ProcessLookupError):
+                limit_memory(process.pid, DECODER_BYTES + num_threads * _MEMORY_BYTES_PER_THREAD)
+            yield process
+        finally:
+            process.kill()
+
+
 def _timestamps(stream: "ffmpeg.nodes.FilterableStream", options: DecodingOptions, **output: object) -> np.ndarray:
     """Return the timestamps, in seconds, of what ffmpeg would output."""
     listing = ffmpeg.output(stream, "pipe:1", format="framecrc", **output).global_args("-nostdin", "-v", "quiet")
-    command = listing.compile(cmd=ffmpeg_executable())
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-    _limit_memory(process, options.num_threads)
-    try:
-        text = process.communicate(timeout=options.total_seconds)[0].decode("ascii", "replace")
-    except subprocess.TimeoutExpired:
-        raise DecodingError(f"decoding timed out: not read within {options.total_seconds:g} s") from None
-    finally:
-        process.kill()
-        process.wait()
+    with _running(listing.compile(cmd=ffmpeg_executable()), options.num_threads) as process:
+        try:
+            text = process.communicate(timeout=options.total_seconds)[0].decode("ascii", "replace")
+        except subprocess.TimeoutExpired:
+            raise DecodingError(f"decoding timed out: not read within {options.total_seconds:g} s") from None
     time_base = 0.0
     times = []
     for line in text.splitlines():
@@ -296,6 +307,44 @@ def expand_range(planes: Sequence[np.ndarray], out: Sequence[np.ndarray]) -> Non
     cv2.addWeighted(planes[2], _CHROMA_SCALE, planes[2], 0, _CHROMA_SHIFT, out[2])
 
 
+class _Pipe:
+    """ffmpeg's output, read with the per-frame and per-video timeouts."""
+
+    def __init__(self, descriptor: int, options: DecodingOptions) -> None:
+        self._descriptor, self._options = descriptor, options
+        self._deadline = time.monotonic() + options.total_seconds
+        self._poll = select.poll()
+        self._poll.register(descriptor, select.POLLIN)
+        # This fails harmlessly if the user's pipe memory limit is reached.
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, _F_SETPIPE_SZ, _PIPE_BYTES)
+
+    def fill(self, buffer: bytearray) -> bool:
+        """Fill the buffer, and return False if the output ends before. Raise ``FFmpegFailedError`` on timeout."""
+        stall, total = self._options.stall_seconds, self._options.total_seconds
+        view = memoryview(buffer)
+        while view:
+            remaining = self._deadline - time.monotonic()
+            if remaining <= 0 or not self._poll.poll(min(stall, remaining) * 1000):
+                what = f"not finished within {total:g}" if remaining < stall else f"no frame within {stall:g}"
+                raise FFmpegFailedError(f"decoding timed out: {what} s")
+            count = os.readv(self._descriptor, [view])
+            if count == 0:
+                return False
+            view = view[count:]
+        return True
+
+    def read_header(self) -> dict[str, str]:
+        """Parse the YUV4MPEG2 header into a dict keyed by tag letter or XNAME. Empty if ffmpeg wrote nothing."""
+        line, byte = bytearray(), bytearray(1)
+        while byte != b"\n":
+            if not self.fill(byte):
+                return {}
+            line += byte
+        words = line.decode().split()[1:]
+        return dict(word.partition("=")[::2] if word.startswith("X") else (word[0], word[1:]) for word in words)
+
+
 @dataclass
 class RawFrames:
     """A stream of equally sized frames.
@@ -308,81 +357,23 @@ class RawFrames:
     width: int
     fps: float
     full_range: bool
-    _descriptor: int
-    _clock: "_Clock"
+    _pipe: _Pipe
 
     def __iter__(self) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
         size = self.height * self.width + 2 * ((self.height + 1) // 2) * ((self.width + 1) // 2)
         buffer = bytearray(len(_MARKER) + size)
-        view = memoryview(buffer)
         planes = yuv_planes(np.frombuffer(buffer, dtype=np.uint8)[len(_MARKER) :], self.height, self.width)
         expanded = planes if self.full_range else yuv_planes(np.empty(size, dtype=np.uint8), self.height, self.width)
-        while True:
-            filled = 0
-            while filled < len(buffer):
-                self._clock.wait()
-                count = os.readv(self._descriptor, [view[filled:]])
-                if count == 0:
-                    break
-                filled += count
-            if filled < len(buffer):
-                # Drop a truncated frame. ffmpeg also exits with an error in that case.
-                return
+        # A truncated frame is dropped. ffmpeg also exits with an error in that case.
+        while self._pipe.fill(buffer):
             assert buffer.startswith(_MARKER), "the stream of frames is out of step"
             if not self.full_range:
                 expand_range(planes, expanded)
             yield expanded
 
 
-class _Clock:
-    """Polls a pipe, enforcing the per-frame and per-video timeouts."""
-
-    def __init__(self, descriptor: int, options: DecodingOptions) -> None:
-        self._poll = select.poll()
-        self._poll.register(descriptor, select.POLLIN)
-        self._options = options
-        self._deadline = time.monotonic() + options.total_seconds
-
-    def wait(self) -> None:
-        """Block until the pipe is readable, or raise ``FFmpegFailedError`` on timeout."""
-        stall, total = self._options.stall_seconds, self._options.total_seconds
-        remaining = self._deadline - time.monotonic()
-        if remaining > 0 and self._poll.poll(min(stall, remaining) * 1000):
-            return
-        if remaining < stall:
-            raise FFmpegFailedError(f"decoding timed out: not finished within {total:g} s")
-        raise FFmpegFailedError(f"decoding timed out: no frame within {stall:g} s")
-
-
-def _limit_memory(process: "subprocess.Popen[bytes]", num_threads: int) -> None:
-    """Limit the decoder's address space, respecting a lower hard limit."""
-    limit = _MEMORY_BYTES + num_threads * _MEMORY_BYTES_PER_THREAD
-    # The process may have exited already.
-    with suppress(ProcessLookupError):
-        hard = resource.prlimit(process.pid, resource.RLIMIT_AS)[1]
-        soft = limit if hard == resource.RLIM_INFINITY else min(limit, hard)
-        resource.prlimit(process.pid, resource.RLIMIT_AS, (soft, hard))
-
-
-def _read_header(descriptor: int, clock: _Clock) -> dict[str, str]:
-    """Parse the YUV4MPEG2 header into a dict keyed by tag letter or XNAME. Empty if ffmpeg wrote nothing."""
-    line = bytearray()
-    while not line.endswith(b"\n"):
-        clock.wait()
-        byte = os.read(descriptor, 1)
-        if not byte:
-            return {}
-        line += byte
-    words = [word.partition("=") if word.startswith("X") else (word[0], "", word[1:]) for word in line.decode().split()]
-    return {name: value for name, _, value in words[1:]}
-
-
 def with_packet_timing(path: Path, options: DecodingOptions) -> DecodingOptions:
-    """Complete the options of a video that no probe has decoded, from the timestamps of its packets.
-
-    Raises:
-        DecodingError: If the timestamps have a gap that resampling would fill with one frame, or reading times out.
-    """
+    """Complete the options of a video that no probe has decoded, from the timestamps of its packets."""
     start = options.start or 0.0
     segment = {} if options.end is None else {"ss": f"{start:.6f}", "t": f"{options.end - start:.6f}"}
     times = _timestamps(_input(path, options, **segment), options, codec="copy", copyinkf=None)
@@ -403,23 +394,15 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
             after the first frame are raised when the context exits.
         UserError: If ffmpeg was killed, which does not mean the video is bad.
     """
-    command = decoding_command(path, options)
-    stderr = None if options.show_errors else subprocess.DEVNULL
-    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, bufsize=0)
-    assert process.stdout is not None
-    _limit_memory(process, options.num_threads)
-    descriptor = process.stdout.fileno()
-    clock = _Clock(descriptor, options)
-    # This fails harmlessly if the user's pipe memory limit is reached.
-    with suppress(OSError):
-        fcntl.fcntl(descriptor, _F_SETPIPE_SZ, _PIPE_BYTES)
-    try:
-        header = _read_header(descriptor, clock)
+    with _running(decoding_command(path, options), options.num_threads, options.show_errors) as process:
+        assert process.stdout is not None
+        pipe = _Pipe(process.stdout.fileno(), options)
+        header = pipe.read_header()
         if header:
             numerator, denominator = map(int, header["F"].split(":"))
             fps = numerator / denominator if numerator and denominator else 0.0
             full_range = header.get("XCOLORRANGE") == "FULL"
-            yield RawFrames(int(header["H"]), int(header["W"]), fps, full_range, descriptor, clock)
+            yield RawFrames(int(header["H"]), int(header["W"]), fps, full_range, pipe)
         status = process.wait()
         if status == -signal.SIGKILL:
             raise UserError(
@@ -433,7 +416,3 @@ def decode_video(path: Path, options: DecodingOptions) -> Iterator[RawFrames]:
             raise FFmpegFailedError("damaged packet: ffmpeg reports an error while decoding")
         if status != 0:
             logger.warning(f"{path}: ffmpeg ended with status {status}, so frames may be missing")
-    finally:
-        process.kill()
-        process.wait()
-        process.stdout.close()

@@ -98,27 +98,22 @@ class EncodedVideo:
 
 
 def extract_video(video: Mapping[str, Any], specification: FramesSpec, num_threads: int = 1) -> EncodedVideo:
-    """Decode one video and encode its frames.
+    """Decode one video and encode its frames. The number of decoder threads does not affect them.
 
-    Args:
-        video: A shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
-            and the ``SOURCE_KEYS`` of its probe. Frame folders have ``images_per_second``. Segments of a file have
-            ``sampled_digest``, which is checked instead of ``digest``.
-        specification: Frame size, fps and JPEG quality.
-        num_threads: ffmpeg decoder threads. They do not affect the frames.
+    ``video`` is a shard list entry with ``path`` and, optionally, ``digest``, ``start`` and ``end`` (seconds), ``fps``
+    and the ``SOURCE_KEYS`` of its probe. Frame folders have ``images_per_second``. Segments of a file have
+    ``sampled_digest``, which is checked instead of ``digest``.
 
     Raises:
         DecodingError: If the video is unusable or no longer matches its digest. The message is the rejection reason.
         UserError: On an I/O error, which is not the video's fault.
-        FileNotFoundError: If something other than the video is missing.
     """
     keep_corrupt = specification.on_decode_error == "keep"
     options = DecodingOptions.of(video, specification.frames, keep_corrupt=keep_corrupt, num_threads=num_threads)
     path = Path(video["path"])
     try:
         identity = _identity(path)
-        unusual = not_regular(path)
-        if unusual:
+        if unusual := not_regular(path):
             raise DecodingError(unusual)
         recorded = video.get("sampled_digest") or video.get("digest")
         if recorded and digest_as(recorded, path) != recorded:
@@ -182,22 +177,22 @@ def _is_away(folder: Path) -> bool:
         return True
 
 
-def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
-    """Return a folder's JPEGs without re-encoding if their size and fps already fit, else None.
+def _check_length(num_frames: int, num_bytes: int) -> None:
+    if num_frames > _MAX_FRAMES:
+        raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
+    if num_bytes > _MAX_BYTES:
+        raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
 
-    Raises:
-        DecodingError: If the folder is unusable, a JPEG is corrupt, or the sizes differ.
-    """
+
+def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo | None:
+    """Return a folder's JPEGs without re-encoding if their size and fps already fit, else None."""
     if folder.problem:
         raise DecodingError(folder.problem)
     if options.fps is not None and options.source_fps is None:
         raise DecodingError("unknown rate: set the dataset's fps, or none for the frame format")
     if options.output_fps != options.source_fps or options.normalize_contrast:
         return None
-    if len(folder.frames) > _MAX_FRAMES:
-        raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
-    if sum(image.stat().st_size for image in folder.frames) > _MAX_BYTES:
-        raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
+    _check_length(len(folder.frames), sum(image.stat().st_size for image in folder.frames))
     frames: list[bytes] = []
     first: tuple[int, int] | None = None
     for image in folder.frames:
@@ -224,7 +219,7 @@ def _kept_images(folder: FrameFolder, options: DecodingOptions) -> EncodedVideo 
 
 
 def _identity(path: Path) -> tuple[int, int, int]:
-    """Return the inode, size and ctime, which change if the file is replaced or modified."""
+    """Return the inode, size and mtime, which change if the file is replaced or modified."""
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
 
@@ -242,10 +237,7 @@ def _encode(raw: RawFrames, specification: FramesSpec) -> list[bytes]:
         else:
             num_bytes += len(jpeg)
         frames.append(jpeg)
-        if len(frames) > _MAX_FRAMES:
-            raise DecodingError(f"too long: more than {_MAX_FRAMES} frames")
-        if num_bytes > _MAX_BYTES:
-            raise DecodingError(f"too long: its frames take more than {_MAX_BYTES >> 30} GiB")
+        _check_length(len(frames), num_bytes)
     return frames
 
 
@@ -298,29 +290,17 @@ def odd_length(video: Mapping[str, Any], encoded: EncodedVideo, fps: float | Non
 
 
 def extract_frames(
-    specification: FramesSpec,
-    shard_list: Path,
-    output: Path,
-    num_workers: int,
-    max_failed_fraction: float = 1.0,
+    specification: FramesSpec, shard_list: Path, output: Path, num_workers: int, max_failed_fraction: float = 1.0
 ) -> None:
     """Write a frame shard, resuming after the videos that an interrupted run finished.
 
-    Args:
-        specification: The frame format and the handling of corrupt videos.
-        shard_list: The manifest's ``shards/{shard}.json``.
-        output: The ``.h5`` file.
-        num_workers: Number of videos decoded in parallel.
-        max_failed_fraction: Tolerated fraction of unusable videos. It affects no frame, so it is not in the spec.
+    ``max_failed_fraction`` of the videos may be unusable. It affects no frame, so it is not in the specification.
     """
     videos = read_shard_list(shard_list)
     with Stage("extract_frames", MODULES, output) as stage:
-        if stage.reuse(
-            specification.model_dump(mode="json"),
-            {shard_list: videos_digest(videos)},
-            {"ffmpeg": ffmpeg_version()}
-            | distribution_versions(["opencv-contrib-python-headless", "simplejpeg", "h5py"]),
-        ):
+        libraries = distribution_versions(["opencv-contrib-python-headless", "simplejpeg", "h5py"])
+        inputs = {shard_list: videos_digest(videos)}
+        if stage.reuse(specification.model_dump(mode="json"), inputs, {"ffmpeg": ffmpeg_version()} | libraries):
             return
         num_frames = num_odd = 0
         by_id = {video["id"]: video for video in videos}
@@ -332,9 +312,8 @@ def extract_frames(
                 for id, result in _results(left, specification, max(1, num_workers)):
                     if isinstance(result, EncodedVideo):
                         num_frames += len(result.frames)
-                        odd = odd_length(by_id[id], result, specification.frames.fps)
-                        num_odd += bool(odd)
-                        if odd:
+                        if odd := odd_length(by_id[id], result, specification.frames.fps):
+                            num_odd += 1
                             logger.info(f"{id}: {odd}; keyframes past the end are skipped")
                         part.append(id, result.frames, result.height, result.width, result.fps)
                     else:

@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import h5py
 import numpy as np
@@ -83,20 +83,14 @@ def _allocate_blob(file: h5py.File, num_bytes: int) -> None:
         raise RuntimeError(f"HDF5 placed the frames at byte {dataset.get_offset()}, not at {FIRST_BLOCK_BYTES}")
 
 
-def _copy(source: int, source_offset: int, target: int, target_offset: int, length: int) -> None:
-    """Copy a byte range between files, in the kernel if possible, since blobs are gigabytes in size."""
-    while length:
-        try:
-            count = os.copy_file_range(source, target, length, source_offset, target_offset)
-        except (AttributeError, OSError):
-            # conda-forge's Python lacks copy_file_range, and some file systems reject it (EXDEV, EINVAL, ENOSYS).
-            chunk = os.pread(source, min(length, _COPY_BYTES), source_offset)
-            count = os.pwrite(target, chunk, target_offset)
-        if count == 0:
+def _copy(source: BinaryIO, source_offset: int, target: BinaryIO, target_offset: int, length: int) -> None:
+    """Copy a byte range between files."""
+    source.seek(source_offset)
+    target.seek(target_offset)
+    for done in range(0, length, _COPY_BYTES):
+        size = min(length - done, _COPY_BYTES)
+        if target.write(source.read(size)) != size:
             raise OSError("the part ended before its journal says")
-        source_offset += count
-        target_offset += count
-        length -= count
 
 
 def _write_text(group: h5py.Group, name: str, values: Sequence[str]) -> None:
@@ -142,15 +136,7 @@ class ShardPart(Part):
         """Raise if too many videos were rejected, keeping those already stored.
 
         A single rejection never fails a shard. On failure the rejections are cleared so that the next run retries them,
-        since their disk may have been unavailable.
-
-        Args:
-            num_listed: Number of videos assigned to the shard.
-            max_fraction: Maximum fraction of rejected videos, in [0, 1].
-            key: Config key of ``max_fraction``, for the error message.
-
-        Raises:
-            UserError: If too many videos were rejected.
+        since their disk may have been unavailable. ``key`` is the config key of ``max_fraction``, for the message.
         """
         rejected = self.rejected
         if len(rejected) <= 1 or len(rejected) <= max_fraction * num_listed:
@@ -177,12 +163,10 @@ class ShardPart(Part):
         entries.sort(key=lambda entry: rank[entry.item["id"]])
         items = [entry.item for entry in entries]
         counts = [len(item["lengths"]) for item in items]
-        first_frames = np.concatenate([[0], np.cumsum(counts, dtype=np.int64)]).astype(np.int64)
-        offsets = np.zeros(first_frames[-1] + 1, dtype=np.int64)
-        np.cumsum([length for item in items for length in item["lengths"]], dtype=np.int64, out=offsets[1:])
+        offsets = np.cumsum([0, *(length for item in items for length in item["lengths"])], dtype=np.int64)
         rejected = sorted(self.rejected.items(), key=lambda pair: rank[pair[0]])
         table = {
-            "first_frame": first_frames[:-1],
+            "first_frame": np.cumsum([0, *counts], dtype=np.int64)[:-1],
             "num_frames": np.array(counts, dtype="i8"),
             "height": np.array([item["height"] for item in items], dtype="i4"),
             "width": np.array([item["width"] for item in items], dtype="i4"),
@@ -226,7 +210,7 @@ class ShardPart(Part):
         with open(self.journal.blob, "rb") as blob, open(path, "wb") as file:
             position = self.num_reserved
             for entry in entries:
-                _copy(blob.fileno(), extents[entry.item["id"]][0], file.fileno(), position, entry.num_bytes)
+                _copy(blob, extents[entry.item["id"]][0], file, position, entry.num_bytes)
                 position += entry.num_bytes
         return path
 
@@ -234,10 +218,10 @@ class ShardPart(Part):
         """Write the HDF5 metadata before and after the frames. The journal stays intact if this is interrupted."""
         end = self.num_reserved + self.journal.num_bytes
         with open(tables, "rb") as source, open(frames, "r+b") as target:
-            os.ftruncate(target.fileno(), end)
+            target.truncate(end)
             trailer_bytes = os.fstat(source.fileno()).st_size - end
             for start, length in ((0, self.num_reserved), (end, trailer_bytes)):
-                _copy(source.fileno(), start, target.fileno(), start, length)
+                _copy(source, start, target, start, length)
         return frames
 
 
@@ -289,14 +273,10 @@ class Shard:
     @cached_property
     def _places(self) -> _Extents:
         with self._hdf5() as file:
-            if "checksums" not in file and "offsets" in file:
-                raise CorruptFileError(self.path, "its frames have no checksums; an earlier version made it")
             offsets, checksums, blob = (file[name] for name in ("offsets", "checksums", "blob"))
             # Empty datasets have no offset.
-            offsets_start, checksums_start, blob_start = (
-                int(data.id.get_offset() or 0) for data in (offsets, checksums, blob)
-            )
-            return _Extents(offsets_start, checksums_start, blob_start, len(checksums), len(blob))
+            starts = [int(data.id.get_offset() or 0) for data in (offsets, checksums, blob)]
+            return _Extents._make([*starts, len(checksums), len(blob)])
 
     @cached_property
     def _tables(self) -> _Tables:
@@ -338,27 +318,16 @@ class Shard:
         return unsealed(stored, self.path, "its record")
 
     def read(self, video: int, start: int, stop: int) -> list[memoryview]:
-        """Read the encoded frames [start, stop) of ``videos[video]`` in one contiguous read.
-
-        Raises:
-            IndexError: If the range is outside the video.
-            CorruptFileError: If a frame is corrupt.
-        """
+        """Read the encoded frames [start, stop) of ``videos[video]`` in one contiguous read."""
         entry = self.videos[video]
         if not 0 <= start < stop <= entry.num_frames:
             raise IndexError(f"frames {start}:{stop} of {entry.id}, which has {entry.num_frames}")
         return self.read_frames(range(entry.first_frame + start, entry.first_frame + stop))
 
     def read_frames(self, positions: Sequence[int]) -> list[memoryview]:
-        """Read encoded frames by shard-level index in one contiguous read, verifying only the requested ones.
+        """Read encoded frames by ascending shard-level indices in one contiguous read, verifying only these.
 
         This loads neither the video table nor the full offset array (8 bytes per frame, 0.5 GB for Kinetics).
-
-        Args:
-            positions: Non-empty ascending frame indices, relative to the shard.
-
-        Raises:
-            CorruptFileError: If a frame is corrupt.
         """
         layout, first, count = self._places, positions[0], positions[-1] + 1 - positions[0]
         if first < 0 or first + count > layout.num_frames:
@@ -391,27 +360,20 @@ class Shard:
     def _damaged(self, position: int, what: str) -> CorruptFileError:
         """Build the error for a corrupt frame, naming its video if the table is still readable."""
         try:
-            matches = (video for video in self.videos if 0 <= position - video.first_frame < video.num_frames)
-            video = next(matches)
+            video = next(video for video in self.videos if 0 <= position - video.first_frame < video.num_frames)
             location = f"video {video.id}, frame {position - video.first_frame}"
         except (UserError, StopIteration):
             location = f"frame {position} of the shard"
         return CorruptFileError(self.path, f"{location}: {what}")
 
     def verify(self) -> None:
-        """Verify the whole shard, reading it in chunks.
-
-        Raises:
-            UserError: If the file is missing or an I/O error occurs.
-            CorruptFileError: If any data is corrupt.
-        """
-        for video, expected in zip(self.videos, self._tables.digests, strict=True):
+        """Verify the whole shard, reading it in chunks."""
+        for position, video in enumerate(self.videos):
             hasher = hashlib.sha256()
-            for start in range(video.first_frame, video.first_frame + video.num_frames, _FRAMES_AT_A_TIME):
-                stop = min(start + _FRAMES_AT_A_TIME, video.first_frame + video.num_frames)
-                for frame in self.read_frames(range(start, stop)):
+            for start in range(0, video.num_frames, _FRAMES_AT_A_TIME):
+                for frame in self.read(position, start, min(start + _FRAMES_AT_A_TIME, video.num_frames)):
                     hasher.update(frame)
-            if hasher.hexdigest() != expected:
+            if hasher.hexdigest() != self._tables.digests[position]:
                 raise CorruptFileError(self.path, f"video {video.id}: its bytes do not match their digest")
 
     def close(self) -> None:

@@ -226,7 +226,7 @@ def test_frames_memory_and_time_of_one_video_are_bounded(tmp_path: Path, monkeyp
             extract_video(video, _specification())
     with monkeypatch.context() as change:
         # Not enough memory to start.
-        change.setattr(decoder, "_MEMORY_BYTES", 1 << 20)
+        change.setattr(decoder, "DECODER_BYTES", 1 << 20)
         change.setattr(decoder, "_MEMORY_BYTES_PER_THREAD", 0)
         with pytest.raises(DecodingError):
             extract_video(video, _specification())

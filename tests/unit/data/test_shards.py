@@ -31,11 +31,9 @@ def _write(
         part.finish({"made": "here"}, [*sorted(videos), *sorted(rejected or {})])
 
 
-def test_shards_are_equal_without_copy_file_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_order_of_arrival_changes_no_byte(tmp_path: Path) -> None:
     videos = {"a": [b"first", b"second"], "b": [b"third"]}
     _write(tmp_path / "in_order.h5", videos, ["a", "b"])
-    # As in conda-forge's Python. Videos that arrive out of order have to be copied.
-    monkeypatch.delattr("os.copy_file_range", raising=False)
     _write(tmp_path / "reordered.h5", videos, ["b", "a"])
     assert (tmp_path / "reordered.h5").read_bytes() == (tmp_path / "in_order.h5").read_bytes()
 
