@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.atomic import write_json
+from pipeline_lib.artifacts.atomic import named_faults, write_json
 from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 
 SHAPES_NO_ARTIFACT = True
@@ -118,6 +118,27 @@ def read_sealed_json(path: Path, maker: str = "the command that makes it has not
     with corruption_named(path, maker):
         value = json.loads(path.read_text(encoding="utf-8"))
     return unsealed(value, path)
+
+
+def append_sealed_line(path: Path, value: Mapping[str, Any]) -> None:
+    """Append a mapping with a checksum to a JSON Lines log. It survives a killed process once this returns."""
+    with named_faults(path), open(path, "a", encoding="utf-8") as file:
+        # The previous line may be truncated.
+        file.write(f"\n{json.dumps(sealed(value))}\n")
+
+
+def read_sealed_lines(path: Path) -> Iterator[dict[str, Any]]:
+    """Yield the entries of a log, if it exists. Lines corrupted by a kill, a power loss or bit rot are skipped."""
+    if not path.is_file():
+        return
+    with open(path, encoding="utf-8", errors="replace") as file:
+        for line in file:
+            try:
+                value = json.loads(line)
+            except (ValueError, RecursionError):
+                continue
+            if is_sealed(value):
+                yield value
 
 
 def checksum(pieces: Iterable[bytes | memoryview]) -> int:

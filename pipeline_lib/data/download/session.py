@@ -25,7 +25,7 @@ CONNECT_TIMEOUT = 5.0
 
 
 class OutcomeError(Exception):
-    """Base class for download failures. ``status`` is the resulting status of the item."""
+    """Base class of what the functions of this package raise for one item. ``status`` is the item's new status."""
 
     status = "failed"
 
@@ -59,12 +59,7 @@ class StoppedError(OutcomeError):
 
 
 class Session:
-    """State shared by the workers of one download.
-
-    Attributes:
-        ended: Reason for stopping early, or "".
-        refusals: Number of consecutive refusals by the site.
-    """
+    """State shared by the workers of one download. ``ended`` is why it stopped, ``refusals`` counts those in a row."""
 
     def __init__(self, settings: Download, stop: threading.Event) -> None:
         self.settings, self.stop, self.root = settings, stop, Path(settings.destination)
@@ -103,13 +98,7 @@ class Session:
         self.wait(begin - now)
 
     def require_space(self, num_bytes: int = 0) -> None:
-        """Check that ``num_bytes`` fit on the disk while keeping ``min_free_gigabytes`` free.
-
-        Raises:
-            StoppedError: If the disk is already full.
-            FailedError: If the size exceeds the disk's capacity and so must be bogus.
-            DeferredError: If there is currently not enough space.
-        """
+        """Check that ``num_bytes`` fit on the disk while keeping ``min_free_gigabytes`` free."""
         disk, reserve = shutil.disk_usage(self.root), int(self.settings.min_free_gigabytes * 1e9)
         space_info = f"{disk.free / 1e9:.2f} GB are free, {reserve / 1e9:.2f} GB are kept free (`min_free_gigabytes`)"
         if disk.free < reserve:
@@ -117,15 +106,12 @@ class Session:
         if num_bytes > disk.total - reserve:
             raise FailedError(f"it claims {num_bytes} bytes, more than the whole disk of {self.root} can hold")
         if num_bytes > disk.free - reserve:
-            raise DeferredError(f"{num_bytes / 1000000000.0:.2f} GB are needed, {space_info}. Free some space")
+            raise DeferredError(f"{num_bytes / 1e9:.2f} GB are needed, {space_info}. Free some space")
 
     def place(self, path: PurePosixPath) -> Path:
-        """Return the absolute path for an item or archive member, creating its parent directory.
-
-        Raises:
-            FailedError: If ``path`` goes through a symlink, which an archive could have planted.
-        """
+        """Return the absolute path for an item or archive member, creating its parent directory."""
         folder = Path(os.path.realpath(self.root)) / path.parent
+        # An archive could have planted a link.
         if os.path.realpath(folder) != str(folder):
             raise FailedError(f"refused: the folder of {str(path)!r} is reached through a link")
         folder.mkdir(parents=True, exist_ok=True)
@@ -153,11 +139,7 @@ def any_reachable(servers: Iterable[tuple[str, int]]) -> bool:
 
 
 def relative_path(text: str) -> PurePosixPath:
-    """Parse a relative path, rejecting path traversal.
-
-    Raises:
-        FailedError: If the path is empty, absolute, or contains ``..`` or NUL.
-    """
+    """Parse a relative path, rejecting path traversal."""
     path = PurePosixPath(text)
     if not path.parts or path.is_absolute() or ".." in path.parts or "\0" in text:
         raise FailedError(f"refused: the path {text!r} does not name a file below the destination")
@@ -175,7 +157,6 @@ class Item:
 
     Attributes:
         path: Path relative to the destination, also used as the ledger key.
-        url: Source URL.
         times: Optional ``start`` and ``end`` of the annotated segment, in seconds.
         expected: Optional ``sha256`` and ``md5`` (hex) and ``size`` (bytes) to verify.
     """
@@ -225,12 +206,7 @@ def _annotated(row: dict[str, str], split: str, download: Download) -> Item:
 
 
 def read_items(download: Download, read_text: Callable[[str], str]) -> dict[str, Item]:
-    """Return the items of a download keyed by path, in file order.
-
-    Args:
-        download: Download config.
-        read_text: Returns the contents of a URL list or annotation file, given its path or URL.
-    """
+    """Return the items of a download keyed by path, in file order. ``read_text`` reads a list's path or URL."""
     items: dict[str, Item] = {}
     for source in download.annotations if download.urls is None else [download.urls]:
         lines, location = read_text(source).splitlines(), source

@@ -1,19 +1,16 @@
 """The ``download`` stage: resumable parallel downloads with a report of failures."""
 
 import errno
-import json
-import os
-import shutil
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import ExitStack, suppress
 from pathlib import Path, PurePosixPath
 from typing import Any
 
+from pipeline_lib.artifacts.atomic import fsync_path
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed, write_sealed_json
+from pipeline_lib.artifacts.sealing import append_sealed_line, read_sealed_lines, write_sealed_json
 from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.session import (
@@ -28,7 +25,6 @@ from pipeline_lib.data.download.session import (
 )
 from pipeline_lib.data.download.transfer import extract, fetch, fetch_clip
 from pipeline_lib.utils.errors import UserError, is_full
-from pipeline_lib.utils.safe_load import parse_json
 
 # Stop after this many consecutive refusals.
 REFUSALS_BEFORE_STOP = 3
@@ -116,58 +112,30 @@ def run_download(
     retry_failed: bool = False,
     stop: threading.Event | None = None,
 ) -> dict[str, Any]:
-    """Download all items, then write and return the summary.
+    """Download all items, then write the summary to ``output`` and return it.
 
-    Args:
-        name: Name of the download in the config.
-        download: Download config.
-        output: Path of ``summary.json``. The ledger is kept in the destination, so changing ``output`` does not trigger
-            new downloads.
-        ffmpeg: Returns the ffmpeg executable. Only called for kind ``youtube``.
-        retry_failed: Whether to retry items that failed in previous runs.
-        stop: Event that interrupts the download.
+    ``ffmpeg`` returns the executable, and is called only for the kind ``youtube``. Setting ``stop`` interrupts.
 
     Raises:
         UserError: If a URL list is malformed, disk space runs out, the site blocks the client or the download is
             interrupted. No summary is written, and rerunning the command resumes.
     """
     session = Session(download, stop or threading.Event())
-    ledger_path, legacy_path = session.root / f".{name}.outcomes.jsonl", output.with_name("outcomes.jsonl")
-    with (
-        artifact_lock(output),
-        # Jobs with different outputs may download to the same destination.
-        artifact_lock(session.root / name),
-        ExitStack() as files,
-    ):
-        if legacy_path.is_file() and not ledger_path.exists():
-            # Migrate the ledger from its old location, since downloading the archives again could take days.
-            shutil.move(legacy_path, ledger_path)
-        ledger = files.enter_context(open(ledger_path, "a+", encoding="utf-8", errors="replace"))
+    # The ledger tracks what the files alone do not show: extracted archives and failure causes. It lies in the
+    # destination, like the second lock, because jobs with different outputs may share that.
+    ledger = session.root / f".{name}.outcomes.jsonl"
+    with artifact_lock(output), artifact_lock(session.root / name):
+        ledger.touch()
         items = read_items(download, lambda source: _text_of(source, session, output.with_name("urls.txt")))
-        # The ledger tracks what the files alone do not show: extracted archives and failure causes.
-        outcomes: dict[str, dict[str, Any]] = {}
-        ledger.seek(0)
-        for line in ledger:
-            # Skip lines corrupted by a kill, power loss or bit rot. Those items are downloaded again.
-            with suppress(ValueError, KeyError, TypeError):
-                outcome = parse_json(line)
-                # Older ledgers have no checksums.
-                if is_sealed(outcome) or CHECKSUM not in outcome:
-                    outcomes[outcome["key"]] = outcome
+        outcomes = {outcome["key"]: outcome for outcome in read_sealed_lines(ledger)}
 
         def is_there(key: str) -> bool:
             if download.kind != "archives":
                 return (session.root / key).is_file()
-            outcome = outcomes.get(key, {})
-            # The destination may have been changed or emptied. Older ledgers list no members.
-            sample_members = outcome.get("some", [])
-            return outcome.get("status") == "done" and (
-                not sample_members or any((session.root / member).is_file() for member in sample_members)
-            )
+            # The destination may have been changed or emptied since the archive was extracted.
+            return any((session.root / member).is_file() for member in outcomes.get(key, {}).get("some", []))
 
-        failed = {key for key in outcomes if outcomes[key]["status"] == "failed"} - (
-            set(items) if retry_failed else set()
-        )
+        failed = {key for key in outcomes if outcomes[key]["status"] == "failed" and not retry_failed}
         pending = [item for key, item in items.items() if key not in failed and not is_there(key)]
         servers = list(dict.fromkeys(server_of(item.url) for item in items.values()))[:MAX_SERVERS]
         with (
@@ -176,15 +144,13 @@ def run_download(
         ):
             deferred = []
             try:
-                for future in as_completed(
-                    [pool.submit(_process_item, item, session, ffmpeg, servers) for item in pending]
-                ):
+                futures = [pool.submit(_process_item, item, session, ffmpeg, servers) for item in pending]
+                for future in as_completed(futures):
                     outcome = future.result()
                     if outcome["status"] in ("done", "failed"):
                         outcomes[outcome["key"]] = outcome
-                        ledger.write(f"\n{json.dumps(sealed(outcome))}\n")  # the previous line may be truncated
-                        ledger.flush()
-                        os.fsync(ledger.fileno())
+                        append_sealed_line(ledger, outcome)
+                        fsync_path(ledger)
                     else:
                         deferred.append(f"{outcome['key']}: {outcome['cause']}")
                     progress.advance()

@@ -77,14 +77,7 @@ def extract(archive: Path, session: Session) -> list[str]:
     """Extract a plain, gzip, bzip2 or xz tar archive and return the file paths relative to the destination.
 
     A first pass validates the archive before anything is written. Files are written atomically, without their ownership
-    and permissions.
-
-    Raises:
-        FailedError: If the file is not a valid tar archive, or contains a link, a device or a path outside the
-            destination. Nothing is extracted.
-        DeferredError: If there is not enough disk space.
-        StoppedError: If the download is interrupted. Completed files are kept.
-        OSError: If a file cannot be written.
+    and permissions. An archive with a link, a device or a path outside the destination fails as a whole.
     """
     tmp_path = archive.with_name(f".{archive.name}.member")
     with open(archive, "rb") as file:
@@ -129,11 +122,12 @@ def _boot() -> str:
 
 
 class _TransientError(Exception):
-    """A retryable error. ``seconds`` is the server's Retry-After, and ``unanswered`` means no connection was made."""
+    """A retryable error. ``seconds`` is the server's Retry-After, and ``final`` is raised if it persists."""
 
-    def __init__(self, reason: str, seconds: float | None = None, unanswered: bool = False) -> None:
+    def __init__(self, reason: str, final: type[OutcomeError] = FailedError) -> None:
         super().__init__(reason)
-        self.seconds, self.unanswered = seconds, unanswered
+        self.final = final
+        self.seconds: float | None = None
 
 
 class _Part:
@@ -171,16 +165,7 @@ class _Part:
 
 
 def fetch(item: Item, target: Path, session: Session) -> int:
-    """Download a file to ``target`` with retries and return its size in bytes.
-
-    Raises:
-        FailedError: If the server does not deliver the file, or its size or checksum is wrong.
-        UnreachableError: If the server cannot be reached.
-        RefusedError: If the server keeps responding with HTTP 429.
-        DeferredError: If there is not enough disk space.
-        StoppedError: If the download is interrupted. The partial file is kept.
-        OSError: If the file cannot be written.
-    """
+    """Download a file to ``target`` with retries and return its size in bytes. An interrupted download resumes."""
     part, settings, attempts = _Part(target), session.settings, 0
     max_size = part.size()
     while True:
@@ -196,10 +181,7 @@ def fetch(item: Item, target: Path, session: Session) -> int:
             attempts = 1 if part.size() > max_size else attempts + 1
             max_size = max(max_size, part.size())
             if attempts > settings.retries:
-                error_type: type[OutcomeError] = RefusedError if "HTTP 429" in str(error) else FailedError
-                if error.unanswered:
-                    error_type = UnreachableError
-                raise error_type(f"{error}, after {attempts} attempts without progress") from error
+                raise error.final(f"{error}, after {attempts} attempts without progress") from error
             seconds = settings.backoff_seconds * 2.0 ** (attempts - 1) if error.seconds is None else error.seconds
             session.wait(min(seconds, MAX_BACKOFF_SECONDS))
 
@@ -221,17 +203,17 @@ def _attempt(item: Item, part: _Part, session: Session) -> None:
         cause = getattr(error, "reason", None) or error
         dropped = isinstance(cause, exceptions.ProtocolError)
         no_connection = (exceptions.NewConnectionError, exceptions.ConnectTimeoutError, exceptions.ProxyError)
-        unanswered = isinstance(cause, no_connection)
         reason = "the connection dropped" if dropped else str(cause).rpartition(": ")[2]
-        raise _TransientError(reason, unanswered=unanswered) from error
+        raise _TransientError(reason, UnreachableError if isinstance(cause, no_connection) else FailedError) from error
 
 
 def _receive(response: urllib3.BaseHTTPResponse, item: Item, part: _Part, have: int, session: Session) -> None:
     status, headers = response.status, response.headers
     if status in TRANSIENT_STATUSES:
+        error = _TransientError(f"HTTP {status}", RefusedError if status == 429 else FailedError)
         with suppress(exceptions.InvalidHeader):
-            raise _TransientError(f"HTTP {status}", REDIRECTS_ONLY.get_retry_after(response))
-        raise _TransientError(f"HTTP {status}")
+            error.seconds = REDIRECTS_ONLY.get_retry_after(response)
+        raise error
     content_range = headers.get("Content-Range", "")
     if have and content_range == f"bytes */{have}":
         return  # already complete, but killed before the rename
@@ -294,10 +276,6 @@ def trim(ffmpeg: str, source: Path, target: Path, start: float, end: float) -> N
 
     The video is re-encoded, as in ActivityNet's Kinetics crawler (Crawler/Kinetics/download.py), because a stream copy
     can only cut at keyframes, which may be seconds away from the annotated times.
-
-    Raises:
-        FailedError: If the segment is empty or past the end, or ffmpeg cannot read the video.
-        StoppedError: If the disk is full.
     """
     if end <= start:
         raise FailedError(f"the interval {start}-{end} s is empty")
@@ -313,9 +291,8 @@ def trim(ffmpeg: str, source: Path, target: Path, start: float, end: float) -> N
     if result.returncode != 0:
         if any(os.strerror(code) in result.stderr for code in NO_ROOM):
             raise StoppedError(f"no space left on the disk for {target}. Free some space")
-        raise FailedError(
-            f"ffmpeg cannot cut {start}-{end} s: {(result.stderr.strip() or 'no message').splitlines()[-1]}"
-        )
+        message = (result.stderr.strip() or "no message").splitlines()[-1]
+        raise FailedError(f"ffmpeg cannot cut {start}-{end} s: {message}")
     # When seeking past the end, ffmpeg writes a file with no frames and still exits with 0.
     if not re.search(r"^frame=0*[1-9]", result.stdout, re.MULTILINE):
         raise FailedError(f"the video ends before {start} s")
@@ -346,17 +323,7 @@ def arguments(folder: Path, session: Session, ffmpeg: str) -> list[str]:
 def fetch_clip(item: Item, target: Path, session: Session, ffmpeg: str) -> int:
     """Download a video, trim it to the annotated segment and return its size in bytes.
 
-    Args:
-        item: Item whose ``url`` yt-dlp supports. Without start and end times, the whole video is kept.
-        target: Output path. Interrupted downloads are kept in ``.{name}.partial`` next to it.
-        session: Download session.
-        ffmpeg: Path of the ffmpeg executable.
-
-    Raises:
-        FailedError: If the video is private, removed, too short, etc. Includes the site's message.
-        UnreachableError: If the site cannot be reached.
-        RefusedError: If the site blocks this client as a bot.
-        StoppedError: If the download is interrupted.
+    An item without times is kept whole. Interrupted downloads are kept in ``.{name}.partial`` next to ``target``.
     """
     try:
         import yt_dlp

@@ -71,11 +71,7 @@ def test_another_output_fetches_nothing_again(tmp_path):
     with loopback_server({"/part.tar": Resource(tar_of({"a.mp4": CONTENT}))}) as server:
         download = settings(tmp_path, kind="archives", urls=url_list(tmp_path, server, "/part.tar"))
         assert fetch(tmp_path / "one", download)["done"] == 1
-        # Earlier versions kept the ledger beside the summary.
-        (tmp_path / "two/out").mkdir(parents=True)
-        (tmp_path / "videos/.test.outcomes.jsonl").rename(tmp_path / "two/out/outcomes.jsonl")
-        for name in ("two", "three"):
-            assert fetch(tmp_path / name, download)["done"] == 1
+        assert fetch(tmp_path / "two", download)["done"] == 1
         assert server.requests["/part.tar"] == 1
 
 
