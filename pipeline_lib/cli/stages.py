@@ -43,21 +43,18 @@ def download(specification: Json[specs.DownloadSpec], output: Path, retry_failed
         logger.warning(f"{output} lists the failed items. {retry}")
 
 
-def generate(
-    specification: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1, flow: bool = False
-) -> None:
-    """Render a synthetic dataset's videos and annotations, and with --flow its ground-truth flow."""
+def generate(specification: Json[specs.ManifestSpec], output: Path, threads: PositiveInt = 1) -> None:
+    """Render a synthetic dataset's videos and annotations."""
     from pipeline_lib.data.synthetic import stage
 
     if specification.dataset.synthetic is None:
         raise UserError(f"dataset {specification.name}: the section `synthetic` is missing. It may be empty.")
-    stage.generate(specification.name, specification.dataset.synthetic, output, threads, flow)
+    stage.generate(specification.name, specification.dataset.synthetic, output, threads)
 
 
 def manifest(specification: Json[specs.ManifestSpec], output: Path, threads: int = 1) -> None:
     """Build a dataset's manifest, summary and shard lists."""
-    from pipeline_lib.data.manifest.build import build_manifest
-    from pipeline_lib.data.manifest.subsets import build_subset
+    from pipeline_lib.data.manifest.build import build_manifest, build_subset
 
     is_subset = specification.dataset.subset_of is not None
     summary = build_subset(specification, output) if is_subset else build_manifest(specification, output, threads)

@@ -13,7 +13,7 @@ SHAPES_NO_ARTIFACT = True
 def manifest_modules(dataset: DatasetConfig) -> list[str]:
     """Return the stage's module and, unless the dataset is a subset of another, its format's importer."""
     if dataset.subset_of is not None:
-        return ["pipeline_lib.data.manifest.subsets"]
+        return ["pipeline_lib.data.manifest.build"]
     return [
         "pipeline_lib.data.manifest.build",
         FORMATS[dataset.format].module,

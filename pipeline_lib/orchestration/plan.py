@@ -32,7 +32,7 @@ from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.config.validate import ancestors, check_experiments
 from pipeline_lib.data.datasets.annotation_files import files_below, read_listing
-from pipeline_lib.data.manifest.filters import apply_filter
+from pipeline_lib.data.manifest.matching import apply_filter
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.pretrained import check_starts

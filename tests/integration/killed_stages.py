@@ -24,7 +24,7 @@ from warm import Program, warm_process
 WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM alone")
 # What holds times, hosts, progress or the ledger, and what the bytes of an artifact do not depend on.
 _PASSING = (
-    *(".run.json", ".lock", ".partial", ".sqlite", "tensorboard", "outcomes.jsonl", ".log"),
+    *(".run.json", ".lock", ".partial", ".probes.jsonl", "tensorboard", "outcomes.jsonl", ".log"),
     "/.jobs/",
 )
 

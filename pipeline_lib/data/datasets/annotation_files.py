@@ -6,18 +6,22 @@ import importlib
 import itertools
 import math
 import os
+import re
 import unicodedata
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, TextIO, TypeVar
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.sealing import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.data.manifest.schema import TEST, Listing
 from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
+
+Parsed = TypeVar("Parsed")
 
 # Order matters: the UTF-32 LE mark starts with the UTF-16 LE mark.
 _MARKS = {
@@ -28,10 +32,17 @@ _MARKS = {
 }
 
 
-def _encoding(path: Path) -> str:
-    with open(path, "rb") as file:
-        start = file.read(4)
-    return next((name for mark, name in _MARKS.items() if start.startswith(mark)), "utf-8-sig")
+@contextmanager
+def _open_text(path: Path, newline: str | None = None) -> Iterator[TextIO]:
+    """Open a text file in UTF-8, or in UTF-16/32 with a byte order mark."""
+    with open(path, "rb") as binary:
+        start = binary.read(4)
+    encoding = next((name for mark, name in _MARKS.items() if start.startswith(mark)), "utf-8-sig")
+    try:
+        with open(path, encoding=encoding, newline=newline) as file:
+            yield file
+    except UnicodeDecodeError as error:
+        raise UserError(f"{path} is not text in UTF-8. Save it so; in Excel the file type is “CSV UTF-8”.") from error
 
 
 def composed(text: str) -> str:
@@ -40,13 +51,14 @@ def composed(text: str) -> str:
 
 
 def read_text(path: Path) -> str:
-    r"""Read a text file as NFC with ``\n`` line endings. It must be UTF-8, or UTF-16/32 with a byte order mark."""
-    return composed(path.read_text(encoding=_encoding(path)))
+    r"""Read a text file as NFC with ``\n`` line endings."""
+    with _open_text(path) as file:
+        return composed(file.read())
 
 
 def csv_lines(path: Path) -> Iterator[str]:
     """Yield the lines of a text file as NFC, with the line endings untranslated as :mod:`csv` requires."""
-    with open(path, encoding=_encoding(path), newline="") as file:
+    with _open_text(path, newline="") as file:
         yield from map(composed, file)
 
 
@@ -66,11 +78,53 @@ SUBSET_NAMES = dict.fromkeys(("train", "training"), "train") | dict.fromkeys(
 """Maps the subset names found in annotations to their canonical names."""
 
 
+def raise_bad_rows(problems: Sequence[str], limit: int = 10) -> None:
+    """Raise one ``UserError`` with the first ``limit`` messages about a file's rows and their count, if any."""
+    # A problem of the whole file comes up in every row.
+    distinct = list(dict.fromkeys(problems))
+    if len(distinct) > 1:
+        more = [f"and {len(distinct) - limit} more"] if len(distinct) > limit else []
+        raise UserError("\n  - ".join([f"{len(distinct)} rows cannot be used:", *distinct[:limit], *more]))
+    if distinct:
+        raise UserError(distinct[0])
+
+
+def match_lines(path: Path, pattern: str | re.Pattern[str], expected: str) -> list[tuple[int, re.Match[str]]]:
+    """Return ``(line number, match)`` of each non-empty line, or raise one error for all that are not ``expected``."""
+    matches, problems = [], []
+    for line, text in enumerate(map(str.strip, read_text(path).splitlines()), 1):
+        if match := re.fullmatch(pattern, text):
+            matches.append((line, match))
+        elif text:
+            problems.append(f"{path}:{line}: {text!r:.200} is not {expected}; see {DOCUMENT}.")
+    raise_bad_rows(problems)
+    return matches
+
+
+def parse_rows(path: Path, columns: Sequence[str], parse: Callable[[dict[str, str], int], Parsed]) -> list[Parsed]:
+    """Apply ``parse(row, line number)`` to :func:`sniff_rows`, and raise one ``UserError`` for all rows that fail."""
+    parsed, problems = [], list[str]()
+    for line, row in _rows(path, columns, problems):
+        try:
+            parsed.append(parse(row, line))
+        except UserError as error:
+            problems.append(str(error))
+    raise_bad_rows(problems)
+    return parsed
+
+
 def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[str, str]]]:
     """Yield ``(line number, row)`` from a CSV with a header, delimited by commas, semicolons or tabs.
 
-    Column names are lowercased, and Windows backslashes in ``path`` are converted to slashes.
+    Column names are lowercased, and Windows backslashes in ``path`` are converted to slashes. Rows with too many cells
+    raise one error at the end.
     """
+    problems: list[str] = []
+    yield from _rows(path, columns, problems)
+    raise_bad_rows(problems)
+
+
+def _rows(path: Path, columns: Sequence[str], problems: list[str]) -> Iterator[tuple[int, dict[str, str]]]:
     try:
         lines = csv_lines(path)
         header = next(lines, "")
@@ -88,18 +142,17 @@ def sniff_rows(path: Path, columns: Sequence[str]) -> Iterator[tuple[int, dict[s
         for row in reader:
             extra_cells: Any = row.get(None)  # type: ignore[call-overload]
             if any(map(str.strip, extra_cells or ())):
-                raise UserError(
+                problems.append(
                     f"{path}:{reader.line_num}: more cells than columns, from {extra_cells[0]!r:.200} on. A name with "
                     f"{delimiter!r} in it needs quotation marks around it."
                 )
+                continue
             cells = {key: (value or "").strip() for key, value in row.items() if key is not None}
             if "/" not in cells.get("path", "/"):
                 cells["path"] = cells["path"].replace("\\", "/")
             # Spreadsheets often export trailing empty rows.
             if any(cells.values()):
                 yield reader.line_num, cells
-    except UnicodeDecodeError as error:
-        raise UserError(f"{path} is not in UTF-8. Save it so; in Excel the file type is “CSV UTF-8”.") from error
     except csv.Error as error:
         raise UserError(f"{path} is not a readable CSV ({error}); {DOCUMENT} shows the format.") from error
 
@@ -127,9 +180,17 @@ def named_sources(paths: Sequence[Path]) -> dict[str, Path]:
     return sources
 
 
-def source_digests(sources: Mapping[str, Path]) -> dict[str, str]:
-    """Compute the SHA-256 of each annotation file, keyed by name."""
-    return {name: file_digest(path) for name, path in sources.items()}
+def listed_inputs(listing: Listing) -> dict[str, str]:
+    """Return the SHA-256 of each annotation file by name or, if there is none, a digest of the listed ``videos``."""
+
+    def text(name: str) -> str:
+        # A name on the disk need not be UTF-8.
+        return name.encode("utf-8", "backslashreplace").decode()
+
+    if listing.sources:
+        return {name: file_digest(path) for name, path in listing.sources.items()}
+    rows = [[text(video.id), list(map(text, video.labels)), list(video.subsets)] for video in listing.videos]
+    return {"videos": digest(rows)}
 
 
 def annotation(dataset: DatasetConfig, key: str) -> Path:
@@ -155,10 +216,7 @@ def class_list(dataset: DatasetConfig) -> list[str] | None:
     if not dataset.annotations.get(CLASS_LIST):
         return None
     path = annotation(dataset, CLASS_LIST)
-    try:
-        classes = read_lines(path)
-    except UnicodeDecodeError as error:
-        raise UserError(f"{path} is not a text file; it must have one class name a line.") from error
+    classes = read_lines(path)
     if not classes:
         raise UserError(f"{path} lists no class; it must have one class name a line.")
     return classes

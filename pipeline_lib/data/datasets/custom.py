@@ -4,6 +4,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from pipeline_lib.config.data import DatasetConfig
@@ -16,9 +17,9 @@ from pipeline_lib.data.datasets.annotation_files import (
     all_sources,
     annotation_paths,
     class_list,
+    match_lines,
     number,
-    read_lines,
-    sniff_rows,
+    parse_rows,
 )
 from pipeline_lib.data.manifest.content import printable
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, is_hidden, split_suffix
@@ -41,9 +42,7 @@ def in_all_splits(subset: str, dataset: DatasetConfig) -> tuple[str, ...]:
 def subset_for_key(key: str, keys: Collection[str]) -> str:
     """Return the subset for ``key``, one of the ``keys`` of ``annotations``, or "" to split its videos automatically.
 
-    Raises:
-        UserError: If other keys name subsets but this one does not. Splitting it could put held-out videos into the
-            training subset.
+    Beside keys that name subsets, any other is an error: splitting it could put held-out videos into training.
     """
     if len(keys) == 1 and key == "train":
         return ""
@@ -55,13 +54,10 @@ def subset_for_key(key: str, keys: Collection[str]) -> str:
 
 def parse_subset(text: str, path: Path, line: int, column: str) -> str:
     """Return the canonical name of a subset in a CSV."""
-    try:
-        return SUBSET_ALIASES[text.lower()]
-    except KeyError:
-        raise UserError(
-            f"{path}:{line}: {column} is {text!r:.200}; it must be train, validation (or val), test, unlabeled or "
-            "empty."
-        ) from None
+    if text.lower() not in SUBSET_ALIASES:
+        valid = "train, validation (or val), test, unlabeled or empty"
+        raise UserError(f"{path}:{line}: {column} is {text!r:.200}; it must be {valid}.")
+    return SUBSET_ALIASES[text.lower()]
 
 
 def _seconds(text: str, path: Path, line: int, column: str) -> float:
@@ -97,37 +93,43 @@ def read_table(dataset: DatasetConfig) -> Listing:
     either, a fraction of each class is held out. Labels outside a class list in ``annotations.labels`` are unknown.
     """
     videos: list[ListedVideo] = []
-    columns = subset_columns(dataset.num_splits)
-    csv_paths = annotation_paths(dataset)
-    for key, path in csv_paths.items():
-        for line, row in sniff_rows(path, ("path", "label")):
-            if not row["path"]:
-                raise UserError(f"{path}:{line}: path is empty.")
-            names = (row["path"],)
-            labels = tuple(label.strip() for label in row["label"].split("|") if label.strip())
-            start, end = parse_interval(row, path, line)
-            subsets: tuple[str, ...] = ()
-            if all(column in row for column in columns):
-                subsets = tuple(parse_subset(row[column], path, line, column) for column in columns)
-            elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
-                column = "subset" if "subset" in row else "split"
-                subsets = (parse_subset(row[column], path, line, column),)
-            elif key_subset := subset_for_key(key, csv_paths):
-                subsets = (key_subset,) * dataset.num_splits
-            elif present := [column for column in ("subset", "split", *columns) if column in row]:
-                raise UserError(
-                    f"{path}: the column {present[0]} does not define {dataset.num_splits} splits (num_splits). Add "
-                    f"the columns {columns[0]} … {columns[-1]}, set num_splits: 1, or remove the column to split the "
-                    "videos into folds automatically."
-                )
-            id, trim = split_suffix(row["path"])[0], start is not None
-            group = row.get("group") or group_of(id, dataset.group_pattern)
-            if trim:
-                # Keep all segments of a file in one group with the whole file, whose source is its ID.
-                group = group or id
-                id = f"{id}_{start:.2f}_{end:.2f}"
-            videos.append(ListedVideo(id, labels, subsets, names, start, end, group, trim=trim))
+    paths = annotation_paths(dataset)
+    for key, path in paths.items():
+        videos += parse_rows(path, ("path", "label"), partial(_table_video, dataset, paths, key))
     return Listing(videos, all_sources(dataset), class_list(dataset))
+
+
+def _table_video(
+    dataset: DatasetConfig, paths: dict[str, Path], key: str, row: dict[str, str], line: int
+) -> ListedVideo:
+    """Parse a row of the CSV in ``paths[key]``."""
+    path = paths[key]
+    if not row["path"]:
+        raise UserError(f"{path}:{line}: path is empty.")
+    labels = tuple(label.strip() for label in row["label"].split("|") if label.strip())
+    start, end = parse_interval(row, path, line)
+    columns = subset_columns(dataset.num_splits)
+    subsets: tuple[str, ...] = ()
+    if all(column in row for column in columns):
+        subsets = tuple(parse_subset(row[column], path, line, column) for column in columns)
+    elif dataset.num_splits == 1 and ("subset" in row or "split" in row):
+        column = "subset" if "subset" in row else "split"
+        subsets = (parse_subset(row[column], path, line, column),)
+    elif key_subset := subset_for_key(key, paths):
+        subsets = (key_subset,) * dataset.num_splits
+    elif present := [column for column in ("subset", "split", *columns) if column in row]:
+        raise UserError(
+            f"{path}: the column {present[0]} does not define {dataset.num_splits} splits (num_splits). Add the "
+            f"columns {columns[0]} … {columns[-1]}, set num_splits: 1, or remove the column to split the videos into "
+            "folds automatically."
+        )
+    id, trim = split_suffix(row["path"])[0], start is not None
+    group = row.get("group") or group_of(id, dataset.group_pattern)
+    if trim:
+        # Keep all segments of a file in one group with the whole file, whose source is its ID.
+        group = group or id
+        id = f"{id}_{start:.2f}_{end:.2f}"
+    return ListedVideo(id, labels, subsets, (row["path"],), start, end, group, trim=trim)
 
 
 def read_plugin(dataset: DatasetConfig) -> Listing:
@@ -146,21 +148,21 @@ def read_plugin(dataset: DatasetConfig) -> Listing:
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
+def _subfolders(parent: Path) -> list[Path]:
+    return sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name))
+
+
 def class_folders(root: Path) -> Iterator[tuple[Path, str]]:
     """Yield each class directory under ``root`` with its subset, or with "" to split its videos automatically.
 
     The directories ``train``, ``validation`` (or ``val``) and ``test`` contain class directories. Without ``train``,
     these may also lie in ``root``. Videos directly in ``unlabeled`` or ``test`` have no class.
     """
-
-    def children(parent: Path) -> list[Path]:
-        return sorted(child for child in parent.iterdir() if child.is_dir() and not is_hidden(child.name))
-
-    subsets = {child: SUBSET_ALIASES.get(child.name.lower(), "") for child in children(root)}
-    nested = {subset for child, subset in subsets.items() if subset and children(child)}
+    subsets = {child: SUBSET_ALIASES.get(child.name.lower(), "") for child in _subfolders(root)}
+    nested = {subset for child, subset in subsets.items() if subset and _subfolders(child)}
     for child, subset in subsets.items():
-        if subset and children(child):
-            yield from ((folder, subset) for folder in children(child))
+        if subset and _subfolders(child):
+            yield from ((folder, subset) for folder in _subfolders(child))
         elif child.name.lower() in (UNLABELED, TEST):
             yield child, UNLABELED
         elif "train" not in nested:
@@ -193,9 +195,7 @@ def read_folder(dataset: DatasetConfig) -> Listing:
             f"no class folder with videos was found in {', '.join(dataset.videos)}; looked for class/video with the "
             f"extensions {' '.join(sorted(VIDEO_SUFFIXES))}. docs/manifests.md shows the layout."
         )
-    included = {name for video in videos for name in video.names}
-    skipped = _skipped(dataset.videos, included)
-    return Listing(videos, {}, skipped=skipped)
+    return Listing(videos, {}, skipped=_skipped(dataset.videos, {video.names[0] for video in videos}))
 
 
 def _skipped(roots: Sequence[str], chosen: set[str]) -> dict[str, int]:
@@ -238,15 +238,9 @@ def read_rawframes(dataset: DatasetConfig) -> Listing:
         return Listing(_class_folders(dataset), {})
     videos: list[ListedVideo] = []
     for key, path in paths.items():
-        subset = subset_for_key(key, paths)
-        for line, text in enumerate(read_lines(path), 1):
-            match = _LINE.fullmatch(text)
-            if match is None:
-                raise UserError(
-                    f"{path}: entry {line}, {text!r:.200}, is not 'folder total_frames label'. {DOCUMENT} shows the "
-                    "format."
-                )
-            videos.append(_listed(match, classes, in_all_splits(subset, dataset)))
+        subsets = in_all_splits(subset_for_key(key, paths), dataset)
+        matches = match_lines(path, _LINE, "'folder total_frames label'")
+        videos += [_listed(match, classes, subsets) for _, match in matches]
     return Listing(videos, all_sources(dataset), classes)
 
 
@@ -267,9 +261,7 @@ def _class_folders(dataset: DatasetConfig) -> list[ListedVideo]:
     videos: list[ListedVideo] = []
     for root in map(Path, dataset.videos):
         for folder, subset in class_folders(root):
-            for video_dir in sorted(
-                child for child in folder.iterdir() if child.is_dir() and not child.name.startswith(".")
-            ):
+            for video_dir in _subfolders(folder):
                 name = str(video_dir.relative_to(root))
                 videos.append(ListedVideo(name, (folder.name,), in_all_splits(subset, dataset), (name,)))
     if not videos:

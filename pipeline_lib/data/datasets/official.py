@@ -7,7 +7,8 @@ YouTube video is a separate video.
 
 import csv
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,11 +24,13 @@ from pipeline_lib.data.datasets.annotation_files import (
     class_list,
     csv_lines,
     finite,
+    match_lines,
     named_sources,
     number,
+    parse_rows,
+    raise_bad_rows,
     read_lines,
     read_text,
-    sniff_rows,
 )
 from pipeline_lib.data.manifest.schema import UNLABELED, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
@@ -46,12 +49,7 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
     videos = []
     for key in ("train", "validation"):
         path = annotation(dataset, key)
-        for line, text in enumerate(read_text(path).splitlines(), 1):
-            if not text.strip():
-                continue
-            match = _LINE.match(text.strip())
-            if match is None:
-                raise UserError(f"{path}:{line}: {text!r:.200} is not a YouTube URL and label numbers; see {DOCUMENT}.")
+        for line, match in match_lines(path, _LINE, "a YouTube URL and label numbers"):
             numbers = [int(word) for word in match[2].split(",")]
             if classes is not None and max(numbers) >= len(classes):
                 raise UserError(f"{path}:{line}: label {max(numbers)}, but {len(classes)} classes are listed.")
@@ -60,45 +58,37 @@ def read_sports1m(dataset: DatasetConfig) -> Listing:
     return Listing(videos, all_sources(dataset), classes)
 
 
-def video_id(youtube_id: str, start: float, end: float) -> str:
-    """Return ``{youtube_id}_{start:06d}_{end:06d}``, the file name used by most copies of Kinetics."""
-    return f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+def _segment(key: str, youtube_id: str, start: float, end: float, label: str, split: str) -> ListedVideo:
+    """List a Kinetics segment under the name that most copies use. The key in ``annotations`` overrides ``split``."""
+    name = f"{youtube_id}_{int(start):06d}_{int(end):06d}"
+    subset = SUBSET_NAMES.get(key, SUBSET_NAMES.get(split, ""))
+    return ListedVideo(name, _single(label) if label else (), _single(subset), (name, youtube_id), start, end)
 
 
-def _subset(key: str, named: str) -> str:
-    """Return the subset given by the configuration key, falling back to the file's own column."""
-    return SUBSET_NAMES.get(key, SUBSET_NAMES.get(named, ""))
+@cache
+def _single(name: str) -> tuple[str]:
+    """Return a shared tuple: half a million videos have only a few hundred distinct labels."""
+    return (name,)
 
 
 def _read_csv(path: Path, key: str) -> list[ListedVideo]:
-    videos = []
-    # Intern the tuples: half a million videos have only a few hundred distinct labels.
-    interned: dict[tuple[str, ...], tuple[str, ...]] = {}
-    for line, row in sniff_rows(path, ("label", "youtube_id", "time_start", "time_end")):
-        youtube_id = row["youtube_id"]
-        if not youtube_id:
+    def parse(row: dict[str, str], line: int) -> ListedVideo:
+        if not row["youtube_id"]:
             raise UserError(f"{path}:{line}: youtube_id is empty.")
-        start = number(row["time_start"], path, line, "time_start")
-        end = number(row["time_end"], path, line, "time_end")
-        name = video_id(youtube_id, start, end)
-        labels: tuple[str, ...] = (row["label"],) if row["label"] else ()
-        subsets: tuple[str, ...] = (_subset(key, row.get("split", "")),)
-        labels, subsets = interned.setdefault(labels, labels), interned.setdefault(subsets, subsets)
-        videos.append(ListedVideo(name, labels, subsets, (name, youtube_id), start, end))
-    return videos
+        start, end = (number(row[column], path, line, column) for column in ("time_start", "time_end"))
+        return _segment(key, row["youtube_id"], start, end, row["label"], row.get("split", ""))
+
+    return parse_rows(path, ("label", "youtube_id", "time_start", "time_end"), parse)
 
 
 def _read_json(path: Path, key: str) -> list[ListedVideo]:
     try:
-        content = parse_json(read_text(path))
         videos = []
-        for youtube_id, entry in content.items():
+        for youtube_id, entry in _json(path).items():
             annotations = entry["annotations"]
             start, end = (finite(value) for value in annotations["segment"])
-            name = video_id(youtube_id, start, end)
             label = (annotations.get("label") or "").strip()
-            subset = _subset(key, entry.get("subset", ""))
-            videos.append(ListedVideo(name, (label,) if label else (), (subset,), (name, youtube_id), start, end))
+            videos.append(_segment(key, youtube_id, start, end, label, entry.get("subset", "")))
         return videos
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise UserError(
@@ -135,17 +125,15 @@ def read_something_v1(dataset: DatasetConfig) -> Listing:
     """
     videos = []
     for key in _LISTS:
-        path = annotation(dataset, key)
+        path, problems = annotation(dataset, key), []
         for line, row in enumerate(csv.reader(csv_lines(path), delimiter=";"), 1):
-            if not any(map(str.strip, row)):
-                continue
-            if len(row) != 2 or not row[0].strip():
-                raise UserError(
-                    f"{path}:{line}: {';'.join(row)!r:.200} is not 'id;label'. {DOCUMENT} shows the format."
-                )
-            videos.append(ListedVideo(row[0].strip(), (row[1].strip(),), (key,), (row[0].strip(),)))
+            if len(row) == 2 and (id := row[0].strip()):
+                videos.append(ListedVideo(id, (row[1].strip(),), (key,), (id,)))
+            elif any(map(str.strip, row)):
+                problems.append(f"{path}:{line}: {';'.join(row)!r:.200} is not 'id;label'; see {DOCUMENT}.")
+        raise_bad_rows(problems)
     if dataset.annotations.get(UNLABELED):
-        videos += _unlabeled(filter(None, map(str.strip, read_lines(annotation(dataset, UNLABELED)))))
+        videos += _unlabeled(read_lines(annotation(dataset, UNLABELED)))
     return Listing(videos, all_sources(dataset), class_list(dataset))
 
 
@@ -190,26 +178,13 @@ _HMDB51_FLAGS = {"0": "", "1": "train", "2": "validation"}
 def official_group(label: str, name: str) -> str:
     """Return the source group of a UCF101 or HMDB51 clip (also UCF101-24 and JHMDB), or "" if it has none.
 
-    Clips of one class from the same video are correlated, and the official splits keep them together.
-
-    Args:
-        label: Class of the clip.
-        name: File stem, e.g. ``v_Class_g01_c01`` or ``TITLE_class_u_cm_np1_fr_med_0``.
+    Clips of one class from the same video are correlated, and the official splits keep them together. ``name`` is
+    the file's stem, e.g. ``v_Class_g01_c01`` or ``TITLE_class_u_cm_np1_fr_med_0``.
     """
     if match := _UCF101_GROUP.search(name):
         return f"{label}_g{match[1]}"
     title = name.rpartition(f"_{label}_")[0]
     return f"{label}/{title}" if title else ""
-
-
-def _read_lines(path: Path) -> Iterator[tuple[int, str]]:
-    try:
-        text = read_text(path)
-    except (OSError, UnicodeDecodeError) as error:
-        raise UserError(f"{path} cannot be read ({error}); {DOCUMENT} lists the files of the format.") from error
-    for line_number, line in enumerate(text.splitlines(), 1):
-        if line.strip():
-            yield line_number, line.strip()
 
 
 class Lists(NamedTuple):
@@ -227,15 +202,10 @@ def read_ucf101_lists(folder: Path, num_splits: int) -> Lists:
         for file, subset in ((f"trainlist{split:02d}.txt", "train"), (f"testlist{split:02d}.txt", "validation")):
             path = folder / file
             paths.append(path)
-            for line_number, line in _read_lines(path):
-                name = line.split()[0]
-                if "/" not in name:
-                    raise UserError(f"{path}:{line_number}: {line!r:.200} is not 'Class/video.avi'.")
-                row = subsets.setdefault(name, [""] * num_splits)
+            for line, match in match_lines(path, r"(\S*/\S*).*", "'Class/video.avi'"):
+                row = subsets.setdefault(match[1], [""] * num_splits)
                 if row[split - 1] not in ("", subset):
-                    raise UserError(
-                        f"{path}:{line_number}: {name} is in the training and the test list of split {split}."
-                    )
+                    raise UserError(f"{path}:{line}: {match[1]} is in the training and the test list of split {split}.")
                 row[split - 1] = subset
     return Lists(paths, subsets)
 
@@ -246,12 +216,7 @@ def read_ucf101(dataset: DatasetConfig) -> Listing:
     Videos may be in class directories or in a flat directory, with any video suffix.
     """
     folder = annotation(dataset, "splits")
-    classes = []
-    for line_number, line in _read_lines(folder / "classInd.txt"):
-        parts = line.split()
-        if len(parts) != 2:
-            raise UserError(f"{folder / 'classInd.txt'}:{line_number}: {line!r:.200} is not 'number ClassName'.")
-        classes.append(parts[1])
+    classes = [match[1] for _, match in match_lines(folder / "classInd.txt", r"\S+\s+(\S+)", "'number ClassName'")]
     paths, subsets = read_ucf101_lists(folder, dataset.num_splits)
     paths = [folder / "classInd.txt", *paths]
     videos = []
@@ -277,11 +242,8 @@ def read_hmdb51(dataset: DatasetConfig) -> Listing:
         for split in range(1, dataset.num_splits + 1):
             path = folder / f"{label}_test_split{split}.txt"
             paths.append(path)
-            for line_number, line in _read_lines(path):
-                parts = line.rsplit(maxsplit=1)
-                if len(parts) != 2 or parts[1] not in _HMDB51_FLAGS:
-                    raise UserError(f"{path}:{line_number}: {line!r:.200} is not 'video.avi' and a flag 0, 1 or 2.")
-                subsets.setdefault((label, parts[0]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[parts[1]]
+            for _, match in match_lines(path, r"(.*\S)\s+([012])", "'video.avi' and a flag 0, 1 or 2"):
+                subsets.setdefault((label, match[1]), [""] * dataset.num_splits)[split - 1] = _HMDB51_FLAGS[match[2]]
     videos = []
     for (label, file), membership in sorted(subsets.items()):
         stem, names = file.rsplit(".", 1)[0], (f"{label}/{file}", file)

@@ -3,32 +3,42 @@
 import hashlib
 import json
 import logging
-import math
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from itertools import compress
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import av
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SPLIT, SUMMARY, SYNTHETIC, Layout, shard_names
+from pipeline_lib.artifacts.layout import (
+    BOXES,
+    KEYFRAMES,
+    MANIFEST,
+    SHARD_LISTS,
+    SPLIT,
+    SUMMARY,
+    SYNTHETIC,
+    Layout,
+    shard_names,
+)
+from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest, read_sealed_json, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.tables import write_table
+from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.data import DatasetConfig, Filter, check_data
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.config.stage_modules import manifest_modules
-from pipeline_lib.data.datasets.annotation_files import composed, read_listing
-from pipeline_lib.data.manifest.checks import check_flips, footage_findings, manifest_findings
-from pipeline_lib.data.manifest.content import digest_as, file_identity, is_utf8, printable, write_shard_list
-from pipeline_lib.data.manifest.filters import apply_filter, filter_identity, listed_inputs, manifest_parameters
+from pipeline_lib.data.datasets.annotation_files import composed, listed_inputs, read_listing
+from pipeline_lib.data.manifest.checks import check_flips, footage_findings, labeled_files, manifest_findings
+from pipeline_lib.data.manifest.content import digest_as, file_identity, printable, read_shard_list, write_shard_list
 from pipeline_lib.data.manifest.findings import (
     Finding,
     check_fraction,
@@ -36,9 +46,10 @@ from pipeline_lib.data.manifest.findings import (
     counted_reasons,
     findings_text,
     first_few,
+    read_findings,
 )
 from pipeline_lib.data.manifest.groups import Grouping, group_videos
-from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
 from pipeline_lib.data.manifest.probe import Probe, unreadable
 from pipeline_lib.data.manifest.probe_pool import ProbeCache, probe_each
 from pipeline_lib.data.manifest.schema import (
@@ -49,24 +60,16 @@ from pipeline_lib.data.manifest.schema import (
     UNLABELED,
     ListedVideo,
     Listing,
+    keyframe_tables,
     manifest_schema,
     reject_unusable,
     subset_columns,
-    write_keyframes,
 )
 from pipeline_lib.data.manifest.split import pool_ids, split_videos
 from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
-
-# The digest covers everything that decides what is trained on, and nothing that depends on where the files lie.
-_DIGEST_COLUMNS = ("id", "labels", "group", "start", "end", "num_frames", "fps", "height", "width")
-
-
-def _libavcodec() -> str:
-    """Return the version of PyAV's bundled decoders, which differ from those of the ffmpeg executable."""
-    return ".".join(str(part) for part in av.library_versions["libavcodec"])
 
 
 def shard_index(id: str, num_shards: int) -> int:
@@ -77,81 +80,68 @@ def shard_index(id: str, num_shards: int) -> int:
 def _is_unchanged(path: Path, probe: Probe) -> bool:
     """Compare a copied or touched file with its probe, which is much faster than decoding it again."""
     try:
-        return (
-            bool(probe.content_digest)
-            and path.is_file()
-            and digest_as(probe.content_digest, path) == probe.content_digest
-        )
+        return path.is_file() and digest_as(probe.content_digest, path) == probe.content_digest
     except OSError:
         return False
 
 
 def _probe_all(
-    dataset: DatasetConfig, paths: Sequence[str], cache_file: Path, num_workers: int
+    videos: Sequence[ListedVideo], dataset: DatasetConfig, cache_file: Path, num_workers: int
 ) -> tuple[dict[str, Probe], int]:
     """Return the probes by path, and the number of cache hits."""
+    if dataset.probe == "none":
+        return {}, 0
     decode = dataset.probe == "decode"
     code = code_identity("manifest", ["pipeline_lib.data.manifest.probe"])
-    origin = digest({"code": code, "decode": decode, "av": av.__version__})
-    result: dict[str, Probe] = {}
-    with ProbeCache(cache_file, origin) as cache:
-        known = cache.load()
-        waiting: list[str] = []
-        identity: dict[str, tuple[int, int]] = {}
-        for path in dict.fromkeys(paths):
-            try:
-                identity[path] = file_identity(Path(path))
-            except OSError as error:
-                result[path] = Probe(problem=unreadable(error), passing=True)
-                continue
-            if path in known and known[path][:2] == identity[path]:
-                result[path] = known[path][2]
-            elif path in known and _is_unchanged(Path(path), known[path][2]):
-                result[path] = known[path][2]
-                cache.store(path, *identity[path], result[path])
-            else:
-                waiting.append(path)
-        num_cached = len(result)
-        if waiting:
-            with Progress("probing", num_cached + len(waiting), "videos", initial=num_cached) as progress:
-                for path, probe in probe_each(waiting, num_workers, decode, dataset.probe_timeout_seconds):
-                    result[path] = probe
-                    # What the machine may have caused is tried again by the next run.
-                    if not probe.passing:
-                        cache.store(path, *identity[path], probe)
-                    progress.advance()
-    return result, num_cached
+    cache = ProbeCache(cache_file, digest({"code": code, "decode": decode, "av": av.__version__}))
+    probes: dict[str, Probe] = {}
+    waiting: dict[str, tuple[int, int]] = {}
+    for path in dict.fromkeys(video.path for video in videos if video.path and not video.reason):
+        try:
+            identity = file_identity(Path(path))
+        except OSError as error:
+            probes[path] = Probe(problem=unreadable(error), passing=True)
+            continue
+        cached_identity, probe = cache.entries.get(path, (None, Probe()))
+        if cached_identity == identity:
+            probes[path] = probe
+        elif probe.content_digest and _is_unchanged(Path(path), probe):
+            probes[path] = probe
+            cache.store(path, identity, probe)
+        else:
+            waiting[path] = identity
+    num_cached = len(probes)
+    if waiting:
+        with Progress("probing", num_cached + len(waiting), "videos", initial=num_cached) as progress:
+            for path, probe in probe_each(list(waiting), num_workers, decode, dataset.probe_timeout_seconds):
+                probes[path] = probe
+                # What the machine may have caused is tried again by the next run.
+                if not probe.passing:
+                    cache.store(path, waiting[path], probe)
+                progress.advance()
+    return probes, num_cached
 
 
-def _status_and_reason(video: ListedVideo, path: str, probe: Probe | None, dataset: DatasetConfig) -> tuple[str, str]:
-    """Decide whether a video is accepted, and why not."""
+def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
+    """Return why a video is unusable, or "" if it is accepted."""
     if video.reason:
-        return REJECTED, video.reason
-    if not path:
-        return MISSING, f"missing: no file called {printable(video.names[0])} in the video folders"
-    if probe is None:
-        return ACCEPTED, ""
+        return video.reason
+    if not video.path:
+        return f"missing: no file called {printable(video.names[0])} in the video folders"
     if probe.problem and not (probe.usable and dataset.on_decode_error == "keep"):
-        return REJECTED, probe.problem
-    counted = (probe.num_frames, probe.num_flows)
-    if video.num_frames is not None and probe.num_frames is not None and video.num_frames not in counted:
+        return probe.problem
+    if probe.num_frames is not None and video.num_frames not in (None, probe.num_frames, probe.num_flows):
         flows = f" and {probe.num_flows} flow images" if probe.num_flows else ""
-        return (
-            REJECTED,
-            f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder",
-        )
+        return f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder"
     if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
         plural = "" if probe.num_frames == 1 else "s"
-        return REJECTED, f"too short: {probe.num_frames} frame{plural}, {dataset.min_frames} are needed"
-    if video.trim and not FORMATS[dataset.format].often_pretrimmed:
-        reason = _short_part(video, probe, dataset.min_frames)
-        if reason:
-            return REJECTED, reason
-    short_side = min(probe.height or 0, probe.width or 0)
-    if probe.usable and short_side < dataset.min_short_side:
-        size = f"{probe.width}×{probe.height}"
-        return REJECTED, f"too small: {size}, the short side must be {dataset.min_short_side}"
-    return ACCEPTED, ""
+        return f"too short: {probe.num_frames} frame{plural}, {dataset.min_frames} are needed"
+    is_segment = video.trim and not FORMATS[dataset.format].often_pretrimmed
+    if is_segment and (reason := _short_part(video, probe, dataset.min_frames)):
+        return reason
+    if probe.usable and min(probe.height or 0, probe.width or 0) < dataset.min_short_side:
+        return f"too small: {probe.width}×{probe.height}, the short side must be {dataset.min_short_side}"
+    return ""
 
 
 def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
@@ -173,17 +163,17 @@ def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
     )
 
 
-def _part_of_source(video: ListedVideo, path: str, probe: Probe | None) -> ListedVideo:
+def _part_of_source(video: ListedVideo, probe: Probe) -> ListedVideo:
     """Resolve a file named after its source video, which may be the trimmed segment or the whole source."""
-    if video.trim or probe is None or probe.seconds is None or video.start is None or video.end is None:
+    if video.trim or probe.seconds is None or video.start is None or video.end is None:
         return video
-    is_named_by_source = video.names[1:] == (split_suffix(path.rsplit("/", 1)[-1])[0],)
+    is_named_by_source = video.names[1:] == (split_suffix(video.path.rsplit("/", 1)[-1])[0],)
     return video._replace(trim=is_named_by_source and probe.seconds >= video.end - video.start + 2)
 
 
-def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVideo:
+def _middle(video: ListedVideo, probe: Probe, longest: float) -> ListedVideo:
     """Trim a video to its central ``longest`` seconds."""
-    if probe is None or probe.seconds is None:
+    if probe.seconds is None:
         return video
     first, last = 0.0, probe.seconds
     if video.trim:
@@ -194,27 +184,29 @@ def _middle(video: ListedVideo, probe: Probe | None, longest: float) -> ListedVi
     return video._replace(start=start, end=round(start + longest, 3), trim=True)
 
 
-def _reject_same_files(videos: Sequence[ListedVideo], paths: Sequence[str]) -> list[ListedVideo]:
+def _reject_same_files(videos: Iterable[ListedVideo]) -> Iterator[ListedVideo]:
     """Reject a video whose file belongs to an earlier one, unless they are different segments of it."""
-    owner: dict[str, str] = {}
-    result = []
+    owners: dict[str, str] = {}
+    for video in videos:
+        if video.path and not video.reason and not video.trim and owners.setdefault(video.path, video.id) != video.id:
+            video = video._replace(reason=f"duplicate video: its file is already that of {owners[video.path]}")
+        yield video
+
+
+def _with_paths(videos: Sequence[ListedVideo], dataset: DatasetConfig) -> tuple[list[ListedVideo], FileIndex]:
+    """Match the videos to files, and return them with the index of the video folders."""
+    folders = FORMATS[dataset.format].folders_of_frames
+    index = FileIndex(dataset.videos, folders)
+    if dataset.probe == "none" and not dataset.videos:
+        paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
+    else:
+        paths = match(videos, index, FileIndex(dataset.replacements, folders) if dataset.replacements else None)
+    matched = []
     for video, path in zip(videos, paths, strict=True):
-        if path and not video.reason and not video.trim:
-            if path in owner:
-                video = video._replace(reason=f"duplicate video: its file is already that of {owner[path]}")
-            else:
-                owner[path] = video.id
-        result.append(video)
-    return result
-
-
-def _reject_unwritable(videos: Sequence[ListedVideo], paths: Sequence[str]) -> tuple[list[ListedVideo], list[str]]:
-    """Reject videos whose path is not UTF-8, which Parquet and JSON cannot store."""
-    rejected = [
-        video if is_utf8(path) or video.reason else video._replace(reason="unusable name: it is not UTF-8; rename it")
-        for video, path in zip(videos, paths, strict=True)
-    ]
-    return rejected, [printable(path) for path in paths]
+        # Parquet and JSON can store only UTF-8.
+        reason = "" if printable(path) == path else "unusable name: it is not UTF-8; rename it"
+        matched.append(video._replace(path=printable(path), reason=video.reason or reason))
+    return matched, index
 
 
 def _with_printable_names(video: ListedVideo) -> ListedVideo:
@@ -227,31 +219,23 @@ def _with_printable_names(video: ListedVideo) -> ListedVideo:
 
 
 def _columns(
-    videos: Sequence[ListedVideo], paths: Sequence[str], probes: dict[str, Probe], dataset: DatasetConfig
+    videos: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
 ) -> dict[str, list[Any]]:
-    names = shard_names(dataset.shards)
-    nothing = Probe()
-    columns: dict[str, list[Any]] = {field.name: [] for field in manifest_schema(dataset.num_splits)}
-    subsets = subset_columns(dataset.num_splits)
-    for video, path in zip(videos, paths, strict=True):
-        probe = probes.get(path)
-        status, reason = _status_and_reason(video, path, probe, dataset)
-        probe = probe or nothing
-        columns["id"].append(video.id)
-        columns["path"].append(path)
-        columns["labels"].append(video.labels)
+    """Return the columns of ``manifest.parquet``. ``probes`` is by path."""
+    shards, subsets = shard_names(dataset.shards), subset_columns(dataset.num_splits)
+    columns: dict[str, list[Any]] = {name: [] for name in manifest_schema(dataset.num_splits).names}
+    for video in videos:
+        probe = probes[video.path]
+        reason = _reason(video, probe, dataset)
+        for name in ("id", "path", "labels", "group", "start", "end"):
+            columns[name].append(getattr(video, name))
+        for name in ("num_frames", "height", "width", "content_digest"):
+            columns[name].append(getattr(probe, name))
         for name, subset in zip(subsets, video.subsets, strict=True):
             columns[name].append(subset)
-        columns["group"].append(video.group)
-        columns["start"].append(video.start)
-        columns["end"].append(video.end)
-        columns["num_frames"].append(probe.num_frames)
         columns["fps"].append(probe.fps or dataset.fps)
-        columns["height"].append(probe.height)
-        columns["width"].append(probe.width)
-        columns["content_digest"].append(probe.content_digest)
-        columns["shard"].append(names[shard_index(video.id, dataset.shards)])
-        columns["status"].append(status)
+        columns["shard"].append(shards[shard_index(video.id, dataset.shards)])
+        columns["status"].append(ACCEPTED if not reason else REJECTED if video.path or video.reason else MISSING)
         columns["reason"].append(reason)
     return columns
 
@@ -261,68 +245,58 @@ def rows_digest(columns: dict[str, list[Any]], num_splits: int, identity: Any) -
 
     Paths, modification times and the shard count are excluded, so the same data has the same digest on every machine.
     """
-    names = (*_DIGEST_COLUMNS[2:], *subset_columns(num_splits), "content_digest", "status", "reason")
+    names = ["group", "start", "end", "num_frames", "fps", "height", "width", *subset_columns(num_splits)]
     hasher = hashlib.sha256(json.dumps(identity, sort_keys=True).encode())
-    rest = zip(*(columns[name] for name in names), strict=True)
+    rest = zip(*(columns[name] for name in (*names, "content_digest", "status", "reason")), strict=True)
     for id, labels, row in zip(columns["id"], columns["labels"], rest, strict=True):
         hasher.update(repr((id, list(labels), *row)).encode())
     return hasher.hexdigest()
 
 
-def _mean_seconds(
-    videos: Sequence[ListedVideo], columns: dict[str, list[Any]], probes: dict[str, Probe]
-) -> float | None:
-    """Return the mean stored duration of the accepted videos, or None if it is unknown."""
-    checked = []
-    for video, path, status in zip(videos, columns["path"], columns["status"], strict=True):
-        seconds = probes[path].seconds if path in probes else None
-        if status == ACCEPTED and seconds is not None:
+def _mean_seconds(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) -> float | None:
+    """Return the mean stored duration of the videos, or None if it is unknown."""
+    durations = []
+    for video in videos:
+        if (seconds := probes[video.path].seconds) is not None:
             if video.trim and video.start is not None and video.end is not None:
                 # Not counted from the start: a copy may have been cut to this part already.
                 seconds = min(seconds, video.end - video.start)
-            checked.append(seconds)
-    return round(math.fsum(checked) / len(checked), 3) if checked else None
+            durations.append(seconds)
+    return round(fmean(durations), 3) if durations else None
 
 
 def _shard_lists(
-    columns: dict[str, list[Any]], listed: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
-) -> Iterable[tuple[str, list[dict[str, Any]]]]:
-    """Yield each shard's accepted videos, without labels and sorted by id."""
-    rows: dict[str, list[int]] = defaultdict(list)
-    for index, status in enumerate(columns["status"]):
-        if status == ACCEPTED:
-            rows[columns["shard"][index]].append(index)
-    # One shard's list at a time, because all of them together would need more memory than anything else here.
-    for shard in shard_names(dataset.shards):
-        yield shard, [_shard_video(columns, index, listed[index], probes, dataset) for index in rows.get(shard, [])]
+    videos: Sequence[ListedVideo], probes: Mapping[str, Probe], dataset: DatasetConfig
+) -> Iterator[list[dict[str, Any]]]:
+    """Yield one shard's entries at a time, because all of them would need more memory than anything else here."""
+    shards: list[list[ListedVideo]] = [[] for _ in range(dataset.shards)]
+    for video in videos:
+        shards[shard_index(video.id, dataset.shards)].append(video)
+    for members in shards:
+        yield [_shard_entry(video, probes[video.path], dataset) for video in members]
 
 
-def _shard_video(
-    columns: dict[str, list[Any]], index: int, listed: ListedVideo, probes: Mapping[str, Probe], dataset: DatasetConfig
-) -> dict[str, Any]:
-    keys = ("id", "path", "content_digest", "num_frames", "fps", "height", "width")
-    video = {key: columns[key][index] for key in keys}
-    video["digest"] = video.pop("content_digest")
-    images_per_second = dataset.fps or FORMATS[dataset.format].fps
-    if images_per_second:
-        video["images_per_second"] = images_per_second
-    probe = probes.get(video["path"])
-    if probe is not None:
-        video |= {key: getattr(probe, key) for key in SOURCE_KEYS if getattr(probe, key)}
-    if "train" not in listed.subsets:
-        video["eval_only"] = True
-    if listed.trim and listed.start is not None and listed.end is not None:
-        if FORMATS[dataset.format].often_pretrimmed:
-            # Nobody can tell from a video that was cut before how long it should be.
-            video["seconds"] = listed.end - listed.start
-        # Copies of AVA's videos are often cut to the annotated minutes already.
-        held = math.inf if probe is None or probe.seconds is None else probe.seconds
-        if not FORMATS[dataset.format].often_pretrimmed or held >= listed.end - listed.start + 2:
-            video |= {"start": listed.start, "end": listed.end}
-            if probe is not None and probe.sampled_digest:
-                # A video of hours may have a hundred parts, and each of them is compared with it.
-                video["sampled_digest"] = probe.sampled_digest
-    return video
+def _shard_entry(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> dict[str, Any]:
+    """Return what the frames stage needs to know about a video, which includes no labels."""
+    entry: dict[str, Any] = {"id": video.id, "path": video.path, "digest": probe.content_digest}
+    entry |= {"num_frames": probe.num_frames, "fps": probe.fps or dataset.fps}
+    entry |= {"height": probe.height, "width": probe.width}
+    entry |= {key: getattr(probe, key) for key in SOURCE_KEYS if getattr(probe, key)}
+    if images_per_second := dataset.fps or FORMATS[dataset.format].fps:
+        entry["images_per_second"] = images_per_second
+    if "train" not in video.subsets:
+        entry["eval_only"] = True
+    if not video.trim or video.start is None or video.end is None:
+        return entry
+    if FORMATS[dataset.format].often_pretrimmed:
+        # Copies of AVA's videos are often cut to the annotated minutes already, and do not tell their right length.
+        entry["seconds"] = video.end - video.start
+        if probe.seconds is not None and probe.seconds < entry["seconds"] + 2:
+            return entry
+    if probe.sampled_digest:
+        # A video of hours may have a hundred parts, and each of them is compared with it.
+        entry["sampled_digest"] = probe.sampled_digest
+    return entry | {"start": video.start, "end": video.end}
 
 
 def _check_synthetic(dataset: DatasetConfig) -> None:
@@ -369,10 +343,8 @@ def _group_and_split(
     if labeled and (dataset.probe != "none" or dataset.infers_groups):
         in_pool = [video.id in pool for video in labeled]
         grouping = group_videos(labeled, [usable[video.id] for video in labeled], in_pool, dataset)
-        groups = {
-            video.id: group for video, group in zip(labeled, grouping.groups, strict=True) if group != video.group
-        }
-        videos = [video._replace(group=groups[video.id]) if video.id in groups else video for video in videos]
+        groups = {video.id: group for video, group in zip(labeled, grouping.groups, strict=True)}
+        videos = [video._replace(group=groups.get(video.id, video.group)) for video in videos]
     subsets = {subset for video in labeled for subset in video.subsets}
     is_given = not pool or (dataset.cross_validation and "validation" in subsets)
     origin = ["The split is as listed."] if is_given else []
@@ -396,6 +368,49 @@ def _group_and_split(
     return videos, grouping, " ".join(origin)
 
 
+def _parameters(specification: ManifestSpec) -> dict[str, Any]:
+    """Return a manifest's provenance parameters. The filter's files enter as digests rather than paths."""
+    paths = {"dataset": {"annotations", "videos", "replacements", "filter"}}
+    parameters = specification.model_dump(mode="json", exclude=paths)
+    return parameters | {"filter": filter_identity(specification.dataset.filter)}
+
+
+def _write_files(
+    stage: Stage,
+    specification: ManifestSpec,
+    columns: dict[str, list[Any]],
+    annotations: Mapping[str, pa.Table],
+    shard_lists: Iterable[list[dict[str, Any]]],
+    summary: dict[str, Any],
+    figures: Mapping[str, int],
+) -> dict[str, Any]:
+    """Write a manifest with its tables of ``annotations`` (by file name), and return the completed ``summary``."""
+    name, dataset, output = specification.name, specification.dataset, stage.output.parent
+    stage.begin()
+    digests = [write_table(output / file, rows) for file, rows in annotations.items()]
+    made = [output / MANIFEST, *(output / file for file in annotations), *output.glob(SPLIT)]
+    for shard, entries in zip(shard_names(dataset.shards), shard_lists, strict=True):
+        made.append(output / SHARD_LISTS / f"{shard}.json")
+        write_shard_list(made[-1], name, shard, entries)
+    write_table(output / MANIFEST, pa.table(columns, schema=manifest_schema(dataset.num_splits)))
+    identity = filter_identity(dataset.filter)
+    content = rows_digest(columns, dataset.num_splits, [identity, *digests] if digests else identity)
+    status = dict(sorted(Counter(columns["status"]).items()))
+    summary |= {
+        "dataset": name,
+        "digest": content,
+        "num_left_by_filter": len(columns["id"]),
+        "status": status,
+        "subsets": count_by_subset(columns, dataset.num_splits),
+        "reasons": counted_reasons(columns),
+        "filter": identity,
+        "provenance": stage.record | {"content": content, "counts": status},
+    }
+    write_sealed_json(output / SUMMARY, summary)
+    stage.finish({"listed": len(columns["id"]), **figures}, made)
+    return summary
+
+
 def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) -> dict[str, Any]:
     """Write a dataset's ``manifest.parquet``, ``summary.json`` and shard lists, and return the summary."""
     name, dataset = specification.name, specification.dataset
@@ -403,113 +418,113 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         # With `prefer_usable` the filter needs the status of every video.
         listed = dataset.model_copy(update={"filter": Filter()}) if dataset.filter.prefer_usable else dataset
         listing, videos = list_videos(name, listed)
-        num_files, there = 0, ""
-        if dataset.probe == "none" and not dataset.videos:
-            paths = [video.names[0] if "." in video.names[0] else f"{video.names[0]}.mp4" for video in videos]
-        else:
-            index = FileIndex(dataset.videos, folders=FORMATS[dataset.format].folders_of_frames)
-            replacements = None
-            if dataset.replacements:
-                replacements = FileIndex(dataset.replacements, folders=FORMATS[dataset.format].folders_of_frames)
-            num_files, there = index.num_files, index.about()
-            paths = match(videos, index, replacements)
-        videos, paths = _reject_unwritable(videos, paths)
-        probes: dict[str, Probe] = {}
-        num_cached = 0
-        if dataset.probe != "none":
-            paths_to_probe = [path for path, video in zip(paths, videos, strict=True) if path and not video.reason]
-            probes, num_cached = _probe_all(dataset, paths_to_probe, output / ".probes.sqlite", num_workers)
-        video_probes = [probes.get(path) for path in paths]
+        videos, index = _with_paths(videos, dataset)
+        probed, num_cached = _probe_all(videos, dataset, output / ".probes.jsonl", num_workers)
+        probes = dict.fromkeys((video.path for video in videos), Probe()) | probed
         # Several videos may be parts of one source, but only one can be a file that was cut already.
-        videos = _reject_same_files(
-            [_part_of_source(*row) for row in zip(videos, paths, video_probes, strict=True)], paths
-        )
-        unprobed = Probe()
-        usable = {
-            video.id: probe or unprobed
-            for video, path, probe in zip(videos, paths, video_probes, strict=True)
-            if _status_and_reason(video, path, probe, dataset)[0] == ACCEPTED
-        }
+        videos = list(_reject_same_files(_part_of_source(video, probes[video.path]) for video in videos))
+        usable = {video.id: probes[video.path] for video in videos if not _reason(video, probes[video.path], dataset)}
         videos, grouping, origin = _group_and_split(listing, videos, usable, dataset, output)
         if listing.drawn and not dataset.cross_validation:
-            path_by_id = {video.id: path for video, path in zip(videos, paths, strict=True)}
             videos = apply_filter(videos, Filter(**dataset.filter.model_dump(include={"per_class", "total", "seed"})))
-            paths = [path_by_id[video.id] for video in videos]
-            video_probes = [probes.get(path) for path in paths]
         is_flip_safe = False
         if FORMATS[dataset.format].is_custom:
             trained = [video for video in videos if video.id in usable and "train" in video.subsets]
-            is_flip_safe, flips = check_flips([(v.labels, "" if v.trim else usable[v.id].signature) for v in trained])
+            is_flip_safe, flips = check_flips(labeled_files(trained, probes), has_events=dataset.window is not None)
             grouping.findings.append(flips)
         if dataset.max_seconds is not None:
-            videos = [_middle(*pair, dataset.max_seconds) for pair in zip(videos, video_probes, strict=True)]
-        columns = _columns(videos, paths, probes, dataset)
+            videos = [_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
+        unusable = {video.id for video in videos if _reason(video, probes[video.path], dataset)}
         if dataset.filter.prefer_usable:
-            unusable = {id for id, status in zip(columns["id"], columns["status"], strict=True) if status != ACCEPTED}
-            kept = {video.id for video in apply_filter(videos, dataset.filter, unusable)}
-            is_kept = [video.id in kept for video in videos]
-            videos, video_probes = list(compress(videos, is_kept)), list(compress(video_probes, is_kept))
-            columns = {key: list(compress(values, is_kept)) for key, values in columns.items()}
-        check_fraction(name, dataset, columns, there)
-        identity = filter_identity(dataset.filter)
-        classes = sorted({label for video in videos for label in video.labels})
-        if listing.classes and not (dataset.filter.classes or dataset.filter.largest_classes):
-            # Official classes count without a video too, unless the filter is to leave some out.
-            classes = listing.classes
-        inputs = listed_inputs(listing)
+            videos = apply_filter(videos, dataset.filter, unusable)
+        accepted = [video for video in videos if video.id not in unusable]
+        columns = _columns(videos, probes, dataset)
+        check_fraction(name, dataset, columns, index.about())
+
         # A manifest is never taken as finished, because the files in the videos' folders may have changed.
-        record = stage.describe(
-            manifest_parameters(specification),
-            {
-                stage.key(listing.sources[name], name) if name in listing.sources else name: inputs[name]
-                for name in inputs
-            },
-            distribution_versions(["av", "pyarrow"]) | {"libavcodec": _libavcodec()},
+        inputs = listed_inputs(listing)
+        keys = {source: stage.key(path, source) for source, path in listing.sources.items()}
+        # PyAV bundles its own decoders, which differ from those of the ffmpeg executable.
+        libavcodec = ".".join(map(str, av.library_versions["libavcodec"]))
+        stage.describe(
+            _parameters(specification),
+            {keys.get(source, source): value for source, value in inputs.items()},
+            distribution_versions(["av", "pyarrow"]) | {"libavcodec": libavcodec},
         )
-        stage.begin()
-        late = {id: probe.late for id, probe in zip(columns["id"], video_probes, strict=True) if probe is not None}
-        keyframe_counts, annotated = write_keyframes(output, listing, columns, late)
-        annotated |= {output / file: write_table(output / file, table) for file, table in listing.tables.items()}
-        content = rows_digest(columns, dataset.num_splits, [identity, *annotated.values()] if annotated else identity)
-        status = dict(sorted(Counter(columns["status"]).items()))
+        annotations: dict[str, pa.Table] = {}
+        keyframe_counts: dict[str, int] = {}
+        if listing.boxes or listing.keyframes:
+            timing = {}
+            for video in accepted:
+                probe = probes[video.path]
+                timing[video.id] = (max(probe.late, video.start or 0.0), probe.fps or dataset.fps, probe.num_frames)
+            annotations, keyframe_counts = keyframe_tables(listing, timing)
         # A fusion has its own check for several labels.
         has_several = dataset.has_boxes or dataset.cross_validation is not None
         findings = manifest_findings(columns, dataset.num_splits, has_several, origin, grouping.doubt, listing.skipped)
-        findings += grouping.findings + footage_findings(columns, probes)
+        findings += grouping.findings + footage_findings({video.id: probes[video.path] for video in accepted})
         logger.info(findings_text(findings, f"Data checks of {name}"))
+        # Official classes count without a video too, unless the filter is to leave some out.
+        official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes
         summary = {
-            "dataset": name,
             "format": dataset.format,
-            "digest": content,
             "num_listed": len(listing.videos),
-            "num_left_by_filter": len(videos),
-            "status": status,
-            "subsets": count_by_subset(columns, dataset.num_splits),
-            "reasons": counted_reasons(columns),
-            "classes": sorted(classes),
-            "filter": identity,
+            "classes": sorted(official or {label for video in videos for label in video.labels}),
             "annotations": inputs if listing.sources else {},
             "findings": [asdict(finding) for finding in findings],
             "is_flip_safe": is_flip_safe,
             "keyframes": keyframe_counts,
             "num_boxes": len(listing.boxes),
             **({"tables": list(listing.tables)} if listing.tables else {}),
-            "mean_seconds": _mean_seconds(videos, columns, probes),
-            "provenance": record | {"content": content, "counts": status},
+            "mean_seconds": _mean_seconds(accepted, probes),
         }
-        made = [output / MANIFEST, *annotated, *[output / SPLIT] * (output / SPLIT).is_file()]
-        for shard, shard_videos in _shard_lists(columns, videos, probes, dataset):
-            made.append(output / SHARD_LISTS / f"{shard}.json")
-            write_shard_list(made[-1], name, shard, shard_videos)
-        write_table(output / MANIFEST, pa.table(columns, schema=manifest_schema(dataset.num_splits)))
-        write_sealed_json(output / SUMMARY, summary)
-        stage.finish(
-            {
-                "listed": len(videos),
-                "files_found": num_files,
-                "probed": len(probes) - num_cached,
-                "cached": num_cached,
-            },
-            made,
+        figures = {"files_found": index.num_files, "probed": len(probed) - num_cached, "cached": num_cached}
+        shard_lists = _shard_lists(accepted, probes, dataset)
+        return _write_files(stage, specification, columns, annotations | listing.tables, shard_lists, summary, figures)
+
+
+def _with_ids(table: pa.Table, ids: Iterable[str]) -> pa.Table:
+    return table.filter(pc.is_in(table["id"], value_set=pa.array(ids, type=pa.string())))
+
+
+def build_subset(specification: ManifestSpec, output: Path) -> dict[str, Any]:
+    """Write the manifest of a ``subset_of`` dataset by filtering its parent's, which is in a sibling folder."""
+    name, dataset = specification.name, specification.dataset
+    assert dataset.subset_of is not None
+    whole = output.parent / dataset.subset_of
+    with Stage("manifest", manifest_modules(dataset), output / SUMMARY) as stage:
+        parent, listed = read_summary(whole / SUMMARY), read_table(whole / MANIFEST)
+        names = ("id", "labels", *subset_columns(dataset.num_splits))
+        rows = zip(*(listed[column].to_pylist() for column in names), strict=True)
+        videos = [ListedVideo(id, tuple(labels), tuple(subsets), (id,)) for id, labels, *subsets in rows]
+        unusable = set(listed.filter(pc.not_equal(listed["status"], ACCEPTED))["id"].to_pylist())
+        kept = {video.id for video in apply_filter(videos, dataset.filter, unusable)}
+        columns = _with_ids(listed, kept).to_pydict()
+        check_fraction(name, dataset, columns)
+        inputs = {whole / SUMMARY: content_digest(whole / SUMMARY)}
+        stage.describe(_parameters(specification), inputs, distribution_versions(["pyarrow"]))
+        annotations: dict[str, pa.Table] = {}
+        keyframes: Counter[str] = Counter()
+        if parent.keyframes:
+            annotations = {file: _with_ids(read_table(whole / file), kept - unusable) for file in (KEYFRAMES, BOXES)}
+            keyframes.update(annotations[KEYFRAMES]["status"].to_pylist())
+        origin = f"The split is that of {dataset.subset_of}."
+        findings = manifest_findings(columns, dataset.num_splits, bool(keyframes), origin)
+        findings += [finding for finding in read_findings(whole) if finding.check in ("flips", "one_scene")]
+        summary = {
+            "format": parent.format,
+            "subset_of": dataset.subset_of,
+            "shard_owner": dataset.shard_owner(name),
+            "num_listed": len(listed),
+            "classes": sorted({label for labels in columns["labels"] for label in labels}),
+            "findings": [asdict(finding) for finding in findings],
+            "is_flip_safe": parent.is_flip_safe,
+            "keyframes": {status: keyframes[status] for status in parent.keyframes},
+            "num_boxes": len(annotations.get(BOXES, ())),
+            "mean_seconds": parent.mean_seconds,
+        }
+        shard_lists = (
+            [entry for entry in read_shard_list(whole / SHARD_LISTS / f"{shard}.json") if entry["id"] in kept]
+            for shard in shard_names(dataset.shards)
         )
-    return summary
+        return _write_files(stage, specification, columns, annotations, shard_lists, summary, {})

@@ -11,7 +11,7 @@ import numpy as np
 from pipeline_lib.data.datasets.annotation_files import composed
 from pipeline_lib.data.manifest.findings import SPLIT, Finding, counted_reasons, first_few
 from pipeline_lib.data.manifest.probe import Probe
-from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, subset_columns
+from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.signatures import MIRROR_VIEWS, decode_signatures
 
 # The closest pair of classes stays below 0.4 on JHMDB, and exceeds 0.8 on EgoGestAR.
@@ -47,30 +47,41 @@ def mirrored_classes(signatures: np.ndarray, labels: Sequence[str]) -> list[tupl
     return [(str(classes[a]), str(classes[b])) for a, b in np.argwhere(np.triu(is_pair, 1))]
 
 
-def check_flips(videos: Sequence[tuple[Sequence[str], str]]) -> tuple[bool, Finding]:
-    """Return whether flips are safe, and the finding, given each training video's labels and encoded signature."""
-    num_videos = Counter(label for labels, _ in videos for label in labels)
+def labeled_files(videos: Sequence[ListedVideo], probes: Mapping[str, Probe]) -> list[tuple[Sequence[str], str]]:
+    """Return each file's labels and signature. A file's segments count once, and its signature describes none."""
+    segment_labels: dict[str, set[str]] = defaultdict(set)
+    for video in videos:
+        if video.trim:
+            segment_labels[video.path].update(video.labels)
+    whole = [(video.labels, probes[video.path].signature) for video in videos if not video.trim]
+    return [*whole, *((sorted(labels), "") for labels in segment_labels.values())]
+
+
+def check_flips(videos: Sequence[tuple[Sequence[str], str]], has_events: bool = False) -> tuple[bool, Finding]:
+    """Return whether flips are safe, and the finding, given the training set's :func:`labeled_files`."""
+
+    def count(classes: set[str]) -> int:
+        return sum(not classes.isdisjoint(labels) for labels, _ in videos)
+
     rows = [(label, signature) for labels, signature in videos if signature for label in labels]
     num_compared = Counter(label for label, _ in rows)
-    few = sorted(label for label in num_videos if num_compared[label] < _MIN_VIDEOS)
+    few = {label for labels, _ in videos for label in labels if num_compared[label] < _MIN_VIDEOS}
     off = "With `horizontal_flip: auto`, training clips are not flipped."
     allow = "Set `horizontal_flip: allowed` if a mirrored video keeps its label."
+    if has_events:
+        found = "Flips are not checked for events in recordings."
+        return False, Finding("flips", "info", found, len(videos), off, allow)
     if few or not rows:
         found = f"Flips could not be checked: that needs {_MIN_VIDEOS} whole, decoded training videos per class."
-        return False, Finding("flips", "info", found, sum(map(num_videos.__getitem__, few)), off, allow, first_few(few))
+        return False, Finding("flips", "info", found, count(few), off, allow, first_few(sorted(few)))
     labels, signatures = zip(*rows, strict=True)
     if pairs := mirrored_classes(decode_signatures(signatures), labels):
-        count = sum(num_videos[label] for label in {label for pair in pairs for label in pair})
+        num_videos = count({label for pair in pairs for label in pair})
         found = "Mirrored videos of some classes look like another class."
-        return False, Finding("flips", "info", found, count, off, allow, first_few(map(" ↔ ".join, pairs)))
-    return True, Finding(
-        "flips",
-        "info",
-        "No class looks like the mirror image of another.",
-        len(videos),
-        "With `horizontal_flip: auto`, training clips are flipped at random.",
-        "Set `horizontal_flip: forbidden` if labels depend on fine detail, such as text.",
-    )
+        return False, Finding("flips", "info", found, num_videos, off, allow, first_few(map(" ↔ ".join, pairs)))
+    on = "With `horizontal_flip: auto`, training clips are flipped at random."
+    forbid = "Set `horizontal_flip: forbidden` if labels depend on fine detail, such as text."
+    return True, Finding("flips", "info", "No class looks like the mirror image of another.", len(videos), on, forbid)
 
 
 Columns = Mapping[str, Sequence[Any]]
@@ -85,10 +96,7 @@ def _letters(name: str) -> str:
 
 
 def one_sided_classes(rows: Iterable[tuple[str, Sequence[str]]]) -> dict[str, dict[str, str]]:
-    """Find the classes that have no usable video in train or none in validation.
-
-    Args:
-        rows: Subset and labels of each usable video in one split.
+    """Find the classes that have no video in train or none in validation, given each one's subset and labels.
 
     Returns:
         Subset → class missing from it → most similar class that occurs only in that subset ("" if none is similar).
@@ -169,9 +177,8 @@ def _split_finding(columns: Columns, num_splits: int, origin: str, doubt: str) -
     return Finding(SPLIT, "warning" if doubt else "info", f"{origin} {verdict}", columns["status"].count(ACCEPTED), "")
 
 
-def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Finding]:
-    """Describe what is unusual in the timing and the pixels of the accepted videos. ``probes`` is by path."""
-    videos = {id: probes[path] for id, path in _accepted(columns, "id", "path") if path in probes}
+def footage_findings(videos: Mapping[str, Probe]) -> list[Finding]:
+    """Describe what is unusual in the timing and the pixels of the videos, given their probes by id."""
     findings = []
 
     def add(check: str, level: Literal["info", "warning"], detail: Callable[[Probe], Any], *texts: str) -> None:
@@ -204,9 +211,8 @@ def footage_findings(columns: Columns, probes: Mapping[str, Probe]) -> list[Find
         "A frame format with `fps` samples them by time, at no more than the rate they sustain. A pause holds its "
         "frame, as in a player.",
     )
-    repeats, total = (
-        sum(getattr(probe, key) or 0 for probe in videos.values()) for key in ("num_repeats", "num_frames")
-    )
+    repeats = sum(probe.num_repeats for probe in videos.values())
+    total = sum(probe.num_frames or 0 for probe in videos.values())
     add(
         "duplicate_frames",
         "info",
@@ -264,13 +270,8 @@ def manifest_findings(
 ) -> list[Finding]:
     """Run the checks that need only the manifest's columns.
 
-    Args:
-        columns: Manifest columns.
-        num_splits: Number of subset columns.
-        expects_several: Whether a video with several labels needs no warning.
-        origin: Sentences that say how the split was made.
-        doubt: A sentence that says why it may leak even if no group is divided, or empty.
-        skipped: Number of ignored files in the video folders, by reason.
+    ``expects_several`` says that several labels need no warning. ``origin`` tells how the split was made, ``doubt`` why
+    it may leak even if no group is divided, and ``skipped`` counts the ignored files by reason.
     """
     findings = [_split_finding(columns, num_splits, origin, doubt), *_class_findings(columns, num_splits)]
     if several := [id for id, labels in _accepted(columns, "id", "labels") if len(labels) > 1 and not expects_several]:

@@ -4,7 +4,7 @@ This module imports no decoder, because it is part of the frames stage's fingerp
 
 Layouts of a folder of frames: ``img_00001.jpg`` with ``flow_x_00001.jpg`` and ``flow_y_00001.jpg`` (denseflow,
 MMAction2 rawframes); ``x_00001.jpg`` and ``y_00001.jpg``, or subdirectories ``u`` and ``v`` (older TSN layouts); and
-``00001.jpg`` (Something-Something). Later stages also use this module, so it imports no decoder.
+``00001.jpg`` (Something-Something).
 """
 
 import hashlib
@@ -13,6 +13,7 @@ import re
 import stat
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -76,20 +77,14 @@ def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapp
 
 def read_shard_list(path: Path) -> list[dict[str, Any]]:
     """Read the videos in ``shards/{shard}.json`` and verify the checksum."""
-    content = read_sealed_json(path, "`job manifest` makes it")
-    videos: list[dict[str, Any]] = content["videos"]
+    videos: list[dict[str, Any]] = read_sealed_json(path, "`job manifest` makes it")["videos"]
     return videos
 
 
 HEAD_BYTES = 1 << 16
 JPEG_START = b"\xff\xd8"
 _SAMPLED = "sampled-"
-_KINDS = {
-    stat.S_IFIFO: "a pipe",
-    stat.S_IFSOCK: "a socket",
-    stat.S_IFCHR: "a device",
-    stat.S_IFBLK: "a device",
-}
+_KINDS = {stat.S_IFIFO: "a pipe", stat.S_IFSOCK: "a socket", stat.S_IFCHR: "a device", stat.S_IFBLK: "a device"}
 
 
 def file_identity(path: Path) -> tuple[int, int]:
@@ -114,17 +109,11 @@ def not_regular(path: Path) -> str:
 
 def is_utf8(text: str) -> bool:
     """Return whether a name can be encoded as UTF-8. Latin-1 file names and corrupt annotations cannot."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
+    return printable(text) == text
 
 
 def printable(text: str) -> str:
     r"""Make a name valid UTF-8 by escaping invalid bytes, as in ``\xe9``."""
-    if is_utf8(text):
-        return text
     # Python reads such a byte as the character U+DC00 + byte (PEP 383).
     bytes_shown = re.sub("[\udc80-\udcff]", lambda found: f"\\x{ord(found[0]) - 0xDC00:02x}", text)
     return bytes_shown.encode("utf-8", "backslashreplace").decode()
@@ -190,18 +179,9 @@ class FrameFolder:
     flow_y: list[Path] = field(default_factory=list)
     problem: str = ""
 
-    @property
-    def images(self) -> list[Path]:
-        """All frame and flow images."""
-        return [*self.frames, *self.flow_x, *self.flow_y]
-
 
 def read_frame_folder(folder: Path) -> FrameFolder:
-    """List the frames and flow images in a video's directory.
-
-    Errors are reported in ``problem``: ``empty``, ``unnumbered images``, ``missing frames`` (a gap in the numbering),
-    ``missing flow`` (an unpaired component or a gap) or ``unmatched flow`` (numbering starts at a different index).
-    """
+    """List the frames and flow images in a video's directory. Errors are reported in ``problem``."""
     by_stream: dict[str, dict[int, Path]] = {_FRAMES: {}, _X: {}, _Y: {}}
     for image in image_files(folder):
         match = _NAME.fullmatch(image.stem)
@@ -223,19 +203,11 @@ def read_frame_folder(folder: Path) -> FrameFolder:
         if unpaired:
             return FrameFolder(problem=f"missing flow: {present[unpaired[0]].name} has no flow along {axis}")
     for images, description in ((frames, "frames"), (flow_x, "flow")):
-        gap = _gap(images)
-        if gap is not None:
-            return FrameFolder(problem=f"missing {description}: there is no number {gap}")
+        for number, successor in pairwise(sorted(images)):
+            if successor != number + 1:
+                return FrameFolder(problem=f"missing {description}: there is no number {number + 1}")
     if flow_x and min(flow_x) != min(frames):
         first, first_flow = frames[min(frames)].name, flow_x[min(flow_x)].name
         return FrameFolder(problem=f"unmatched flow: it begins with {first_flow}, the frames with {first}")
     in_order = [[images[number] for number in sorted(images)] for images in (frames, flow_x, flow_y)]
     return FrameFolder(in_order[0], in_order[1], in_order[2])
-
-
-def _gap(images: dict[int, Path]) -> int | None:
-    """Return the first gap in the numbering, or None."""
-    numbers = sorted(images)
-    return next(
-        (number + 1 for number, successor in zip(numbers, numbers[1:], strict=False) if successor != number + 1), None
-    )

@@ -110,11 +110,7 @@ _FRAMES_ALONE = ("dv", "yuv4mpegpipe")
 def ends_early(path: Path, size: int, container: str, last_frame_end: int) -> bool:
     """Return whether a file without a declared length ends mid-packet or lacks its end marker.
 
-    Args:
-        path: Video file.
-        size: File size in bytes.
-        container: Name of the libavformat demuxer.
-        last_frame_end: Byte offset of the end of the last frame read.
+    ``container`` is libavformat's demuxer, and ``last_frame_end`` the byte offset after the last frame that it read.
     """
     if container in _FRAMES_ALONE:
         return last_frame_end != size

@@ -41,35 +41,27 @@ def counted_reasons(columns: Mapping[str, Sequence[str]]) -> dict[str, int]:
     return dict(sorted(Counter(reason_code(reason) for reason in columns["reason"] if reason).items()))
 
 
-def _check_lists(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]]) -> None:
-    """Fail if a whole subset is missing, which can stay below the reject threshold if the subset is small."""
-    if dataset.max_reject_fraction == 1.0 or ACCEPTED not in columns["status"]:
-        return
-    for column in subset_columns(dataset.num_splits):
-        by_subset: dict[str, set[str]] = {}
-        for subset, status in zip(columns[column], columns["status"], strict=True):
-            by_subset.setdefault(subset, set()).add(status)
-        for subset in sorted(subset for subset, statuses in by_subset.items() if subset and statuses == {MISSING}):
-            raise UserError(
-                f"{name}: no video of the subset `{subset}` was found in {', '.join(dataset.videos) or 'no folder'}. "
-                "Is its folder missing, or its disk not mounted? To continue without it, set "
-                f"datasets.{name}.max_reject_fraction: 1."
-            )
-
-
 def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[Any]], there: str = "") -> None:
     """Check that at most ``max_reject_fraction`` of the videos are unusable and that no subset is entirely missing."""
-    _check_lists(name, dataset, columns)
-    reasons = Counter(reason_code(reason) for reason in columns["reason"] if reason)
     total, accepted = len(columns["id"]), columns["status"].count(ACCEPTED)
+    searched = ", ".join(dataset.videos) or "no folder"
+    if accepted and dataset.max_reject_fraction < 1:
+        # A small subset that is missing would stay below the threshold.
+        for subsets in count_by_subset(columns, dataset.num_splits).values():
+            for subset, counts in subsets.items():
+                if subset != "none" and not counts[ACCEPTED] and not counts[REJECTED]:
+                    raise UserError(
+                        f"{name}: no video of the subset `{subset}` was found in {searched}. Is its folder missing, or "
+                        f"its disk not mounted? To continue without it, set datasets.{name}.max_reject_fraction: 1."
+                    )
     fraction = 1 - accepted / total if total else 1.0
     if accepted and fraction <= dataset.max_reject_fraction:
         return
+    reasons = Counter(reason_code(reason) for reason in columns["reason"] if reason)
     example = {
         reason_code(reason): f"{id}: {reason}" for id, reason in zip(columns["id"], columns["reason"], strict=True)
     }
     lines = [f"  - {count} × {code}, e.g. {example[code]}" for code, count in reasons.most_common()]
-    searched = ", ".join(dataset.videos) or "no folder"
     raise UserError(
         f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
         f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
@@ -89,8 +81,7 @@ class Finding:
     Attributes:
         check: Stable name of the check, such as ``duplicates``.
         level: ``warning`` if results may be wrong unless the user acts.
-        found: What was found.
-        num_videos: Number of videos affected.
+        found: What was found, in ``num_videos`` videos.
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
@@ -122,7 +113,7 @@ def one_line(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def findings_text(findings: Sequence[Finding], title: str = "Data checks", width: int = 110) -> str:
+def findings_text(findings: Sequence[Finding], title: str = "Data checks") -> str:
     """Format findings for a terminal. Warnings are marked with ``!``."""
     lines = [title]
     for finding in findings:
@@ -134,8 +125,8 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks", width
             "      You can: ": finding.advice,
         }
         for head, text in parts.items():
-            indents = {"initial_indent": head, "subsequent_indent": " " * len(head)}
-            lines += textwrap.wrap(one_line(text), width, break_long_words=False, break_on_hyphens=False, **indents)  # type: ignore[arg-type]
+            wrapper = textwrap.TextWrapper(110, head, " " * len(head), break_long_words=False, break_on_hyphens=False)
+            lines += wrapper.wrap(one_line(text))
     return "\n".join(lines)
 
 
@@ -157,20 +148,14 @@ def findings_html(findings: Sequence[Finding]) -> str:
 def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
     """Format a manifest's counts by subset and status, its warnings and its rejection reasons as text.
 
-    Args:
-        folder: ``manifests/{dataset}``, or the manifest.parquet in it.
-        reason: If given, list all videos with this rejection reason instead.
-        limit: Number of examples per reason.
+    ``folder`` is ``manifests/{dataset}`` or the manifest.parquet in it. Each reason gets ``limit`` examples. With
+    ``reason``, list all videos that have it instead.
     """
     folder = folder.parent if folder.name == MANIFEST else folder
     if not (folder / SUMMARY).is_file():
-        nested = sorted(
-            str(path.parent) for depth in ("*", "manifests/*") for path in folder.glob(f"{depth}/{SUMMARY}")
-        )
-        if nested:
-            raise UserError(
-                f"{folder} is not a manifest folder, but there are manifests below it: {', '.join(nested)}."
-            )
+        summaries = [*folder.glob(f"*/{SUMMARY}"), *folder.glob(f"manifests/*/{SUMMARY}")]
+        if nested := ", ".join(sorted(str(path.parent) for path in summaries)):
+            raise UserError(f"{folder} is not a manifest folder, but there are manifests below it: {nested}.")
     summary = read_summary(folder / SUMMARY)
     table = read_table(folder / MANIFEST, ["id", "path", "status", "reason"])
     unusable = table.filter(pc.not_equal(table["reason"], "")).to_pylist()
@@ -185,25 +170,23 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
         f"digest {summary.digest}",
         "",
     ]
-    statuses = ["accepted", "rejected", "missing"]
+    statuses = [ACCEPTED, REJECTED, MISSING]
     rows = []
     for split, subsets in summary.subsets.items():
         for subset, counts in subsets.items():
             rows.append([f"{split} {subset}", *(str(counts[status]) for status in statuses)])
     lines.append(text_table(["list", *statuses], rows))
     if summary.keyframes:
-        breakdown = ", ".join(
-            f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count
-        )
-        lines += ["", f"keyframes: {breakdown}; {summary.num_boxes} boxes"]
+        parts = [f"{count} {status.replace('_', ' ')}" for status, count in summary.keyframes.items() if count]
+        lines += ["", f"keyframes: {', '.join(parts)}; {summary.num_boxes} boxes"]
     lines += ["", findings_text(read_findings(folder))]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
         lines += ["", text_table(["reason", "videos"], reasons), ""]
-        num_examples: dict[str, int] = {}
+        num_examples: Counter[str] = Counter()
         for row in unusable:
             code = reason_code(row["reason"])
-            num_examples[code] = num_examples.get(code, 0) + 1
+            num_examples[code] += 1
             if num_examples[code] <= limit:
                 lines.append(one_line(f"{row['id']}: {row['reason']}" + (f" ({row['path']})" if row["path"] else "")))
     return "\n".join(lines)

@@ -181,11 +181,8 @@ def group_videos(
 ) -> Grouping:
     """Merge the given groups, sources named in file names, copies, and videos of one scene and camera.
 
-    Args:
-        videos: The usable, labeled videos, sorted by id.
-        probes: Their files' probes.
-        in_pool: Whether each is still to be split. These videos must not collapse into too few groups.
-        dataset: Without ``infers_groups``, only given groups and identical files count.
+    ``videos`` are usable, labeled and sorted by id. Those ``in_pool`` are still to be split, so they must not collapse
+    into too few groups. Without ``infers_groups``, only given groups and identical files count.
     """
     names = [video.group for video in videos]
     # The chunks of a long recording are named after it, and so is their group unless the user gives one.

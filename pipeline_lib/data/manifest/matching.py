@@ -1,15 +1,18 @@
-"""Matching of annotated videos to files on disk."""
+"""Choose a manifest's videos: match the annotated ones to files on disk, and apply the dataset's filter."""
 
 import hashlib
 import os
 import stat
-from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence, Set
 from itertools import takewhile
 from os.path import normpath
 from pathlib import Path
+from typing import Any
 
-from pipeline_lib.data.datasets.annotation_files import composed
+from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.config.data import Filter
+from pipeline_lib.data.datasets.annotation_files import composed, read_lines
 from pipeline_lib.data.manifest.content import content_digest
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
@@ -52,10 +55,7 @@ def _walk(root: str, skip_frames: bool = False) -> Iterable[tuple[str, bool]]:
     """Yield ``(path, is_folder)`` for the videos and folders below ``root``, sorted within each folder.
 
     Links to folders are followed unless they form a cycle. ``skip_frames`` leaves a subfolder at its first numbered
-    image, so that millions of frames are not listed.
-
-    Raises:
-        UserError: If a folder is unreadable. Skipping it would report its videos as missing.
+    image, so that millions of frames are not listed. An unreadable folder is an error, as its videos would seem lost.
     """
     stack = [root]
     while stack:
@@ -108,18 +108,14 @@ def _spelling(label: str) -> str:
 
 
 class FileIndex:
-    """Index of video files or frame directories, by path and by name.
-
-    Args:
-        roots: Directories to search, in order of precedence.
-        folders: Index directories instead of files, for datasets stored as frames.
-    """
+    """Index of video files (with ``folders``, of frame directories) by path and by name. Earlier ``roots`` win."""
 
     def __init__(self, roots: Sequence[str], folders: bool = False) -> None:
         self.roots = [str(Path(root)) for root in roots]
         self.folders = folders
         self._paths: dict[str, str] = {}
         self._by_stem: dict[str, list[str]] = defaultdict(list)
+        self._by_prefix: dict[str, list[str]] | None = None
         self.num_files = 0
         for root in self.roots:
             for path, is_folder in _walk(root):
@@ -131,7 +127,6 @@ class FileIndex:
                 self._paths.setdefault(composed(path), path)
                 name = composed(path.rsplit("/", 1)[1])
                 self._by_stem[name if folders else split_suffix(name)[0]].append(path)
-        self._by_prefix: dict[str, list[str]] | None = None
 
     def about(self) -> str:
         """Describe the index for error messages: its size and an example path."""
@@ -189,9 +184,7 @@ def match(listed: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
     A video's names are tried in order, and a replacement takes precedence over the original. Replacements are matched
     by the video's first name, or by its first 11 characters if those are unique among both replacements and videos.
     """
-    prefix_counts: dict[str, int] = defaultdict(int)
-    for video in listed:
-        prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] += 1
+    prefix_counts = Counter(video.names[0][:YOUTUBE_ID_LENGTH] for video in listed)
     paths = []
     for video in listed:
         path = None
@@ -200,7 +193,86 @@ def match(listed: Sequence[ListedVideo], files: FileIndex, replacements: FileInd
             if path is None and prefix_counts[video.names[0][:YOUTUBE_ID_LENGTH]] == 1:
                 path = replacements.find_by_youtube_id(video.names[0])
         for name in video.names:
-            if path is None:
-                path = files.find(name, video.labels)
+            path = path or files.find(name, video.labels)
         paths.append(path or "")
     return paths
+
+
+def _lines(path: str) -> set[str]:
+    return {line for line in read_lines(Path(path)) if not line.startswith("#")}
+
+
+def _draw(
+    videos: Sequence[ListedVideo],
+    counts: dict[Any, int],
+    rank: Callable[[ListedVideo], Any],
+    part: Callable[[ListedVideo], object],
+) -> list[ListedVideo]:
+    """Keep the ``counts[subset]`` videos with the smallest ``rank`` in each ``(subset, part)`` bucket."""
+    buckets: dict[tuple[str, object], list[ListedVideo]] = defaultdict(list)
+    for video in videos:
+        buckets[video.subsets[0], part(video)].append(video)
+    kept: set[str] = set()
+    for (subset, _), members in buckets.items():
+        ranked = sorted(members, key=rank)
+        kept.update(video.id for video in ranked[: counts.get(subset, len(ranked))])
+    return [video for video in videos if video.id in kept]
+
+
+def apply_filter(
+    videos: Sequence[ListedVideo], settings: Filter, unusable: Set[str] = frozenset()
+) -> list[ListedVideo]:
+    """Return the videos that pass the filter, in their original order.
+
+    Sampling is from the annotations, not the files on disk, so the result does not depend on which files are missing.
+    Only ``prefer_usable`` samples the ``unusable`` IDs last. A YouTube ID in ``ids`` matches all its segments.
+    """
+
+    def rank(video: ListedVideo) -> tuple[bool, bytes]:
+        is_last = settings.prefer_usable and video.id in unusable
+        return is_last, hashlib.sha256(f"{settings.seed}:{video.id}".encode()).digest()
+
+    kept = list(videos)
+    if settings.ids is not None:
+        ids = {Path(line).stem if line.endswith((".mp4", ".mkv", ".webm")) else line for line in _lines(settings.ids)}
+        # An exact video ID matches only that video, even if it has the length of a YouTube ID.
+        youtube_ids = {id for id in ids if len(id) == YOUTUBE_ID_LENGTH} - {video.id for video in kept}
+        kept = [video for video in kept if video.id in ids or video.id[:YOUTUBE_ID_LENGTH] in youtube_ids]
+    if settings.classes is not None:
+        names = _lines(settings.classes)
+        unknown = names - {label for video in videos for label in video.labels}
+        if unknown:
+            raise UserError(
+                f"{settings.classes}: no video of the dataset has the label(s) {', '.join(sorted(unknown)[:5])}; "
+                "one class name a line, spelled as in the annotations."
+            )
+        kept = [video for video in kept if names.intersection(video.labels)]
+    if settings.largest_classes is not None:
+        sizes = Counter(label for video in kept if video.subsets[0] == "train" for label in set(video.labels))
+        names = set(sorted(sizes, key=lambda label: (-sizes[label], label))[: settings.largest_classes])
+        if len(names) < settings.largest_classes:
+            raise UserError(
+                f"filter.largest_classes: {settings.largest_classes} classes are wanted, but only {len(names)} have "
+                "training videos."
+            )
+        kept = [video for video in kept if names.intersection(video.labels)]
+    if settings.per_class:
+        kept = _draw(kept, dict(settings.per_class), rank, lambda video: video.labels)
+    if settings.total:
+        kept = _draw(kept, dict(settings.total), rank, lambda _: None)
+    if videos and not kept:
+        raise UserError(
+            f"the filter leaves no video: ids {settings.ids}, classes {settings.classes}, "
+            f"largest_classes {settings.largest_classes}, per_class {dict(settings.per_class)}, "
+            f"total {dict(settings.total)}."
+        )
+    return kept
+
+
+def filter_identity(settings: Filter) -> dict[str, Any]:
+    """Serialize the filter for the manifest's digest, replacing file paths with their digests."""
+    identity = settings.model_dump()
+    for key in ("ids", "classes"):
+        if identity[key] is not None:
+            identity[key] = file_digest(Path(identity[key]))
+    return identity

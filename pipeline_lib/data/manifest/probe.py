@@ -7,7 +7,7 @@ errors that the ffmpeg command ignores.
 import errno
 import io
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -27,14 +27,7 @@ from pipeline_lib.data.manifest.content import (
     read_frame_folder,
     read_through,
 )
-from pipeline_lib.data.manifest.corruption import (
-    asf_size,
-    avi_repeats,
-    ends_early,
-    is_avi,
-    is_mp4,
-    mp4_boxes,
-)
+from pipeline_lib.data.manifest.corruption import asf_size, avi_repeats, ends_early, is_avi, is_mp4, mp4_boxes
 from pipeline_lib.data.manifest.signatures import SignatureBuilder
 from pipeline_lib.data.video.ffmpeg import FORMATS, PROTOCOLS, SQUARE_TOLERANCE
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE, distinct_frames, frame_change, measure_timing
@@ -45,20 +38,11 @@ from pipeline_lib.utils.errors import NO_ANSWER
 _NO_VIDEO_FORMATS = frozenset({"tty", "srt", "webvtt", "ass", "lrc", "subviewer"}) | {
     name for name in av.formats_available if name.endswith("_pipe") and name != "svg_pipe"
 }
-_READING = {
-    "protocol_whitelist": PROTOCOLS,
-    "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)]),
-}
+_READING = {"protocol_whitelist": PROTOCOLS, "format_whitelist": ",".join([FORMATS, *sorted(_NO_VIDEO_FORMATS)])}
 # Containers whose header stores the duration of the complete file.
 _STATES_DURATION = frozenset({"matroska", "flv", "asf", "mxf", "gxf", "nut", "rm", "wtv"})
-_MACHINE_ERRORS = frozenset(
-    {
-        *NO_ANSWER,
-        *(errno.EACCES, errno.EPERM, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.EBUSY, errno.EINTR),
-        errno.ENOLCK,
-    }
-)
-
+_EXHAUSTED = (errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.ENOLCK)
+_MACHINE_ERRORS = {*NO_ANSWER, *_EXHAUSTED, errno.EACCES, errno.EPERM, errno.EAGAIN, errno.EBUSY, errno.EINTR}
 
 MIN_START_OFFSET = 0.5
 """Smallest start offset reported, in seconds. After a stream-copy cut, audio starts at once but video starts at the
@@ -81,9 +65,7 @@ class Probe:
     Attributes:
         num_frames: Number of decodable frames, or None if the video was not fully decoded.
         fps: Frame rate according to the timestamps, not counting pauses.
-        height: Display height in pixels.
-        width: Display width in pixels.
-        content_digest: Digest of the content.
+        height, width: Display size in pixels.
         problem: ``reason: detail``, or empty.
         usable: Whether any frame was decoded.
         stream: Index among the file's video streams, excluding cover art.
@@ -96,8 +78,7 @@ class Probe:
         stated_fps: The rate in the header if it is more than 5% off, else None.
         pixel_aspect: Width of a pixel divided by its height.
         interlaced: Whether the first frame is flagged as interlaced.
-        hdr_transfer: ITU-T H.273 code of the transfer function of an HDR video, else 0.
-        hdr_primaries: ITU-T H.273 code of its color primaries, else 0.
+        hdr_transfer, hdr_primaries: ITU-T H.273 codes of an HDR video's transfer function and primaries, else 0.
         unused_bits: High bits of 16-bit samples that are always zero, e.g. 4 for a 12-bit camera.
         contrast: Range of the gray levels over all frames, out of 255. None if the video was not fully decoded.
         num_repeats: Number of frames that repeat the previous one.
@@ -196,8 +177,7 @@ def _why_unopened(path: Path, size: int, head: bytes, error: Exception) -> str:
             return "truncated: the file ends before its index (moov atom)"
         if truncated:
             return "truncated: the file ends inside a box"
-        return f"undecodable: {_first_line(error)}"
-    if head[:4] in (b"\x1aE\xdf\xa3", b"RIFF", b"FLV\x01", b"\x00\x00\x01\xba", b"OggS"):
+    if is_mp4(head) or head[:4] in (b"\x1aE\xdf\xa3", b"RIFF", b"FLV\x01", b"\x00\x00\x01\xba", b"OggS"):
         return f"undecodable: {_first_line(error)}"
     if b"\0" not in head and not any(byte > 126 for byte in head[:512]):
         return "not a video: the file is text"
@@ -242,18 +222,14 @@ def _read_image(image: Path) -> av.VideoFrame:
         return next(container.decode(video=0))
 
 
-def probe_frames(path: Path, decode: bool) -> Probe:
-    """Probe a directory of numbered images. Its digest covers the file names and sizes.
-
-    If ``decode`` is false, only the first frame and the first image of each flow component are decoded.
-    """
+def _probe_frames(path: Path, decode: bool) -> Probe:
+    """Probe a directory of numbered images. Without ``decode``, only the first of each stream is decoded."""
     folder = read_frame_folder(path)
-    digest = frames_digest(path)
     if folder.problem:
-        return Probe(content_digest=digest, problem=folder.problem)
-    empty = [image.name for image in folder.images if image.stat().st_size == 0]
-    if empty:
-        return Probe(content_digest=digest, problem=f"damaged packet: {empty[0]} is empty")
+        return Probe(problem=folder.problem)
+    for image in (*folder.frames, *folder.flow_x, *folder.flow_y):
+        if image.stat().st_size == 0:
+            return Probe(problem=f"damaged packet: {image.name} is empty")
     size: tuple[int, int] | None = None
     stats = _FrameStats()
     for images in (folder.frames, folder.flow_x, folder.flow_y):
@@ -262,62 +238,49 @@ def probe_frames(path: Path, decode: bool) -> Probe:
                 frame = _read_image(image)
             except (av.FFmpegError, StopIteration, IndexError, ValueError) as error:
                 problem = f"undecodable: {image.name}: {_first_line(error)}"
-                return Probe(content_digest=digest, problem=problem, passing=is_transient(error, image))
+                return Probe(problem=problem, passing=is_transient(error, image))
             size = size or (frame.height, frame.width)
             if (frame.height, frame.width) != size:
                 sizes = f"{image.name} is {frame.width}×{frame.height}, {folder.frames[0].name} is {size[1]}×{size[0]}"
-                return Probe(content_digest=digest, problem=f"unequal sizes: {sizes}")
+                return Probe(problem=f"unequal sizes: {sizes}")
             if images is folder.frames:
                 stats.add(frame)
             if not decode and not stats.has_16_bits:
                 break
     assert size is not None
     summary = stats.summary() if decode or stats.has_16_bits else {}
-    return Probe(len(folder.frames), None, *size, digest, "", True, num_flows=len(folder.flow_x) or None, **summary)
+    return Probe(len(folder.frames), None, *size, usable=True, num_flows=len(folder.flow_x) or None, **summary)
 
 
 def probe_file(path: Path, decode: bool) -> Probe:
-    """Probe a video file or a frame directory.
+    """Probe a video file or a frame directory. A bad file sets ``problem``; only an unreadable one raises ``OSError``.
 
-    Args:
-        path: File or directory.
-        decode: Decode all frames instead of only the first. 16-bit video always is, to find the bits that it uses.
-
-    Returns:
-        The probe. A bad file does not raise but sets ``problem`` (``empty``, ``not a video``, ``no video stream``,
-            ``undecodable``, ``damaged packet``, ``truncated`` or ``clock gap``).
-
-    Raises:
-        OSError: If the file cannot be read or no longer exists.
+    With ``decode``, all frames are decoded instead of only the first. 16-bit video always is, to find the bits it uses.
     """
     av.logging.set_level(None)
     if path.is_dir():
-        return probe_frames(path, decode)
-    irregularity = not_regular(path)
-    if irregularity:
+        return replace(_probe_frames(path, decode), content_digest=frames_digest(path))
+    if irregularity := not_regular(path):
         return Probe(problem=irregularity)
     size = path.stat().st_size
     if size == 0:
         return Probe(problem="empty: the file has 0 bytes")
     digest = content_digest(path, size, whole=decode)
+    return replace(_probe_video(path, size, decode), content_digest=digest)
+
+
+def _probe_video(path: Path, size: int, decode: bool) -> Probe:
     with open(path, "rb") as file:
         head = file.read(HEAD_BYTES)
     try:
         # The file: prefix stops names like "a:b.mp4" or "-x.mp4" from being parsed as a protocol or an option.
         container = av.open(f"file:{path}", options=_READING, metadata_errors="replace")
     except (av.FFmpegError, OSError, ValueError, MemoryError) as error:
-        problem = _why_unopened(path, size, head, error)
-        return Probe(content_digest=digest, problem=problem, passing=is_transient(error, path))
+        return Probe(problem=_why_unopened(path, size, head, error), passing=is_transient(error, path))
     with container:
         if _NO_VIDEO_FORMATS & set(container.format.name.split(",")):
-            return Probe(
-                content_digest=digest, problem=_why_unopened(path, size, head, ValueError(container.format.name))
-            )
-        streams = [s for s in container.streams.video if not s.disposition & Disposition.attached_pic]
-        if not streams:
-            stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
-            return Probe(content_digest=digest, problem=f"no video stream: the file holds {stream_types}")
-        return _decode(container, streams, _main_stream(streams), path, size, head, digest, decode)
+            return Probe(problem=_why_unopened(path, size, head, ValueError(container.format.name)))
+        return _decode(container, path, size, head, decode)
 
 
 def _main_stream(streams: Sequence["av.VideoStream"]) -> int:
@@ -335,19 +298,15 @@ def _main_stream(streams: Sequence["av.VideoStream"]) -> int:
     return max(range(len(streams)), key=rank)
 
 
-def _decode(
-    container: "av.container.InputContainer",
-    streams: Sequence["av.VideoStream"],
-    stream_index: int,
-    path: Path,
-    size: int,
-    head: bytes,
-    digest: str,
-    decode: bool,
-) -> Probe:
+def _decode(container: "av.container.InputContainer", path: Path, size: int, head: bytes, decode: bool) -> Probe:
+    streams = [stream for stream in container.streams.video if not stream.disposition & Disposition.attached_pic]
+    if not streams:
+        stream_types = ", ".join(sorted({stream.type for stream in container.streams})) or "nothing"
+        return Probe(problem=f"no video stream: the file holds {stream_types}")
+    stream_index = _main_stream(streams)
     stream = streams[stream_index]
     if stream.codec_context is None:
-        return Probe(content_digest=digest, problem="undecodable: no decoder for its codec")
+        return Probe(problem="undecodable: no decoder for its codec")
     stream.codec_context.thread_count = 1
     fps = stream.average_rate or stream.guessed_rate
     if fps and stream.guessed_rate and fps * (stream.time_base or 0) == 1:
@@ -407,7 +366,7 @@ def _decode(
             problem = problem or f"damaged packet: {_first_line(error)} after {num_frames} frames"
     if first is None:
         detail = problem.partition(": ")[2] or "no frame could be decoded"
-        return Probe(content_digest=digest, problem=f"undecodable: {detail}", passing=transient)
+        return Probe(problem=f"undecodable: {detail}", passing=transient)
     tick = float(stream.time_base or 0)
     intervals = tick * (_frame_intervals(frame_ticks) if decode else _packet_intervals(packet_ticks, last_dts))
     if has_jumps:
@@ -421,7 +380,9 @@ def _decode(
     if decode:
         # An AVI header counts chunks, including the empty ones for repeated frames.
         stored = num_packets + avi_repeats(path, stream.index) if is_avi(head) else num_frames
-        truncation = _truncation(container, size, path, head, num_frames, stored, declared, last_end, float(fps or 0))
+        truncation = _missing_data(path, size, head, num_frames, stored, declared)
+        if not truncation and not declared:
+            truncation = _missing_time(container, last_end, stated)
         # Truncation also corrupts the last packet, so report it first as the root cause.
         if not truncation and ends_early(path, size, container.format.name, frame_end):
             truncation = f"truncated: the file's end is missing, after {num_frames} frames"
@@ -435,20 +396,19 @@ def _decode(
     height, width = size_shown[::-1] if round(first.rotation) % 180 else size_shown
     context = stream.codec_context
     is_hdr = context.color_trc in _HDR_TRANSFERS
-    start = None if is_avi(head) else first.time
+    late = 0.0 if is_avi(head) or first.time is None else first.time - (container.start_time or 0) / av.time_base
     return Probe(
         num_frames=num_frames if decode else None,
         fps=rate,
         height=height,
         width=width,
-        content_digest=digest,
         problem=problem,
         usable=True,
         stream=stream_index,
         passing=transient,
         seconds=seconds,
         sampled_digest=content_digest(path, size, whole=False) if decode else "",
-        late=0.0 if start is None else _late(start - (container.start_time or 0) / av.time_base),
+        late=round(late, 3) if late >= MIN_START_OFFSET else 0.0,
         # ffmpeg counts frames anew after a change of size, so only the timestamps can select them.
         min_fps=(timing.min_fps or (rate if len(sizes) > 1 else None)) if decode else None,
         stated_fps=stated if stated and rate and not timing.min_fps and abs(stated / rate - 1) > 0.05 else None,
@@ -474,38 +434,21 @@ def _packet_intervals(ticks: Sequence[int | None], last_dts: int | None) -> np.n
     return np.diff(times[times <= last_dts])
 
 
-def _late(seconds: float) -> float:
-    return round(seconds, 3) if seconds >= MIN_START_OFFSET else 0.0
-
-
-def _truncation(
-    container: "av.container.InputContainer",
-    size: int,
-    path: Path,
-    head: bytes,
-    num_frames: int,
-    stored: int,
-    declared: int,
-    last_end: float,
-    rate: float,
-) -> str:
-    """Return the rejection reason if much less was decoded than the container declares, otherwise "".
-
-    One missing frame is attributed to rounding or a corrupt packet. Without a frame count, the declared duration is
-    compared with ``last_end``, the end time of the last packet of any stream. The tolerance is tight if the header
-    stores the duration, and loose if libavformat estimates it from the file size or bit rate.
-    """
+def _missing_data(path: Path, size: int, head: bytes, num_frames: int, stored: int, declared: int) -> str:
+    """Return the rejection reason if the file has fewer bytes or frames than it declares, otherwise ""."""
     if is_mp4(head) and mp4_boxes(path, size)[1]:
         return f"truncated: {num_frames} of {declared} frames decode" if declared else "truncated: the file ends early"
+    # One missing frame is attributed to rounding or a corrupt packet.
     if declared and stored < declared - max(1, declared // 50):
         return f"truncated: {num_frames} of {declared} frames decode"
-    if size < asf_size(head) * 49 // 50:
-        return f"truncated: {size} of {asf_size(head)} bytes"
-    if not declared and container.duration:
-        seconds = container.duration / av.time_base
-        tolerance = max(1.0, seconds / 10)
-        if _STATES_DURATION & set(container.format.name.split(",")):
-            tolerance = max(2 / rate if rate else 0.1, 0.1, seconds / 50)
-        if last_end < seconds - tolerance:
-            return f"truncated: ends at {last_end:.1f} s of {seconds:.1f} s"
-    return ""
+    return f"truncated: {size} of {asf_size(head)} bytes" if size < asf_size(head) * 49 // 50 else ""
+
+
+def _missing_time(container: "av.container.InputContainer", last_end: float, fps: float | None) -> str:
+    """Return the rejection reason if the last packet of any stream ends before the declared duration, otherwise ""."""
+    seconds = (container.duration or 0) / av.time_base
+    # The tolerance is loose if libavformat estimates the duration from the file size or bit rate.
+    tolerance = max(1.0, seconds / 10)
+    if _STATES_DURATION & set(container.format.name.split(",")):
+        tolerance = max(2 / fps if fps else 0.1, 0.1, seconds / 50)
+    return f"truncated: ends at {last_end:.1f} s of {seconds:.1f} s" if last_end < seconds - tolerance else ""

@@ -1,149 +1,55 @@
 """Probe videos in killable workers, since a malicious file can hang or crash a decoder, and cache the results."""
 
-import errno
-import json
 import math
 import multiprocessing
 import os
 import resource
 import signal
-import sqlite3
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, suppress
 from multiprocessing.connection import Connection
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Lock
-from types import TracebackType
-from typing import Any, Self
-from urllib.parse import quote
+from typing import Any
 
-from pipeline_lib.artifacts.sealing import CHECKSUM, is_sealed, sealed
+from pipeline_lib.artifacts.sealing import append_sealed_line, digest, read_sealed_lines
 from pipeline_lib.data.manifest.content import read_through
 from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
+from pipeline_lib.data.video.ffmpeg import DECODER_BYTES, limit_memory
 from pipeline_lib.utils.caches import PACKAGE
-from pipeline_lib.utils.safe_load import parse_json
-
-_COMMIT_SECONDS = 2.0
-# What the disk refuses; everything else says that the file is damaged, which costs only the probes in it.
-_REFUSED = {
-    sqlite3.SQLITE_FULL: errno.ENOSPC,
-    sqlite3.SQLITE_READONLY: errno.EROFS,
-    sqlite3.SQLITE_CANTOPEN: errno.EACCES,
-    sqlite3.SQLITE_IOERR: errno.EIO,
-}
 
 
 class ProbeCache:
-    """An SQLite table of probes by path. An entry is valid while the file's size and ctime are unchanged.
-
-    Use it while holding the manifest's ``artifact_lock``. SQLite's own locking is disabled, because not every file
-    system supports it. Disk errors are raised as ``OSError``.
+    """A log of probes by path. Use it while holding the manifest's ``artifact_lock``.
 
     Args:
-        path: The database. It is created if missing and recreated if corrupt.
-        origin: Identifies the probing code, its options and the PyAV version. Entries with another origin are dropped.
+        path: The log file.
+        origin: Identifies the probing code, its options and the PyAV version. A log with another origin is dropped.
+
+    Attributes:
+        entries: Path → (the ``file_identity`` when it was probed, probe), as found on opening.
     """
 
     def __init__(self, path: Path, origin: str) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        self._path, self._origin = path, origin
-        with self._named_faults():
-            try:
-                self._open()
-            except sqlite3.DatabaseError as error:
-                self._begin_anew(error)
-        self._committed = time.monotonic()
+        self._path, self._origin = path, digest([origin, list(Probe().to_json())])
+        self.entries = {
+            entry["path"]: (tuple(entry["identity"]), Probe(**entry["probe"]))
+            for entry in read_sealed_lines(path)
+            if entry["origin"] == self._origin
+        }
+        if not self.entries:
+            path.unlink(missing_ok=True)
 
-    def _begin_anew(self, error: sqlite3.DatabaseError) -> None:
-        """Recreate a corrupt database."""
-        if _refusal(error) is not None:
-            raise error
-        self._connection.close()
-        self._path.unlink(missing_ok=True)
-        self._open()
-
-    @contextmanager
-    def _named_faults(self) -> Iterator[None]:
-        try:
-            yield
-        except sqlite3.DatabaseError as error:
-            number = _refusal(error)
-            if number is None:
-                raise
-            raise OSError(number, os.strerror(number), str(self._path)) from error
-
-    def _open(self) -> None:
-        # SQLite would let nobody else write it, whatever the umask says; a group shares an output.
-        self._path.touch()
-        self._connection = sqlite3.connect(f"file:{quote(str(self._path.absolute()))}?nolock=1", uri=True)
-        integrity = self._connection.execute("PRAGMA quick_check").fetchone()
-        if integrity != ("ok",):
-            raise sqlite3.DatabaseError(integrity)
-        self._connection.execute("CREATE TABLE IF NOT EXISTS origin (value TEXT)")
-        self._connection.execute(
-            "CREATE TABLE IF NOT EXISTS probes (path TEXT PRIMARY KEY, size INTEGER, mtime_ns INTEGER, probe TEXT)"
-        )
-        row = self._connection.execute("SELECT value FROM origin").fetchone()
-        if row is None or row[0] != self._origin:
-            self._connection.execute("DELETE FROM probes")
-            self._connection.execute("DELETE FROM origin")
-            self._connection.execute("INSERT INTO origin VALUES (?)", (self._origin,))
-        self._connection.commit()
-
-    def load(self) -> dict[str, tuple[int, int, Probe]]:
-        """Return path → (size, ctime in ns, probe) for all entries; empty if the database is corrupt."""
-        probes = {}
-        with self._named_faults():
-            try:
-                for path, size, mtime_ns, text in self._connection.execute(
-                    "SELECT path, size, mtime_ns, probe FROM probes"
-                ):
-                    # A probe in which bits have changed might reject an intact video, so it is not believed.
-                    with suppress(ValueError, TypeError, KeyError):
-                        value = parse_json(text)
-                        if is_sealed(value) and value.pop("file") == [path, size, mtime_ns]:
-                            del value[CHECKSUM]
-                            probes[path] = (size, mtime_ns, Probe(**value))
-            except sqlite3.DatabaseError as error:
-                self._begin_anew(error)
-                return {}
-        return probes
-
-    def store(self, path: str, size: int, mtime_ns: int, probe: Probe) -> None:
-        """Add a probe. Entries are committed every two seconds, so a killed process loses few."""
-        text = json.dumps(sealed(probe.to_json() | {"file": [path, size, mtime_ns]}))
-        with self._named_faults():
-            self._connection.execute("INSERT OR REPLACE INTO probes VALUES (?, ?, ?, ?)", (path, size, mtime_ns, text))
-            if time.monotonic() - self._committed > _COMMIT_SECONDS:
-                self._connection.commit()
-                self._committed = time.monotonic()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        try:
-            with self._named_faults():
-                self._connection.commit()
-        finally:
-            self._connection.close()
+    def store(self, path: str, identity: tuple[int, int], probe: Probe) -> None:
+        """Add a probe to the log."""
+        entry = {"origin": self._origin, "path": path, "identity": identity, "probe": probe.to_json()}
+        append_sealed_line(self._path, entry)
 
 
-def _refusal(error: sqlite3.DatabaseError) -> int | None:
-    """Return the ``errno`` if the error comes from the disk rather than from the database's content."""
-    # The lowest eight bits are the primary code (sqlite.org/rescode.html).
-    return _REFUSED.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)
-
-
-# A malicious file can declare gigabyte frames. Even 8K video needs far less than this.
-_MEMORY_BYTES = 6 << 30
 # Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.
 _TIMEOUT_PER_VIDEO_SECOND = 10
 # Upper bound on the timeout, the same as in frame extraction.
@@ -276,12 +182,9 @@ def probe_safely(path: str, decode: bool = True) -> Probe:
 
 
 def run_in_subprocess(script: str, arguments: Sequence[str], seconds: float) -> "subprocess.CompletedProcess[bytes]":
-    """Run a Python script in a fresh interpreter with a timeout of ``seconds``.
+    """Run a Python script in a fresh interpreter, and raise ``TimeoutExpired`` after ``seconds``.
 
     Unlike :mod:`multiprocessing`, this does not re-import the caller's main module.
-
-    Raises:
-        subprocess.TimeoutExpired: If the script times out.
     """
     python_path = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(PACKAGE.parent), *python_path])}
@@ -298,12 +201,9 @@ def _crashed(status: int) -> Probe:
     return Probe(problem=f"undecodable: the decoder crashed ({cause})", passing=True)
 
 
-def limit_resources(memory_bytes: int = _MEMORY_BYTES) -> None:
+def limit_resources(memory_bytes: int) -> None:
     """Limit the address space of this process and disable core dumps."""
-    # An existing hard limit (ulimit -v, a cluster scheduler) cannot be raised.
-    hard = resource.getrlimit(resource.RLIMIT_AS)[1]
-    soft = memory_bytes if hard == resource.RLIM_INFINITY else min(memory_bytes, hard)
-    resource.setrlimit(resource.RLIMIT_AS, (soft, hard))
+    limit_memory(os.getpid(), memory_bytes)
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
@@ -323,7 +223,7 @@ def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
 def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: ProbeFunction) -> None:
     """Run the worker loop: receive paths and send probes until the pipe closes."""
     # A fork inherits its parent's address space, which is huge with CUDA.
-    limit_resources(_MEMORY_BYTES + int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize())
+    limit_resources(DECODER_BYTES + int(Path("/proc/self/statm").read_bytes().split()[0]) * resource.getpagesize())
     # The alarm kills this worker if a decoder hangs after the parent has died.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     while True:

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES
-from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.registry import KEYFRAME_STATUSES, LABELED
 from pipeline_lib.utils.errors import UserError
 
@@ -25,11 +24,9 @@ SUBSETS = ("train", "validation", TEST, UNLABELED, "")
 
 
 class ListedVideo(NamedTuple):
-    """A video as given in the annotations, before it is matched to a file.
+    """A video as given in the annotations.
 
     Attributes:
-        id: Video ID.
-        labels: Class names.
         subsets: Subset in each split: ``train``, ``validation``, ``test``, ``unlabeled`` or empty. An importer gives
             no subsets at all to have the video split automatically.
         names: Candidate file names in order of preference: paths relative to a video root, or bare stems.
@@ -39,6 +36,7 @@ class ListedVideo(NamedTuple):
         reason: Why the video is unusable even if its file exists, or empty.
         trim: Whether the file is the whole source, to be trimmed to ``start`` and ``end``.
         num_frames: Number of images in a frame directory, if annotated.
+        path: The file that the manifest stage has matched it to, or empty.
     """
 
     id: str
@@ -51,6 +49,7 @@ class ListedVideo(NamedTuple):
     reason: str = ""
     trim: bool = False
     num_frames: int | None = None
+    path: str = ""
 
 
 class Box(NamedTuple):
@@ -85,10 +84,8 @@ class Listing:
     """Output of an importer.
 
     Attributes:
-        videos: The annotated videos.
         sources: Annotation files that were read, by provenance name.
         classes: Official class list, or None to use the labels that occur.
-        boxes: Annotated boxes.
         keyframes: Keyframes in addition to those implied by ``boxes``.
         counts_frames: Whether ``time`` is a frame index instead of seconds.
         skipped: Number of ignored files in the video directories, by reason.
@@ -146,13 +143,8 @@ def reject_unusable(
     """Set ``reason`` on duplicate videos and videos with unknown labels, and make all IDs unique.
 
     The first video with an ID is kept. Later ones get the suffix ``#2``, ``#3``, … and the reason ``duplicate video``.
-    Different segments of one source have different IDs and are not duplicates.
-
-    Args:
-        videos: Output of the importer.
-        num_splits: Required length of each video's ``subsets``.
-        classes: Official class list, or None to accept any label.
-        needs_label: Reject videos without labels. False for detection, where they serve as negatives.
+    Different segments of one source have different IDs and are not duplicates. Without ``classes``, any label is
+    known. ``needs_label`` is false for detection, where videos without labels serve as negatives.
     """
     known = None if classes is None else frozenset(classes)
     first: dict[str, ListedVideo] = {}
@@ -179,28 +171,16 @@ def reject_unusable(
             result.append(video._replace(id=f"{video.id}#{repeats[video.id] + 1}", reason=reason))
             continue
         first[video.id] = video
-        if not video.reason:
-            if needs_label and not video.labels and UNLABELED not in video.subsets:
-                video = video._replace(reason="unknown label: none is given")
-            elif known is not None:
-                unknown = [label for label in video.labels if label not in known]
-                if unknown:
-                    video = video._replace(reason=f"unknown label: {', '.join(unknown)}")
+        if not video.reason and needs_label and not video.labels and UNLABELED not in video.subsets:
+            video = video._replace(reason="unknown label: none is given")
+        unknown = [label for label in video.labels if known is not None and label not in known]
+        if not video.reason and unknown:
+            video = video._replace(reason=f"unknown label: {', '.join(unknown)}")
         result.append(video)
     return result
 
 
 _KINDS = {"id": pa.string(), "label": pa.string(), "status": pa.string(), "person": pa.int64()}
-PAST_END = "past_end"
-"""Summary key that counts the keyframes past the last frame of their video."""
-
-
-class _Source(NamedTuple):
-    """Timing of an accepted video, from the manifest."""
-
-    start: float | None
-    fps: float | None
-    num_frames: int | None
 
 
 def _table(rows: Sequence[Any], names: Sequence[str]) -> pa.Table:
@@ -220,52 +200,38 @@ def all_keyframes(listing: Listing) -> list[Keyframe]:
     return [Keyframe(id, time, status[id, time]) for id, time in sorted(status)]
 
 
-def write_keyframes(
-    output: Path, listing: Listing, columns: Mapping[str, Sequence[Any]], late: Mapping[str, float]
-) -> tuple[dict[str, int], dict[Path, str]]:
-    """Write the sorted ``keyframes.parquet`` and ``boxes.parquet`` for the accepted videos.
+def keyframe_tables(
+    listing: Listing, timing: Mapping[str, tuple[float, float | None, int | None]]
+) -> tuple[dict[str, pa.Table], dict[str, int]]:
+    """Return the sorted ``keyframes.parquet`` and ``boxes.parquet`` by name, and the keyframe counts by status.
 
     ``keyframes.parquet`` has the extra column ``seconds``: the keyframe's time relative to the first stored frame. It
     is null if the annotations use frame indices and the frame rate is unknown. Frame indices past the end of the video
-    are dropped with their boxes (this affects three JHMDB clips).
+    are dropped with their boxes (this affects three JHMDB clips), and counted as ``past_end``.
 
     Args:
-        output: Manifest directory.
         listing: Output of the importer.
-        columns: Manifest columns.
-        late: Offset in seconds of the first frame from the start of the file, by video ID. Defaults to 0.
-
-    Returns:
-        The keyframe counts by status, and the content digest of each written file. Both are empty if the dataset has no
-            keyframes.
+        timing: ID of each accepted video → (time of its first stored frame in seconds, fps, number of frames).
     """
-    if not listing.boxes and not listing.keyframes:
-        return {}, {}
-    names = ("id", "status", "start", "fps", "num_frames")
-    sources = {
-        id: _Source(*rest)
-        for id, status, *rest in zip(*(columns[name] for name in names), strict=True)
-        if status == ACCEPTED
-    }
 
-    def is_there(one: Keyframe | Box) -> bool:
-        num_frames = sources[one.id].num_frames
-        return not listing.counts_frames or num_frames is None or one.time < num_frames
+    def is_there(row: Keyframe | Box) -> bool:
+        _, _, num_frames = timing[row.id]
+        return not listing.counts_frames or num_frames is None or row.time < num_frames
 
-    def seconds(one: Keyframe) -> float | None:
-        source = sources[one.id]
+    def seconds(keyframe: Keyframe) -> float | None:
+        start, fps, _ = timing[keyframe.id]
         if listing.counts_frames:
-            return one.time / source.fps if source.fps else None
-        return one.time - max(late.get(one.id, 0.0), source.start or 0.0)
+            return keyframe.time / fps if fps else None
+        return keyframe.time - start
 
-    accepted = [keyframe for keyframe in all_keyframes(listing) if keyframe.id in sources]
+    accepted = [keyframe for keyframe in all_keyframes(listing) if keyframe.id in timing]
     keyframes = [keyframe for keyframe in accepted if is_there(keyframe)]
     times = pa.array(map(seconds, keyframes), type=pa.float64())
-    boxes = sorted(box for box in listing.boxes if box.id in sources and is_there(box))
+    boxes = sorted(box for box in listing.boxes if box.id in timing and is_there(box))
     tables = {
-        output / KEYFRAMES: _table(keyframes, Keyframe._fields).append_column("seconds", times),
-        output / BOXES: _table(boxes, Box._fields),
+        KEYFRAMES: _table(keyframes, Keyframe._fields).append_column("seconds", times),
+        BOXES: _table(boxes, Box._fields),
     }
     by_status = Counter(keyframe.status for keyframe in keyframes)
-    counts = {status: by_status[status] for status in KEYFRAME_STATUSES} | {PAST_END: len(accepted) - len(keyframes)}
-    return counts, {path: write_table(path, table) for path, table in tables.items()}
+    counts = {status: by_status[status] for status in KEYFRAME_STATUSES}
+    return tables, counts | {"past_end": len(accepted) - len(keyframes)}

@@ -59,14 +59,11 @@ def assign_folds(
     """Assign videos to folds, stratified by class and keeping each group in one. The input order does not matter.
 
     Args:
-        videos: The videos.
+        videos: The videos to assign. The result maps their ids to folds.
         num_folds: Number of folds. With 1, fold 0 is held out, and the training videos get fold 1.
         fraction: Fraction of each class to hold out if there is one fold, in [0, 1).
         previous: Video id → fold, for the videos that must not move. A new video follows its group, and is
             ``LEFT_OUT`` if that group lies in several folds.
-
-    Returns:
-        Video id → fold.
     """
     previous = previous or {}
     counts: dict[str, Counts] = defaultdict(Counter)
@@ -142,13 +139,8 @@ def split_videos(
     """Set the final subsets, and record them in ``split.json`` so that no later build moves a video.
 
     The record is dropped if the split's settings change, and a video's entry if the user changes its group.
-
-    Args:
-        videos: The videos, with their final groups.
-        pool: The result of :func:`pool_ids`.
-        given_groups: Id → group in the annotations, for the usable videos. The others take no part in the balance.
-        dataset: The dataset.
-        folder: The manifest's folder.
+    ``videos`` have their final groups, and ``given_groups`` holds the annotated group of each usable video by id. The
+    others take no part in the balance.
     """
     num_folds = dataset.cross_validation or dataset.num_splits
     settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]

@@ -15,33 +15,14 @@ import numpy.typing as npt
 
 Doubles = npt.NDArray[np.float64]
 
+_MOVES = ("move_left", "move_right", "move_up", "move_down")
+_ROTATIONS = ("rotate_clockwise", "rotate_counterclockwise")
+_DIAGONALS = ("diagonal_rising", "diagonal_falling")
+_ORBITS = ("orbit_clockwise", "orbit_counterclockwise")
 CLASSES = {
-    "motions": (
-        "move_left",
-        "move_right",
-        "move_up",
-        "move_down",
-        "rotate_clockwise",
-        "rotate_counterclockwise",
-        "approach",
-        "recede",
-    ),
-    "trajectories": (
-        "diagonal_rising",
-        "diagonal_falling",
-        "orbit_clockwise",
-        "orbit_counterclockwise",
-        "bounce",
-        "rock",
-    ),
-    "directions": (
-        "move_left",
-        "move_right",
-        "move_up",
-        "move_down",
-        "swing_sideways",
-        "swing_upright",
-    ),
+    "motions": (*_MOVES, *_ROTATIONS, "approach", "recede"),
+    "trajectories": (*_DIAGONALS, *_ORBITS, "bounce", "rock"),
+    "directions": (*_MOVES, "swing_sideways", "swing_upright"),
 }
 """Class names per family, in label order. A family's position in this dict is part of its random seed."""
 
@@ -79,14 +60,8 @@ def pose(
 ) -> Pose:
     """Sample an object's trajectory, consuming the same random numbers for every class.
 
-    Args:
-        label: A class from ``CLASSES``, or an empty string for an object that only drifts.
-        num_frames: Number of frames T.
-        height: Frame height in pixels.
-        width: Frame width in pixels.
-        speed_factor: Multiplier for the sampled speed.
-        generator: RNG for position, phase and speed.
-        size: Reference length for radius and speed, in pixels. Defaults to the frame's short side.
+    ``label`` is from ``CLASSES``, or empty for an object that only drifts. ``size`` is the reference length for radius
+    and speed in pixels, by default the frame's short side.
     """
     short = min(height, width) if size is None else size
     time = np.arange(num_frames, dtype=np.float64)
@@ -117,17 +92,17 @@ def pose(
         x = x + 0.2 * short * np.sin(swing)
     elif label == "swing_upright":
         y = y + 0.2 * short * np.sin(swing)
-    elif label in ("rotate_clockwise", "rotate_counterclockwise"):
+    elif label in _ROTATIONS:
         angle = angle + (1 if label == "rotate_clockwise" else -1) * 0.11 * speed * time
     elif label in ("approach", "recede"):
         growth_frames = span / (0.0765 * speed)
         growth_fraction = growth_frames / (growth_frames + RETURN_FRAMES)
         cycle = np.mod(phase + (1 if label == "approach" else -1) * time / (growth_frames + RETURN_FRAMES), 1.0)
         level = np.where(cycle < growth_fraction, cycle / growth_fraction, (1 - cycle) / (1 - growth_fraction))
-    elif label in ("diagonal_rising", "diagonal_falling"):
+    elif label in _DIAGONALS:
         x = x + step * time * np.sqrt(0.5)
         y = y + (-1 if label == "diagonal_rising" else 1) * step * time * np.sqrt(0.5)
-    elif label in ("orbit_clockwise", "orbit_counterclockwise"):
+    elif label in _ORBITS:
         orbit = 2 * np.pi * turns * (1 if label == "orbit_clockwise" else -1)
         x, y = x + 0.12 * short * np.cos(orbit), y + 0.12 * short * np.sin(orbit)
     elif label == "bounce":
@@ -154,39 +129,24 @@ SHAPES = {
     "trajectories": ("hexagon", "cross", "flower"),
 }
 SHAPES["directions"] = SHAPES["motions"]
-"""Shapes per family."""
 
 
 def _smooth_noise(height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
     """Sample Gaussian noise in [0, 1], low-pass filtered to a feature size of about ``wavelength`` pixels."""
     white_noise = generator.standard_normal((height, width)).astype(np.float32)
-    noise: Floats = cv2.GaussianBlur(
-        white_noise, (0, 0), max(wavelength / 4, 0.6), borderType=cv2.BORDER_REFLECT
-    ).astype(np.float32)
+    sigma = max(wavelength / 4, 0.6)
+    noise = cv2.GaussianBlur(white_noise, (0, 0), sigma, borderType=cv2.BORDER_REFLECT).astype(np.float32)
     noise -= noise.mean()
-    scaled: Floats = np.clip(0.5 + noise / (4 * noise.std() + 1e-6), 0, 1).astype(np.float32)
-    return scaled
+    return np.asarray(np.clip(0.5 + noise / (4 * noise.std() + 1e-6), 0, 1), np.float32)
 
 
 def _ramp(values: npt.NDArray[np.floating]) -> Floats:
     """Apply a smooth step at zero, since optical flow needs antialiased edges."""
-    ramp: Floats = (0.5 + 0.5 * np.tanh(2.5 * values)).astype(np.float32)
-    return ramp
+    return np.asarray((0.5 + 0.5 * np.tanh(2.5 * values)), np.float32)
 
 
 def pattern(kind: str, height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
-    """Sample a grayscale texture.
-
-    Args:
-        kind: A pattern from ``PATTERNS``.
-        height: Height in pixels.
-        width: Width in pixels.
-        wavelength: Feature size in pixels.
-        generator: RNG for orientation, phase and noise.
-
-    Returns:
-        float32 (height, width) in [0, 1].
-    """
+    """Sample a float32 (height, width) texture in [0, 1] from ``PATTERNS``, with features of ``wavelength`` pixels."""
     angle, phase_u, phase_v = generator.uniform(0, 2 * np.pi, size=3)
     y, x = np.mgrid[0:height, 0:width].astype(np.float32)
     u = (np.cos(angle) * x + np.sin(angle) * y) * (2 * np.pi / wavelength) + phase_u
@@ -216,30 +176,18 @@ def pattern(kind: str, height: int, width: int, wavelength: float, generator: np
         gray = cv2.GaussianBlur(levels[distance.argmin(axis=-1)], (0, 0), 0.8)
     else:
         raise ValueError(f"unknown pattern {kind!r}")
-    clipped: Floats = np.clip(gray + 0.3 * (noise - 0.5), 0, 1).astype(np.float32)
-    return clipped
+    return np.asarray(np.clip(gray + 0.3 * (noise - 0.5), 0, 1), np.float32)
 
 
 def colorize(gray: Floats, hue: float, saturation: float, values: tuple[float, float]) -> Floats:
-    """Map a grayscale texture to shades of one hue.
-
-    Args:
-        gray: (H, W) in [0, 1].
-        hue: Hue as a fraction of the color circle.
-        saturation: Saturation in [0, 1].
-        values: HSV values for gray levels 0 and 1.
-
-    Returns:
-        float32 (H, W, 3) RGB in [0, 1].
-    """
+    """Map a gray (H, W) texture to (H, W, 3) RGB, all in [0, 1]. ``values`` are the HSV values of black and white."""
     dark, bright = (np.array(colorsys.hsv_to_rgb(hue % 1.0, saturation, value), dtype=np.float32) for value in values)
-    rgb: Floats = dark + gray[..., None] * (bright - dark)
-    return rgb
+    return np.asarray(dark + gray[..., None] * (bright - dark), np.float32)
 
 
-def outline(kind: str, num_points: int = 180) -> Doubles:
-    """Return a shape's closed outline within the unit disc, as (num_points, 2) (x, y) coordinates."""
-    theta = np.linspace(0, 2 * np.pi, num_points, endpoint=False)
+def outline(kind: str) -> Doubles:
+    """Return a shape's closed outline within the unit disc, as (180, 2) (x, y) coordinates."""
+    theta = np.linspace(0, 2 * np.pi, 180, endpoint=False)
     cos, sin = np.cos(theta), np.sin(theta)
     radius: Doubles
     if kind == "ellipse":
@@ -260,8 +208,7 @@ def outline(kind: str, num_points: int = 180) -> Doubles:
         radius = 0.85 + 0.15 * np.cos(8 * theta)
     else:
         raise ValueError(f"unknown shape {kind!r}")
-    points: Doubles = np.stack([radius * cos, radius * sin], axis=1)
-    return points
+    return np.stack([radius * cos, radius * sin], axis=1)
 
 
 def mask(kind: str, radius: int) -> Floats:
@@ -271,19 +218,14 @@ def mask(kind: str, radius: int) -> Floats:
     points = (center + radius * outline(kind)) * factor
     supersampled = np.zeros((side * factor, side * factor), dtype=np.uint8)
     cv2.fillPoly(supersampled, [np.round(points).astype(np.int32)], 255)
-    alpha: Floats = (cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255).astype(np.float32)
-    return alpha
+    return np.asarray((cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255), np.float32)
 
 
 STILL = ""
 """Label of an object with no action. It only has the slight drift that all objects have."""
 STILL_FRACTION = 0.2
 """Probability that an additional object has no action."""
-TURNS: dict[str, tuple[str, ...]] = {
-    "directions": (),
-    "motions": ("rotate_clockwise", "rotate_counterclockwise"),
-    "trajectories": ("rock",),
-}
+TURNS: dict[str, tuple[str, ...]] = {"directions": (), "motions": _ROTATIONS, "trajectories": ("rock",)}
 """Rotation-only classes per family, which can be combined with another action."""
 TURNING_FRACTION = 0.3
 """Probability that a moving object also rotates, if no object has rotation as its main action."""
@@ -297,7 +239,6 @@ class MovingObject:
         labels: Action classes. Empty for a still object.
         sprite: float32 (S, S, 4) RGBA with premultiplied alpha.
         sprite_radius: Radius of the outline's unit disc, in sprite pixels.
-        pose: Per-frame pose.
     """
 
     labels: tuple[str, ...]
@@ -307,11 +248,7 @@ class MovingObject:
 
 
 def sample_sprite(family: str, size: float, generator: np.random.Generator) -> tuple[Floats, float]:
-    """Sample an object's shape, texture and color.
-
-    Returns:
-        The ``sprite`` and ``sprite_radius`` of a :class:`MovingObject`.
-    """
+    """Sample an object's shape, texture and color, and return its ``sprite`` and ``sprite_radius``."""
     patterns, shapes = PATTERNS[family], SHAPES[family]
     radius = int(np.ceil(size * MAX_RADIUS))
     alpha = mask(shapes[generator.integers(len(shapes))], radius)
@@ -363,19 +300,10 @@ def sample_objects(
     width: int,
     generator: np.random.Generator,
 ) -> tuple[MovingObject, ...]:
-    """Sample a multi-object scene in which each object has a different motion.
+    """Sample 2 to ``most`` objects with different motions. ``first`` keeps its class and sprite.
 
     Some objects have no action, and some also rotate, which gives them a second label. Objects start evenly spaced
     along the long side to reduce occlusion, while each position remains marginally uniform.
-
-    Args:
-        family: Dataset family.
-        first: Existing object, which keeps its class and sprite.
-        most: Maximum number of objects. The minimum is two.
-        size: Reference length for the radius, in pixels.
-        height: Frame height in pixels.
-        width: Frame width in pixels.
-        generator: RNG.
     """
     count = int(generator.integers(2, most + 1))
     unused_labels = [label for label in CLASSES[family] if label not in first.labels]

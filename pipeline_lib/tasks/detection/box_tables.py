@@ -4,6 +4,7 @@ import csv
 import re
 from collections import defaultdict
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,8 +20,8 @@ from pipeline_lib.data.datasets.annotation_files import (
     csv_lines,
     named_sources,
     number,
+    parse_rows,
     read_text,
-    sniff_rows,
 )
 from pipeline_lib.data.datasets.custom import SUBSET_ALIASES, subset_for_key
 from pipeline_lib.data.manifest.matching import split_suffix
@@ -148,32 +149,32 @@ def read_boxes_table(dataset: DatasetConfig) -> Listing:
     keyframes: list[Keyframe] = []
     videos_by_id: dict[str, _Video] = {}
     units = set()
+
+    def add_row(path: Path, default: str, row: dict[str, str], line: int) -> None:
+        unit = "frame" if "frame" in row else "time"
+        if unit not in row:
+            raise UserError(f"{path}: column time (seconds) or frame (from 0) is missing; {DOCUMENT} has an example.")
+        units.add(unit)
+        time, id = number(row[unit], path, line, unit), split_suffix(row["path"])[0]
+        if not row["path"] or time < 0:
+            raise UserError(f"{path}:{line}: {'path is empty' if not row['path'] else f'{unit} is below 0'}.")
+        labels = [label.strip() for label in row["label"].split("|") if label.strip()]
+        video = _video(row, default, dataset.group_pattern, path, line)
+        first = videos_by_id.setdefault(id, video)
+        if first[:3] != video[:3]:
+            raise UserError(f"{path}:{line}: {row['path']} has another path, list or group than in an earlier row.")
+        first.labels.update(labels)
+        if row.get("status", "") not in ("", EXCLUDED):
+            raise UserError(f"{path}:{line}: status is {row['status']!r:.200}; it must be {EXCLUDED} or empty.")
+        if row.get("status") or not any(row[name] for name in _CORNERS):
+            keyframes.append(Keyframe(id, time, row.get("status") or EMPTY))
+            return
+        person = int(number(row["person"], path, line, "person")) if row.get("person") else -1
+        corners = _corners(row, path, line)
+        boxes.extend(Box(id, time, *corners, label, person) for label in labels or [""])
+
     for key, path in csv_paths.items():
-        default = subset_for_key(key, csv_paths)
-        for line, row in sniff_rows(path, ("path", *_CORNERS, "label")):
-            unit = "frame" if "frame" in row else "time"
-            if unit not in row:
-                raise UserError(
-                    f"{path}: column time (seconds) or frame (from 0) is missing; {DOCUMENT} has an example."
-                )
-            units.add(unit)
-            time, id = number(row[unit], path, line, unit), split_suffix(row["path"])[0]
-            if not row["path"] or time < 0:
-                raise UserError(f"{path}:{line}: {'path is empty' if not row['path'] else f'{unit} is below 0'}.")
-            labels = [label.strip() for label in row["label"].split("|") if label.strip()]
-            video = _video(row, default, dataset.group_pattern, path, line)
-            first = videos_by_id.setdefault(id, video)
-            if first[:3] != video[:3]:
-                raise UserError(f"{path}:{line}: {row['path']} has another path, list or group than in an earlier row.")
-            first.labels.update(labels)
-            if row.get("status", "") not in ("", EXCLUDED):
-                raise UserError(f"{path}:{line}: status is {row['status']!r:.200}; it must be {EXCLUDED} or empty.")
-            if row.get("status") or not any(row[name] for name in _CORNERS):
-                keyframes.append(Keyframe(id, time, row.get("status") or EMPTY))
-                continue
-            person = int(number(row["person"], path, line, "person")) if row.get("person") else -1
-            corners = _corners(row, path, line)
-            boxes += [Box(id, time, *corners, label, person) for label in labels or [""]]
+        parse_rows(path, ("path", *_CORNERS, "label"), partial(add_row, path, subset_for_key(key, csv_paths)))
     if len(units) > 1:
         raise UserError(
             f"{', '.join(map(str, csv_paths.values()))}: one list has `time`, the other `frame`; use one of them in "

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import resource
-import sqlite3
 import stat
 import subprocess
 import sys
@@ -129,32 +128,27 @@ def test_a_journal_keeps_its_items_when_there_is_no_more_room(tmp_path: Path) ->
 
 
 def test_the_cache_of_probes_names_its_file_and_a_damaged_one_is_made_anew(tmp_path: Path) -> None:
-    path = tmp_path / "probes.sqlite"
+    path = tmp_path / "probes.jsonl"
     with files_of_at_most(100), pytest.raises(OSError) as caught:
-        ProbeCache(path, "x").store("a", 1, 1, Probe(1))
+        ProbeCache(path, "x").store("a", (1, 1), Probe(1))
     assert caught.value.filename == str(path)
-    path.unlink(missing_ok=True)
-    for damage in (b"no database" * 100, None):
-        if damage is not None:
-            path.write_bytes(damage)
-        else:
-            with sqlite3.connect(path) as connection:
-                connection.execute("UPDATE probes SET probe = ?", ("[" * 100_000,))
-        with ProbeCache(path, "x") as cache:
-            assert cache.load() == {}
-            cache.store("a", 1, 2, Probe(num_frames=3))
-        with ProbeCache(path, "x") as cache:
-            assert cache.load() == {"a": (1, 2, Probe(num_frames=3))}
+    ProbeCache(path, "x").store("a", (1, 1), Probe(num_frames=7))
+    changed = path.read_bytes().replace(b'"num_frames": 7', b'"num_frames": 6')
+    for damage in (b"no log\xff" * 100, b"[" * 100_000, changed):
+        path.write_bytes(damage)
+        cache = ProbeCache(path, "x")
+        assert cache.entries == {}
+        cache.store("a", (1, 2), Probe(num_frames=3))
+        assert ProbeCache(path, "x").entries == {"a": ((1, 2), Probe(num_frames=3))}
 
 
 def test_the_cache_of_probes_is_the_groups_if_its_files_are(tmp_path: Path) -> None:
     earlier = os.umask(0o002)
     try:
-        with ProbeCache(tmp_path / "probes.sqlite", "x") as cache:
-            cache.store("a", 1, 1, Probe(1))
+        ProbeCache(tmp_path / "probes.jsonl", "x").store("a", (1, 1), Probe(1))
     finally:
         os.umask(earlier)
-    assert stat.S_IMODE((tmp_path / "probes.sqlite").stat().st_mode) == 0o664
+    assert stat.S_IMODE((tmp_path / "probes.jsonl").stat().st_mode) == 0o664
 
 
 @pytest.mark.parametrize("number", [errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP])

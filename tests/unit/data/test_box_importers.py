@@ -9,11 +9,11 @@ import pyarrow.parquet as pq
 import pytest
 from scipy.io import savemat
 
+from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
-from pipeline_lib.data.datasets.annotation_files import named_sources, read_listing, source_digests
+from pipeline_lib.data.datasets.annotation_files import listed_inputs, named_sources, read_listing
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.filters import listed_inputs
 from pipeline_lib.data.manifest.schema import Box, Keyframe, all_keyframes
 from pipeline_lib.utils.errors import UserError
 
@@ -73,7 +73,8 @@ def test_the_extent_of_a_puppet_mask_is_the_box(tmp_path: Path, planned: Any) ->
     assert [video.reason.partition(":")[0] for video in listing.videos] == ["", "missing mask"]
     # The plan compares these to see whether a mask has changed.
     files = planned({"datasets": {"mine": dataset.model_dump(mode="json")}}).annotation_files("mine")
-    assert source_digests(named_sources(list(map(Path, files)))) == listed_inputs(listing)
+    sources = named_sources(list(map(Path, files)))
+    assert {name: file_digest(path) for name, path in sources.items()} == listed_inputs(listing)
 
 
 @pytest.mark.slow

@@ -19,8 +19,8 @@ from pipeline_lib.data.download.session import read_items
 from pipeline_lib.data.download.stage import _text_of
 from pipeline_lib.data.manifest.build import _columns, list_videos, rows_digest
 from pipeline_lib.data.manifest.content import read_shard_list
-from pipeline_lib.data.manifest.filters import apply_filter
-from pipeline_lib.data.manifest.matching import FileIndex, match
+from pipeline_lib.data.manifest.matching import FileIndex, apply_filter, match
+from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo, manifest_schema
 from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
 from pipeline_lib.orchestration.estimate import Limits
@@ -207,7 +207,8 @@ def test_a_damaged_list_is_rows_or_a_message(tmp_path: Path, name: str, num_case
         write(first, content)
         _, videos = list_videos("few", dataset)
         # What the manifest does with the rows.
-        columns = _columns(videos, match(videos, index, None), {}, dataset)
+        videos = [video._replace(path=path) for video, path in zip(videos, match(videos, index), strict=True)]
+        columns = _columns(videos, {video.path: Probe() for video in videos}, dataset)
         pa.table(columns, schema=manifest_schema(1))
         rows_digest(columns, 1, {})
         json.dumps(columns["id"], ensure_ascii=False).encode()

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.data.datasets.annotation_files import read_listing
-from pipeline_lib.data.manifest.filters import apply_filter
+from pipeline_lib.data.manifest.matching import apply_filter
 from pipeline_lib.data.manifest.schema import ListedVideo, reject_unusable
 from pipeline_lib.data.manifest.split import assign_folds, fold_subsets
 from pipeline_lib.utils.errors import UserError
@@ -322,3 +322,21 @@ def test_a_filter_takes_a_whole_id_for_that_video_alone(tmp_path: Path) -> None:
     videos = [ListedVideo(id, ("x",), ("train",), (id,)) for id in ids]
     kept = apply_filter(videos, Filter(ids=str(tmp_path / "ids.txt")))
     assert [video.id for video in kept] == [ids[0], ids[2], ids[3]]
+
+
+@pytest.mark.parametrize(
+    ("format", "header", "good", "bad"),
+    [
+        ("table", "path,label,start,end", "a.mp4,run,1,2", ["a.mp4,run,x,2", ",run,1,2", "a.mp4,run,1,2,more"]),
+        ("kinetics", "label,youtube_id,time_start,time_end", "run,a,1,2", ["run,,1,2", "run,a,x,2", "run,a,1,2,3"]),
+        ("boxes", "path,time,x1,y1,x2,y2,label", "a.mp4,1,0,0,1,1,run", ["a.mp4,-1,0,0,1,1,run"] * 3),
+        ("rawframes", "a 12 0", "b 12 0", ["c", "d 12", "e x 0"]),
+    ],
+)
+def test_one_error_reports_all_bad_rows(tmp_path: Path, format: str, header: str, good: str, bad: list[str]) -> None:
+    (tmp_path / "train.csv").write_text("\n".join([header, *[good, *bad] * 4]))
+    with pytest.raises(UserError) as caught:
+        read_listing(DatasetConfig(format=format, annotations={"train": str(tmp_path / "train.csv")}))
+    first, *examples, last = str(caught.value).splitlines()
+    assert first.startswith("12 rows") and last.endswith("and 2 more")
+    assert [int(example.split(":")[1]) for example in examples] == [3, 4, 5, 7, 8, 9, 11, 12, 13, 15]

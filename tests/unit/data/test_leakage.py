@@ -22,7 +22,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest import signatures
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.checks import check_flips
+from pipeline_lib.data.manifest.checks import check_flips, labeled_files
 from pipeline_lib.data.manifest.findings import Finding, read_findings
 from pipeline_lib.data.manifest.groups import group_videos
 from pipeline_lib.data.manifest.probe import Probe
@@ -251,6 +251,17 @@ def test_flips_are_safe_unless_one_class_mirrors_another(name: str) -> None:
         videos.append((("ab"[seed % 2],), builder.encode()))
     assert check_flips(videos)[0] == is_safe
     assert not check_flips(videos[:4])[0] and not check_flips([(labels, "") for labels, _ in videos])[0]
+
+
+@pytest.mark.parametrize("has_events", [False, True])
+def test_the_flip_check_counts_a_recording_once(has_events: bool) -> None:
+    chunks = [
+        ListedVideo(f"{path}_{start}", ("run", "walk"), ("train",), (path,), start, start + 60, trim=True, path=path)
+        for path in ("a.mp4", "b.mp4")
+        for start in (0, 60, 120)
+    ]
+    is_safe, finding = check_flips(labeled_files(chunks, {}), has_events)
+    assert not is_safe and finding.num_videos == 2
 
 
 @pytest.mark.slow

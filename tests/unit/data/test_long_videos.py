@@ -42,10 +42,9 @@ def test_of_a_long_video_the_middle_is_stored(tmp_path: Path, probe: str) -> Non
 
 
 def test_a_video_that_was_cut_before_is_as_long_as_its_file() -> None:
-    video = ListedVideo("a", ("run",), ("train",), ("a",), 902.0, 1798.0, trim=True)
-    columns = {"path": ["a.mp4"], "status": ["accepted"]}
+    video = ListedVideo("a", ("run",), ("train",), ("a",), 902.0, 1798.0, trim=True, path="a.mp4")
     for seconds, expected in ((896.0, 896.0), (5400.0, 896.0)):
-        assert _mean_seconds([video], columns, {"a.mp4": Probe(seconds=seconds)}) == expected
+        assert _mean_seconds([video], {"a.mp4": Probe(seconds=seconds)}) == expected
 
 
 def test_it_is_refused_where_it_cannot_hold() -> None:

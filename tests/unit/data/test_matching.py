@@ -7,8 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.config.data import Filter
-from pipeline_lib.data.manifest.filters import apply_filter, filter_identity
-from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.matching import FileIndex, apply_filter, filter_identity, match, split_suffix
 from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 

@@ -133,19 +133,14 @@ def test_probing_processes_find_what_the_function_finds(tmp_path: Path) -> None:
 
 
 def test_cache_keeps_what_was_stored_before_an_interruption(tmp_path: Path) -> None:
-    path = tmp_path / "probes.sqlite"
+    path = tmp_path / "probes.jsonl"
     probe = Probe(5, 25.0, 48, 64, "abc", "", True)
     script = (
         "import json, os, sys; from pathlib import Path; from pipeline_lib.data.manifest import probe, probe_pool\n"
-        "probe_pool._COMMIT_SECONDS = -1\n"
-        "table = probe_pool.ProbeCache(Path(sys.argv[1]), 'code')\n"
-        "table.store('a.mp4', 10, 20, probe.Probe(**json.loads(sys.argv[2]))); os._exit(9)\n"
+        "cache = probe_pool.ProbeCache(Path(sys.argv[1]), 'code')\n"
+        "cache.store('a.mp4', (10, 20), probe.Probe(**json.loads(sys.argv[2]))); os._exit(9)\n"
     )
     subprocess.run([sys.executable, "-c", script, str(path), json.dumps(probe.to_json())])
-    with ProbeCache(path, "code") as cache:
-        assert cache.load() == {"a.mp4": (10, 20, probe)}
-    with ProbeCache(path, "edited code") as cache:
-        assert cache.load() == {}
-    path.write_bytes(b"not a database, but long enough to be looked at" * 50)
-    with ProbeCache(path, "code") as cache:
-        assert cache.load() == {}
+    assert ProbeCache(path, "code").entries == {"a.mp4": ((10, 20), probe)}
+    assert ProbeCache(path, "edited code").entries == {}
+    assert not path.exists()

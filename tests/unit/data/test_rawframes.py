@@ -232,7 +232,7 @@ def test_class_folders_are_listed_and_a_wrong_line_is_named(tree, tmp_path):
     assert summary["status"] == {"accepted": 3}
     (tmp_path / "train.txt").write_text("a/one 12 0\na/two\n")
     wrong = dataset(tree, annotations={"train": str(tmp_path / "train.txt")})
-    with pytest.raises(UserError, match=r"train\.txt: entry 2.*a/two"):
+    with pytest.raises(UserError, match=r"train\.txt:2: .*a/two"):
         build_manifest(ManifestSpec(name=NAME, dataset=wrong), tmp_path / "manifest", 1)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from synthetic_flow import true_flow
 
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.objects import CLASSES
@@ -18,7 +19,6 @@ from pipeline_lib.data.synthetic.videos import (
     render,
     render_frame,
     sample_scene,
-    true_flow,
 )
 
 COMPANY = SyntheticConfig(num_objects=3, num_frames=8, short_side=64, seed=3, num_train=8, num_validation=1)

@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import DatasetConfig, SyntheticConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.synthetic.stage import encode, generate
-from pipeline_lib.data.synthetic.videos import render, sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.utils.errors import UserError
 
 SMALL = SyntheticConfig(num_train=24, num_validation=8, num_frames=6, seed=3)
@@ -110,17 +110,12 @@ def test_marker_lists_every_file_and_comes_last(folder: Path, tmp_path: Path, mo
 
 
 @pytest.mark.slow
-def test_command_writes_videos_and_true_flow(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_writes_videos(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     tiny = SyntheticConfig(family="trajectories", num_train=2, num_validation=1, num_frames=4)
     specification = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic", synthetic=tiny))
-    arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--flow", "--specification"]
+    arguments = ["job", "generate", "--output", str(tmp_path / "tiny"), "--threads", "2", "--specification"]
     assert main([*arguments, specification.model_dump_json()]) == 0
-    for subset, size in (("train", 2), ("validation", 1)):
-        for index in range(size):
-            stored = np.load(tmp_path / f"tiny/flow/{subset}/{subset}_{index:06d}.npz")
-            flow, valid = true_flow(sample_scene(tiny, subset, index))
-            assert np.array_equal(stored["flow"], flow) and np.array_equal(stored["valid"], valid)
-    assert "flow/train/train_000000.npz" in json.loads((tmp_path / "tiny/synthetic.json").read_text())["files"]
+    assert "train/train_000001.mp4" in json.loads((tmp_path / "tiny/synthetic.json").read_text())["files"]
 
     empty = ManifestSpec(name="tiny", dataset=DatasetConfig(format="synthetic"))
     assert main([*arguments, empty.model_dump_json()]) == 2

@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from markers import slow_except
+from synthetic_flow import true_flow
 
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.objects import CLASSES, PATTERNS, SHAPES, mask, outline, pattern
-from pipeline_lib.data.synthetic.videos import label_index, render, render_frame, sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import label_index, render, render_frame, sample_scene
 
 
 @pytest.mark.parametrize("family", slow_except(CLASSES, ["motions"]))

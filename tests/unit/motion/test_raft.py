@@ -14,12 +14,13 @@ import torch
 import torchvision
 from flow_fixtures import moving_frames, read_flo, specification, textured, write_frames_shard
 from ledger_entries import decide, run_jobs
+from synthetic_flow import true_flow
 from torchvision.models.optical_flow.raft import CorrBlock
 
 from pipeline_lib.config.data import Motion, SyntheticConfig
 from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.data.synthetic.objects import CLASSES, Pose
-from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.edges import create as create_edges

@@ -13,10 +13,11 @@ from documents import REPOSITORY
 from flow_fixtures import defined_tvl1, moving_frames, read_flo, textured
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from synthetic_flow import true_flow
 
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.data.synthetic.videos import render, sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.motion.tvl1.cpu import TVL1
 from pipeline_lib.motion.tvl1.cpu import median_5x5 as median_network
 from pipeline_lib.motion.tvl1.method import opencv_object

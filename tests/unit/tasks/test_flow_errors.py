@@ -11,13 +11,14 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from synthetic_flow import true_flow
 
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.data.loading.sampling import ClipRequest
-from pipeline_lib.data.synthetic.videos import sample_scene, true_flow
+from pipeline_lib.data.synthetic.videos import sample_scene
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import error_difference, figures
 from pipeline_lib.tasks.flow_probe.presentation import draw, layer_curves

@@ -1,0 +1,46 @@
+"""The ground-truth flow of a synthetic video, with a mask of the points that stay visible."""
+
+import cv2
+import numpy as np
+import numpy.typing as npt
+
+from pipeline_lib.data.synthetic.objects import Floats, layer
+from pipeline_lib.data.synthetic.videos import Scene, copies, displacement
+
+
+def opacities(scene: Scene, frame: int) -> list[Floats]:
+    """Return each object's (H, W) alpha mask in a frame, ignoring occlusion."""
+    alphas = []
+    for obj, obj_centers in zip(scene.objects, copies(scene, frame), strict=True):
+        layers = [layer(obj, frame, center, scene.height, scene.width)[..., 3] for center in obj_centers]
+        alphas.append(np.max(layers, axis=0) if layers else np.zeros((scene.height, scene.width), np.float32))
+    return alphas
+
+
+def true_flow(scene: Scene) -> tuple[Floats, npt.NDArray[np.bool_]]:
+    """Compute the ground-truth forward flow of a video.
+
+    Returns:
+        float32 (T − 1, H, W, 2) flow as u (right) and v (down) in pixels, in display orientation, and a bool (T − 1, H,
+        W) mask of the points that are visible in both frames.
+    """
+    rows, columns = np.mgrid[0 : scene.height, 0 : scene.width].astype(np.float64)
+    flow = np.empty((scene.num_frames - 1, scene.height, scene.width, 2), dtype=np.float32)
+    valid = np.empty(flow.shape[:3], dtype=np.bool_)
+    alphas = [opacities(scene, frame) for frame in range(scene.num_frames)]
+    zeros = np.zeros((scene.height, scene.width), np.float32)
+    for frame in range(scene.num_frames - 1):
+        frame_flow, instance_ids = displacement(scene, frame)
+        target_x, target_y = columns + frame_flow[..., 0], rows + frame_flow[..., 1]
+        valid[frame] = (
+            (target_x >= 0) & (target_x <= scene.width - 1) & (target_y >= 0) & (target_y <= scene.height - 1)
+        )
+        if scene.present[frame] != scene.present[frame + 1]:
+            valid[frame] &= instance_ids == 0
+        target_xy = target_x.astype(np.float32), target_y.astype(np.float32)
+        for object_id in range(len(scene.objects) + 1):
+            occluder_alpha = np.max([zeros, *alphas[frame + 1][object_id:]], axis=0)
+            occluded = cv2.remap(occluder_alpha, *target_xy, cv2.INTER_LINEAR) >= 0.5
+            valid[frame] &= (instance_ids != object_id) | ~occluded
+        flow[frame] = frame_flow
+    return flow, valid
