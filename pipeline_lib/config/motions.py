@@ -234,10 +234,10 @@ METHODS: dict[str, MotionMethodEntry] = {
     "raft": MotionMethodEntry("pipeline_lib.motion.raft", RAFTParameters, pairs_per_core=1.5),
     # The cost is that of the source flow method.
     "flow_edges": MotionMethodEntry(
-        "pipeline_lib.motion.edges", FlowEdgesParameters, ("edges",), pairs_per_core=math.inf
+        "pipeline_lib.motion.differences", FlowEdgesParameters, ("edges",), pairs_per_core=math.inf
     ),
     "frame_difference": MotionMethodEntry(
-        "pipeline_lib.motion.frame_difference", FrameDifferenceParameters, ("difference",), pairs_per_core=900.0
+        "pipeline_lib.motion.differences", FrameDifferenceParameters, ("difference",), pairs_per_core=900.0
     ),
     "precomputed": MotionMethodEntry(
         "pipeline_lib.motion.precomputed", PrecomputedParameters, pairs_per_core=270.0, reads_files=True

@@ -1,103 +1,97 @@
 """Interface and factory for motion methods.
 
 A method is a module that defines ``create(kind, device, num_threads) -> MotionMethod``. Only the selected method is
-imported and included in the code fingerprint (``flow.code``), so editing RAFT does not invalidate TV-L1 outputs.
+imported and included in the code fingerprint, so editing RAFT does not invalidate TV-L1 outputs.
 """
 
 import copy
 import importlib
+from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Protocol, Self, runtime_checkable
+from typing import Any, Self
 
 import numpy as np
 import torch
 
+from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.data.video.timing import distinct_frames, frame_change
 from pipeline_lib.motion.quantize import Quantization
 
 
-class MotionMethod(Protocol):
-    """Computes motion between pairs of frames.
+class MotionMethod(ABC):
+    """Base class of the methods that compute motion between pairs of frames."""
 
-    Attributes:
-        quantization: Storage format of the values.
-        color: Whether ``motion`` takes RGB (N, H, W, 3) instead of grayscale (N, H, W) frames.
-        versions: Packages whose version can affect the output.
-        parameters: All parameters, including defaults, as JSON-serializable data.
-    """
+    color = False
+    """Whether ``motion`` takes RGB instead of grayscale frames."""
+    versions: tuple[str, ...] = ()
+    """Packages whose version can affect the output."""
 
-    quantization: Quantization
-    color: bool
-    versions: tuple[str, ...]
-    parameters: dict[str, object]
+    def __init__(self, kind: Motion, device: torch.device, num_threads: int = 1) -> None:
+        self.device, self.num_threads = device, num_threads
+        self.settings: Any = kind.parsed_parameters
+        self.parameters: dict[str, object] = self.settings.model_dump(by_alias=True)
+        self.quantization = Quantization.of(kind)
 
-    def pairs_per_call(self, height: int, width: int) -> int:
+    def pairs_per_call(self, height: int, width: int) -> int:  # noqa: ARG002
         """Return the number of pairs per call that keeps the device busy and fits in its memory."""
-        ...
+        return 64
 
+    @abstractmethod
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
-        """Compute the motion from each frame t to frame t + gap.
+        """Compute the motion from each frame t to frame t + k.
 
         Args:
-            frames: uint8 (N, H, W) grayscale or (N, H, W, 3) RGB, with N > abs(gap).
-            frame_offset: Frame offset. Negative values give backward motion.
+            frames: uint8 (N, H, W) grayscale or (N, H, W, 3) RGB, with N > |k|.
+            frame_offset: k. Negative values give backward motion.
 
         Returns:
-            float32 (N − abs(gap), C, H, W) on the method's device, in ``quantization.unit``. Output i belongs to frame
-            i if ``frame_offset`` is positive, and to frame i + abs(gap) otherwise. For C = 2 the channels are (u, v):
-            point (x, y) in frame t moves to (x + u, y + v) in frame t + gap.
+            float32 (N − |k|, C, H, W) on the method's device, in ``quantization.unit``. Output i belongs to frame i if
+            k is positive, and to frame i + |k| otherwise. For C = 2 the channels are (u, v): point (x, y) in frame t
+            moves to (x + u, y + v) in frame t + k.
         """
-        ...
 
+    @property
+    def source(self) -> "MotionMethod":
+        """The method whose output ``from_source`` takes. Methods with the same source can share one computation."""
+        return self
 
-@runtime_checkable
-class DerivedMethod(MotionMethod, Protocol):
-    """A motion method computed from the optical flow of another method, ``source``."""
-
-    source: MotionMethod
-
-    def from_flow(self, flow: torch.Tensor) -> torch.Tensor:
-        """Compute (N, C, H, W) motion from (N, 2, H, W) flow."""
-        ...
+    def from_source(self, values: torch.Tensor) -> torch.Tensor:
+        """Compute this method's motion from that of ``source``."""
+        return values
 
 
 def create_method(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod:
     """Create the method for a motion config."""
-    module = importlib.import_module(METHODS[kind.method].module)
-    method: MotionMethod = module.create(kind, device, num_threads)
+    method: MotionMethod = importlib.import_module(METHODS[kind.method].module).create(kind, device, num_threads)
     return method
-
-
-def _source(method: MotionMethod) -> MotionMethod:
-    return method.source if isinstance(method, DerivedMethod) else method
 
 
 def with_flow_of(method: MotionMethod, kind: Motion) -> MotionMethod:
     """Create the method for ``kind``, reusing the flow estimator of ``method``. Their ``Motion.flow`` must match."""
-    source = _source(method)
     if kind.parsed_parameters.sources:
-        derived: MotionMethod = importlib.import_module(METHODS[kind.method].module).derive(kind, source)
+        derived: MotionMethod = importlib.import_module(METHODS[kind.method].module).derive(kind, method.source)
         return derived
-    clone = copy.copy(source)
+    clone = copy.copy(method.source)
     clone.quantization = Quantization.of(kind)
     return clone
 
 
-def all_motion(
-    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
-) -> list[torch.Tensor]:
-    """Run several methods that use the same flow, computing it only once. See ``MotionMethod.motion``.
-
-    The flow of each pair is multiplied by its entry of ``scales`` (see :class:`FramePairs`).
-    """
-    flow = _source(methods[0]).motion(frames, frame_offset)
-    if scales is not None and (scales != 1).any():
-        flow = flow * torch.from_numpy(scales).to(flow)[:, None, None, None]
-    return [method.from_flow(flow) if isinstance(method, DerivedMethod) else flow for method in methods]
+def shard_parameters(
+    kind: Motion, parameters: dict[str, Any], quantization: Quantization, num_repeated: int, eval_only: Sequence[str]
+) -> dict[str, Any]:
+    """Return a motion shard's provenance parameters. ``num_repeated`` rows of each video have no second frame."""
+    side = "end" if kind.frame_offset > 0 else "start"
+    return {
+        "motion": kind.model_dump(),
+        "method_parameters": parameters,
+        "quantization": quantization.attributes(),
+        "frame_offset": kind.frame_offset,
+        "boundary": {"rows": num_repeated, "side": side, "rule": "nearest row repeated"},
+    } | ({"eval_only": digest(eval_only)} if kind.training_videos_only else {})
 
 
 @dataclass(frozen=True)
@@ -119,12 +113,9 @@ class FramePairs:
 
     @classmethod
     def of(cls, thumbnails: Iterable[np.ndarray], frame_offset: int, speed: float = 1.0) -> Self:
-        """Plan a video that has more than ``abs(frame_offset)`` frames.
+        """Plan a video of more than ``abs(frame_offset)`` frames, given as small uint8 (H, W) images.
 
-        Args:
-            thumbnails: Its frames as small uint8 (H, W) images.
-            frame_offset: Motion is computed from frame t to t + frame_offset.
-            speed: Its frame rate divided by that of the frame format.
+        ``speed`` is its frame rate divided by that of the frame format.
         """
         changes, reach = [frame_change(*pair) for pair in pairwise(thumbnails)], abs(frame_offset)
         frames, every_frame = distinct_frames(changes), np.arange(len(changes) + 1)
@@ -135,6 +126,4 @@ class FramePairs:
 
 def pair_indices(num_frames: int, frame_offset: int) -> list[tuple[int, int]]:
     """Return the (source, target) frame indices of the pairs that ``motion`` computes, in order."""
-    if frame_offset > 0:
-        return [(t, t + frame_offset) for t in range(num_frames - frame_offset)]
-    return [(t, t + frame_offset) for t in range(-frame_offset, num_frames)]
+    return [(t, t + frame_offset) for t in range(num_frames) if 0 <= t + frame_offset < num_frames]

@@ -4,39 +4,24 @@ from functools import cache
 
 import numpy as np
 
-# Number of hues between adjacent primary and secondary colors, as in Middlebury's colorcode.cpp.
-_STEPS = (("red", 15), ("yellow", 6), ("green", 4), ("cyan", 11), ("blue", 13), ("magenta", 6))
+# Red, yellow, green, cyan, blue and magenta, and the number of hues from each to the next (Middlebury's colorcode.cpp).
+_CORNERS = np.array([(1, 0, 0), (1, 1, 0), (0, 1, 0), (0, 1, 1), (0, 0, 1), (1, 0, 1)], np.float32)
+_STEPS = (15, 6, 4, 11, 13, 6)
 
 
 @cache
 def color_wheel() -> np.ndarray:
     """Return the color wheel as float32 (55, 3) RGB in [0, 1]."""
-    corners = {
-        "red": (1, 0, 0),
-        "yellow": (1, 1, 0),
-        "green": (0, 1, 0),
-        "cyan": (0, 1, 1),
-        "blue": (0, 0, 1),
-        "magenta": (1, 0, 1),
-    }
-    names = [name for name, _ in _STEPS]
-    rows = []
-    for index, (name, steps) in enumerate(_STEPS):
-        start = np.array(corners[name], dtype=np.float32)
-        end = np.array(corners[names[(index + 1) % len(names)]], dtype=np.float32)
-        rows += [start + (end - start) * (step / steps) for step in range(steps)]
-    return np.stack(rows).astype(np.float32)
+    hues = []
+    for start, end, steps in zip(_CORNERS, np.roll(_CORNERS, -1, axis=0), _STEPS, strict=True):
+        hues += [start + (end - start) * (step / steps) for step in range(steps)]
+    return np.stack(hues)
 
 
 def flow_to_rgb(flow: np.ndarray, maximum: float | None = None) -> np.ndarray:
-    """Convert a flow field to an RGB image. Zero flow is white, and flow beyond ``maximum`` is darkened.
+    """Convert (2, H, W) flow in pixels to a uint8 (H, W, 3) RGB image, in which zero flow is white.
 
-    Args:
-        flow: (2, H, W) in pixels.
-        maximum: Magnitude at full saturation, in pixels. Defaults to the largest in the field.
-
-    Returns:
-        uint8 (H, W, 3) RGB.
+    ``maximum`` is the magnitude at full saturation, by default the largest in the field. Larger flow is darkened.
     """
     u, v = flow[0].astype(np.float32), flow[1].astype(np.float32)
     magnitude = np.hypot(u, v)

@@ -12,13 +12,12 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Set
-from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import ExitStack, suppress
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
-from queue import Queue
-from threading import Event, Thread
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import simplejpeg
@@ -27,7 +26,7 @@ import torch
 from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest
+from pipeline_lib.artifacts.sealing import CorruptFileError, file_digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.data import Motion
@@ -35,7 +34,7 @@ from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.stage_modules import motion_modules
 from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
 from pipeline_lib.data.video.timing import THUMBNAIL_SIDE
-from pipeline_lib.motion.base import FramePairs, MotionMethod, all_motion, create_method, with_flow_of
+from pipeline_lib.motion.base import FramePairs, MotionMethod, create_method, shard_parameters, with_flow_of
 from pipeline_lib.motion.quantize import encode_image, stack_channels
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError, gpu_is_full
@@ -43,68 +42,39 @@ from pipeline_lib.utils.errors import UserError, gpu_is_full
 logger = logging.getLogger(__name__)
 
 # Decoded chunks that wait for the device, and videos whose JPEGs may still be encoding.
-_CHUNKS_AHEAD = 2
+_CHUNKS_AHEAD = 3
 _VIDEOS_BEHIND = 4
 # Seconds to wait for device memory that another process holds, before the job fails.
 _WAITS = (15, 30, 60, 120)
 
 
-@dataclass
-class _Chunk:
-    """Consecutive decoded frames of one video, and whether they are its last."""
-
-    video: ShardVideo
-    frames: np.ndarray
-    last: bool
-    error: str | None = None
-    scales: np.ndarray | None = None
-    pair_of_frame: Iterable[int] = ()
-
-
-@dataclass
-class _Made:
-    """A motion that this job computes, and the partial shard that receives its videos."""
+class _Target(NamedTuple):
+    """A motion that this job computes. ``done`` holds the ids of the videos that are finished or that it skips."""
 
     kind: Motion
     method: MotionMethod
+    output: Path
     part: ShardPart
     done: Set[str]
-    """Ids of the videos that are already finished or that this motion skips."""
 
 
 @dataclass
-class _Pending:
-    """A video whose rows are being encoded, separately for each motion."""
+class _Video:
+    """A video in progress, with one list of JPEGs per target, or the reason to reject it."""
 
-    video: ShardVideo
-    rows: list[list[Future[bytes]]]
-    pair_of_frame: Iterable[int]
+    stored: ShardVideo
+    jpegs: list[list[Future[bytes]]]
+    pair_of_frame: Iterable[int] = ()
     error: str | None = None
 
 
-@dataclass
-class StageFigures:
-    """Time breakdown of the thread that feeds the device, in seconds."""
+class _Chunk(NamedTuple):
+    """Consecutive decoded frames of one video, and the factor for the motion of each pair."""
 
-    pairs: int = 0
-    seconds: float = 0.0
-    waiting_for_frames: float = 0.0
-    device: float = 0.0
-    waiting_for_jpegs: float = 0.0
-
-    def summary(self) -> dict[str, Any]:
-        """Return the throughput in pairs/s and the bottleneck, for the sidecar."""
-        shares = {
-            "decode": self.waiting_for_frames,
-            "device": self.device,
-            "encode": self.waiting_for_jpegs,
-        }
-        return {
-            "pairs": self.pairs,
-            "pairs_per_second": round(self.pairs / self.seconds, 2) if self.seconds else 0.0,
-            "bound_by": max(shares, key=lambda name: shares[name]),
-            "seconds": {name: round(value, 3) for name, value in shares.items()} | {"total": round(self.seconds, 3)},
-        }
+    video: _Video
+    frames: np.ndarray
+    scales: np.ndarray
+    is_last: bool
 
 
 def decode_frame(jpeg: bytes | memoryview, color: bool) -> np.ndarray:
@@ -122,53 +92,41 @@ def thumbnail(jpeg: bytes | memoryview) -> np.ndarray:
     return gray[..., 0]
 
 
-def _chunks(
-    shard: Shard, positions: list[int], method: MotionMethod, frame_offset: int, pool: ThreadPoolExecutor
-) -> Iterator[_Chunk]:
+def _chunks(shard: Shard, positions: list[int], targets: Sequence[_Target], pool: Executor) -> Iterator[_Chunk]:
     """Decode the videos at ``positions`` of a shard, in chunks that overlap by the frame offset."""
+    method, frame_offset = targets[0].method, targets[0].kind.frame_offset
     reach = abs(frame_offset)
     format_fps = shard.record.get("parameters", {}).get("frames", {}).get("fps")
     for position in positions:
-        video = shard.videos[position]
-        empty = np.empty((0, video.height, video.width), np.uint8)
-        if video.num_frames <= reach:
-            reason = f"{video.num_frames} frames; a frame offset of {frame_offset} needs {reach + 1}"
-            yield _Chunk(video, empty, last=True, error=reason)
+        stored = shard.videos[position]
+        video = _Video(stored, [[] for _ in targets])
+        if stored.num_frames <= reach:
+            video.error = f"{stored.num_frames} frames; a frame offset of {frame_offset} needs {reach + 1}"
+            yield _Chunk(video, np.empty(0), np.empty(0), is_last=True)
             continue
-        size = method.pairs_per_call(video.height, video.width)
-        jpegs = shard.read(position, 0, video.num_frames)
-        speed = video.fps / format_fps if format_fps else 1.0
+        size = method.pairs_per_call(stored.height, stored.width)
+        jpegs = shard.read(position, 0, stored.num_frames)
+        speed = stored.fps / format_fps if format_fps else 1.0
         try:
             pairs = FramePairs.of(pool.map(thumbnail, jpegs), frame_offset, speed)
+            video.pair_of_frame = pairs.rows
             for start in range(0, len(pairs.scales), size):
                 stop = min(start + size, len(pairs.scales))
                 chosen = [jpegs[frame] for frame in pairs.frames[start : stop + reach]]
                 frames = np.stack(list(pool.map(lambda jpeg: decode_frame(jpeg, method.color), chosen)))
-                yield _Chunk(video, frames, stop == len(pairs.scales), None, pairs.scales[start:stop], pairs.rows)
+                yield _Chunk(video, frames, pairs.scales[start:stop], is_last=stop == len(pairs.scales))
         except ValueError as error:
-            # Damage of the shard says nothing about the video, so the video is not rejected.
-            raise CorruptFileError(shard.path, f"video {video.id}: a frame cannot be decoded ({error})") from error
+            # A corrupt shard says nothing about the video, so the video is not rejected.
+            raise CorruptFileError(shard.path, f"video {stored.id}: a frame cannot be decoded ({error})") from error
 
 
-def _ahead(chunks: Iterator[_Chunk], stop: Event) -> Iterator[_Chunk]:
-    """Prefetch a few chunks in a background thread."""
-    queue: Queue[_Chunk | BaseException | None] = Queue(_CHUNKS_AHEAD)
-
-    def produce() -> None:
-        try:
-            for chunk in chunks:
-                queue.put(chunk)
-                if stop.is_set():
-                    return
-            queue.put(None)
-        except BaseException as error:  # the consumer raises it
-            queue.put(error)
-
-    Thread(target=produce, daemon=True).start()
-    while (item := queue.get()) is not None:
-        if isinstance(item, BaseException):
-            raise item
-        yield item
+def _quantized_motion(
+    methods: Sequence[MotionMethod], frames: np.ndarray, frame_offset: int, scales: np.ndarray
+) -> list[np.ndarray]:
+    flow = methods[0].source.motion(frames, frame_offset)
+    if (scales != 1).any():
+        flow = flow * torch.from_numpy(scales).to(flow)[:, None, None, None]
+    return [stack_channels(method.quantization.quantize(method.from_source(flow))).cpu().numpy() for method in methods]
 
 
 def motion_images(
@@ -180,7 +138,7 @@ def motion_images(
         methods: Motion methods that share one flow.
         frames: uint8 (N, H, W) or (N, H, W, 3).
         frame_offset: Motion is computed from frame t to t + frame_offset.
-        scales: (N − abs(frame_offset),) factor for the motion of each pair.
+        scales: (N − abs(frame_offset),) factor for the motion of each pair (see ``FramePairs``).
 
     Returns:
         One uint8 array (N − abs(frame_offset), C · padded(H), W) per method.
@@ -189,21 +147,17 @@ def motion_images(
         ValueError: If the frames are unusable or the motion is not finite.
         RuntimeError: If the device fails or cannot fit a single pair (``gpu_is_full``).
     """
+    num_pairs = len(frames) - abs(frame_offset)
+    scales = np.ones(num_pairs) if scales is None else scales
     try:
-        motion = all_motion(methods, frames, frame_offset, scales)
-        return [
-            stack_channels(method.quantization.quantize(values)).cpu().numpy()
-            for method, values in zip(methods, motion, strict=True)
-        ]
+        return _quantized_motion(methods, frames, frame_offset, scales)
     except RuntimeError as error:
-        num_pairs = len(frames) - abs(frame_offset)
         if num_pairs == 1 or not gpu_is_full(error):
             raise
     # This is outside the handler, because the exception's frames keep the failed call's tensors alive.
     torch.cuda.empty_cache()
     half = num_pairs // 2
     logger.info(f"out of device memory with {num_pairs} pairs: retrying with {half}")
-    scales = np.ones(num_pairs) if scales is None else scales
     halves = (
         motion_images(methods, frames[: half + abs(frame_offset)], frame_offset, scales[:half]),
         motion_images(methods, frames[half:], frame_offset, scales[half:]),
@@ -211,17 +165,12 @@ def motion_images(
     return [np.concatenate(pair) for pair in zip(*halves, strict=True)]
 
 
-def _when_there_is_room(
-    methods: Sequence[MotionMethod], name: str, frames: np.ndarray, frame_offset: int, scales: np.ndarray | None = None
-) -> list[np.ndarray]:
-    """Call ``motion_images``, waiting for GPU memory that another process may be holding.
-
-    Raises:
-        UserError: If memory stays unavailable. No video is rejected, and a retry of the job resumes.
-    """
+def _when_there_is_memory(targets: Sequence[_Target], chunk: _Chunk) -> list[np.ndarray]:
+    """Call ``motion_images``, waiting for GPU memory that another process may hold. That rejects no video."""
+    kind = targets[0].kind
     for seconds in (*_WAITS, None):
         try:
-            return motion_images(methods, frames, frame_offset, scales)
+            return motion_images([target.method for target in targets], chunk.frames, kind.frame_offset, chunk.scales)
         except RuntimeError as error:
             if not gpu_is_full(error):
                 raise
@@ -230,65 +179,34 @@ def _when_there_is_room(
         if seconds is not None:
             logger.info(f"out of device memory with one pair: waiting {seconds} s")
             time.sleep(seconds)
-    height, width = frames.shape[1:3]
+    height, width = chunk.frames.shape[1:3]
     raise UserError(
-        f"{name}: out of device memory for one pair of {width}×{height} px ({reason}). Another process may be using "
-        "the GPU (see nvidia-smi). Finished videos are kept, and the same command resumes."
+        f"{kind.method}: out of device memory for one pair of {width}×{height} px ({reason}). Another process may be "
+        "using the GPU (see nvidia-smi). Finished videos are kept, and the same command resumes."
     )
 
 
-def _finish_video(made: Sequence[_Made], pending: _Pending, progress: Progress) -> None:
+def _store(targets: Sequence[_Target], video: _Video) -> None:
     """Store a video, with one row per frame, or reject it."""
-    video = pending.video
-    for target, futures in zip(made, pending.rows, strict=True):
-        jpegs = [row.result() for row in futures]
-        if video.id in target.done:
+    stored = video.stored
+    for target, jpegs in zip(targets, video.jpegs, strict=True):
+        if stored.id in target.done:
             continue
-        if pending.error is not None:
-            target.part.reject(video.id, pending.error)
+        if video.error is not None:
+            target.part.reject(stored.id, video.error)
         else:
-            rows = [jpegs[pair] for pair in pending.pair_of_frame]
-            target.part.append(video.id, rows, video.height, video.width, video.fps)
-    progress.advance()
+            rows = [jpegs[pair].result() for pair in video.pair_of_frame]
+            target.part.append(stored.id, rows, stored.height, stored.width, stored.fps)
 
 
-def _estimate(figures: StageFigures, total_pairs: int, wanted: str, method: str) -> None:
-    """Log the expected duration once, after the first pairs on a CPU."""
-    left = (total_pairs - figures.pairs) * figures.device / max(figures.pairs, 1)
-    if wanted == "cuda" or left > 600:
+def _log_estimate(spec: MotionSpec, pairs_per_second: float, pairs_left: int) -> None:
+    """Log the expected duration on a CPU, if it is long or a GPU was asked for."""
+    minutes = pairs_left / pairs_per_second / 60
+    if spec.device == "cuda" or minutes > 10:
         logger.info(
-            f"{method} on the CPU: {figures.pairs / max(figures.device, 1e-9):.2f} pairs/s, about {left / 60:.0f} min "
-            f"for the {total_pairs - figures.pairs} pairs left in this shard (a GPU is many times faster)"
+            f"{spec.motion_kind.method} on the CPU: {pairs_per_second:.2f} pairs/s, about {minutes:.0f} min "
+            f"for the {pairs_left} pairs left in this shard (a GPU is many times faster)"
         )
-
-
-def _described(
-    stage: Stage, kind: Motion, method: MotionMethod, frames: Path, device: torch.device, left_out: Sequence[str]
-) -> tuple[dict[str, Any], dict[Path | str, str], dict[str, str]]:
-    """Return the parameters, inputs and versions that determine a shard's content."""
-    frame_offset, weights = kind.frame_offset, kind.parsed_parameters.weights_file
-    inputs: dict[Path | str, str] = {frames: content_digest(frames)}
-    if weights is not None:
-        inputs[stage.key(weights, "weights")] = file_digest(weights)
-    parameters = {
-        "motion": kind.model_dump(),
-        "method_parameters": method.parameters,
-        "quantization": method.quantization.attributes(),
-        "frame_offset": frame_offset,
-        "boundary": {
-            "rows": abs(frame_offset),
-            "side": "end" if frame_offset > 0 else "start",
-            "rule": "nearest row repeated",
-        },
-    }
-    if kind.training_videos_only:
-        parameters["eval_only"] = digest(left_out)
-    return parameters, inputs, torch_versions(device.type) | distribution_versions(["simplejpeg", *method.versions])
-
-
-def _unwanted(kind: Motion, left_out: Sequence[str]) -> set[str]:
-    """Return the ids of the videos that a motion skips."""
-    return set(left_out) if kind.training_videos_only else set()
 
 
 def _begun(output: Path) -> bool:
@@ -296,17 +214,17 @@ def _begun(output: Path) -> bool:
     return output.exists() or part_folder(output).exists()
 
 
-def _hand_over(part: ShardPart, output: Path) -> None:
+def _hand_over(target: _Target) -> None:
     """Move another motion's partial shard into place, unless its own job has started."""
-    part.journal.close()
+    target.part.journal.close()
     # Nobody waits: whoever holds the lock makes the same. A folder that cannot be written is that job's matter.
-    with suppress(UserError, OSError), artifact_lock(output, wait_seconds=0):
-        if not _begun(output):
-            part.journal.folder.rename(part_folder(output))
+    with suppress(UserError, OSError), artifact_lock(target.output, wait_seconds=0):
+        if not _begun(target.output):
+            target.part.journal.folder.rename(part_folder(target.output))
 
 
 def extract_motion(
-    specification: MotionSpec,
+    spec: MotionSpec,
     frames: Path,
     output: Path,
     num_threads: int,
@@ -317,7 +235,7 @@ def extract_motion(
     """Write the motion shard for a frame shard, resuming after the videos that an interrupted run finished.
 
     Args:
-        specification: The motion and the device.
+        spec: The motion and the device.
         frames: The frame shard.
         output: The motion shard to write.
         num_threads: Threads for decoding, encoding and computing on the CPU.
@@ -328,108 +246,108 @@ def extract_motion(
     Returns:
         Statistics of this run (pairs, pairs per second, bottleneck); empty if the shard was up to date.
     """
-    kind = specification.motion_kind
+    kind = spec.motion_kind
     # A job that needs no GPU reserves none: the GPUs are other jobs'.
-    device = choose_device(specification.device if kind.uses_gpu else "cpu", without_gpu="warn")
-    left_out = eval_only or ()
-    with Stage("extract_motion", motion_modules(kind), output) as stage:
+    device = choose_device(spec.device if kind.uses_gpu else "cpu", without_gpu="warn")
+
+    def describe(stage: Stage, kind: Motion, method: MotionMethod) -> tuple[dict, dict, dict]:
+        """Return the parameters, inputs and versions that determine a shard's content."""
+        num_repeated = abs(kind.frame_offset)
+        parameters = shard_parameters(kind, method.parameters, method.quantization, num_repeated, eval_only or ())
+        inputs: dict[Path | str, str] = {frames: content_digest(frames)}
+        if (weights := kind.parsed_parameters.weights_file) is not None:
+            inputs[stage.key(weights, "weights")] = file_digest(weights)
+        return parameters, inputs, torch_versions(device.type) | distribution_versions(["simplejpeg", *method.versions])
+
+    def target(kind: Motion, method: MotionMethod, path: Path, part: ShardPart) -> _Target:
+        skipped = eval_only if kind.training_videos_only else None
+        return _Target(kind, method, path, part, part.done | set(skipped or ()))
+
+    with Stage("extract_motion", motion_modules(kind), output) as stage, ExitStack() as parts:
         method = create_method(kind, device, num_threads)
         shard = Shard(frames)
-        if stage.reuse(*_described(stage, kind, method, frames, device, left_out)):
+        if stage.reuse(*describe(stage, kind, method)):
             return {}
-        with ShardPart(output, stage.record["digest"]) as part, ExitStack() as parts:
-            made = [_Made(kind, method, part, part.done | _unwanted(kind, left_out))]
-            places = []
-            for other in beside:
-                place = output.parent.with_name(other.motion) / output.name
-                if _begun(place) or (other.motion_kind.training_videos_only and eval_only is None):
-                    continue
-                places.append(place)
-                same = with_flow_of(method, other.motion_kind)
-                its = Stage("extract_motion", motion_modules(other.motion_kind), place)
-                record = its.describe(*_described(its, other.motion_kind, same, frames, device, left_out))
-                # Until it is finished it lies within the job's own, so that nobody waits for a lock.
-                other_part = parts.enter_context(ShardPart(part.journal.folder / other.motion, record["digest"]))
-                made.append(
-                    _Made(other.motion_kind, same, other_part, other_part.done | _unwanted(other.motion_kind, left_out))
-                )
-            figures = _run(shard, made, specification, device, num_threads)
-            figures["videos_resumed"] = part.resumed
-            part.check_rejects(
-                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
-            )
-            for target, place in zip(made[1:], places, strict=True):
-                _hand_over(target.part, place)
-            part.finish(stage.record, [video.id for video in shard.videos])
-        stage.finish(figures)
-        return figures
+        part = parts.enter_context(ShardPart(output, stage.record["digest"]))
+        targets = [target(kind, method, output, part)]
+        for other in beside:
+            other_kind, path = other.motion_kind, output.parent.with_name(other.motion) / output.name
+            if _begun(path) or (other_kind.training_videos_only and eval_only is None):
+                continue
+            other_method = with_flow_of(method, other_kind)
+            other_stage = Stage("extract_motion", motion_modules(other_kind), path)
+            record = other_stage.describe(*describe(other_stage, other_kind, other_method))
+            # Until it is finished it lies within the job's own, so that nobody waits for a lock.
+            other_part = parts.enter_context(ShardPart(part.journal.folder / other.motion, record["digest"]))
+            targets.append(target(other_kind, other_method, path, other_part))
+        metrics = _run(shard, targets, spec, num_threads) | {"videos_resumed": part.resumed}
+        setting = f"datasets.{spec.dataset}.max_failed_fraction"
+        part.check_rejects(len(shard.videos), max_failed_fraction, setting)
+        for other_target in targets[1:]:
+            _hand_over(other_target)
+        part.finish(stage.record, [video.id for video in shard.videos])
+        parts.close()
+        stage.finish(metrics)
+        return metrics
 
 
-def _run(
-    shard: Shard,
-    made: Sequence[_Made],
-    specification: MotionSpec,
-    device: torch.device,
-    num_threads: int,
-) -> dict[str, Any]:
-    """Compute and store the remaining videos. The first motion in ``made`` is the job's own."""
-    kind, method, part = made[0].kind, made[0].method, made[0].part
-    frame_offset = kind.frame_offset
-    methods = [target.method for target in made]
-    positions = [
-        index for index, video in enumerate(shard.videos) if any(video.id not in target.done for target in made)
-    ]
-    total_pairs = sum(max(shard.videos[index].num_frames - abs(frame_offset), 0) for index in positions)
-    figures = StageFigures()
-    waiting: deque[_Pending] = deque()
-    current: _Pending | None = None
-    stop = Event()
-    start = clock = time.perf_counter()
-    label = f"{specification.motion} {specification.dataset}"
+def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads: int) -> dict[str, Any]:
+    """Compute and store the remaining videos, and return the throughput. The first target is the job's own."""
+    kind, method, _, part, _ = targets[0]
+    positions = [i for i, video in enumerate(shard.videos) if any(video.id not in target.done for target in targets)]
+    total_pairs = sum(max(shard.videos[i].num_frames - abs(kind.frame_offset), 0) for i in positions)
+    label = f"{spec.motion} {spec.dataset}"
+    # What the thread that feeds the device has waited for.
+    seconds = dict.fromkeys(("decode", "device", "encode"), 0.0)
+    num_pairs, start = 0, time.perf_counter()
+
+    @contextmanager
+    def timed(phase: str) -> Iterator[None]:
+        before = time.perf_counter()
+        yield
+        seconds[phase] += time.perf_counter() - before
+
     with (
         ThreadPoolExecutor(num_threads) as decoders,
         ThreadPoolExecutor(num_threads) as encoders,
+        ThreadPoolExecutor(1) as prefetcher,
         Progress(label, part.resumed + len(positions), "videos", part.resumed) as progress,
     ):
-        try:
-            for chunk in _ahead(_chunks(shard, positions, method, frame_offset, decoders), stop):
-                now = time.perf_counter()
-                figures.waiting_for_frames += now - clock
-                if current is None:
-                    current = _Pending(chunk.video, [[] for _ in made], chunk.pair_of_frame)
-                current.error = current.error or chunk.error
-                if current.error is None:
-                    try:
-                        images = _when_there_is_room(methods, kind.method, chunk.frames, frame_offset, chunk.scales)
-                    except ValueError as error:
-                        current.error = str(error)
-                    else:
-                        first = figures.pairs == 0
-                        figures.pairs += len(images[0])
-                        figures.device += time.perf_counter() - now
-                        for rows, target, row_images in zip(current.rows, made, images, strict=True):
-                            rows += [encoders.submit(encode_image, row, target.kind.jpeg_quality) for row in row_images]
-                        if first and device.type == "cpu" and kind.uses_gpu:
-                            _estimate(figures, total_pairs, specification.device, kind.method)
-                if chunk.last:
-                    waiting.append(current)
-                    current = None
-                clock = time.perf_counter()
-                while waiting and (
-                    len(waiting) > _VIDEOS_BEHIND or all(row.done() for rows in waiting[0].rows for row in rows)
-                ):
-                    _finish_video(made, waiting.popleft(), progress)
-                now = time.perf_counter()
-                figures.waiting_for_jpegs += now - clock
-                clock = now
-            while waiting:
-                _finish_video(made, waiting.popleft(), progress)
-            figures.waiting_for_jpegs += time.perf_counter() - clock
-        finally:
-            stop.set()
-    figures.seconds = time.perf_counter() - start
-    summary = figures.summary()
-    logger.info(
-        f"{label}: {summary['pairs']} pairs, {summary['pairs_per_second']} pairs/s, bound by {summary['bound_by']}"
-    )
-    return summary
+        chunks = _chunks(shard, positions, targets, decoders)
+        ahead = deque(prefetcher.submit(next, chunks, None) for _ in range(_CHUNKS_AHEAD))
+        encoding: deque[_Video] = deque()
+
+        def store_encoded(max_behind: int) -> None:
+            while encoding and (len(encoding) > max_behind or all(row.done() for row in chain(*encoding[0].jpegs))):
+                with timed("encode"):
+                    _store(targets, encoding.popleft())
+                progress.advance()
+
+        while True:
+            with timed("decode"):
+                chunk = ahead.popleft().result()
+            if chunk is None:
+                break
+            ahead.append(prefetcher.submit(next, chunks, None))
+            video = chunk.video
+            if video.error is None:
+                try:
+                    with timed("device"):
+                        images = _when_there_is_memory(targets, chunk)
+                except ValueError as error:
+                    video.error = str(error)
+                else:
+                    for jpegs, target, rows in zip(video.jpegs, targets, images, strict=True):
+                        jpegs += [encoders.submit(encode_image, row, target.kind.jpeg_quality) for row in rows]
+                    is_first, num_pairs = num_pairs == 0, num_pairs + len(images[0])
+                    if is_first and method.device.type == "cpu" and kind.uses_gpu:
+                        _log_estimate(spec, num_pairs / seconds["device"], total_pairs - num_pairs)
+            if chunk.is_last:
+                encoding.append(video)
+            store_encoded(_VIDEOS_BEHIND)
+        store_encoded(0)
+    total = time.perf_counter() - start
+    rate, bottleneck = round(num_pairs / total, 2), max(seconds, key=lambda phase: seconds[phase])
+    logger.info(f"{label}: {num_pairs} pairs, {rate} pairs/s, bound by {bottleneck}")
+    rounded = {phase: round(value, 3) for phase, value in (seconds | {"total": total}).items()}
+    return {"pairs": num_pairs, "pairs_per_second": rate, "bound_by": bottleneck, "seconds": rounded}

@@ -14,33 +14,19 @@ import cv2
 import numpy as np
 import torch
 
-from pipeline_lib.config.data import Motion
-from pipeline_lib.config.motions import DISParameters, FarnebackParameters
-from pipeline_lib.motion.base import pair_indices
-from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.config.motions import DISParameters
+from pipeline_lib.motion.base import MotionMethod, pair_indices
 
 MIN_SIDE = 16
 
 
-class OpenCVFlow:
+class OpenCVFlow(MotionMethod):
     """Farneback or DIS flow on grayscale frames, computed in a thread pool."""
 
-    color = False
     versions = ("opencv-contrib-python-headless",)
 
-    def __init__(self, kind: Motion, num_threads: int) -> None:
-        self._values = kind.parsed_parameters
-        self.parameters: dict[str, object] = self._values.model_dump()
-        self.quantization = Quantization.of(kind)
-        self._pool = ThreadPoolExecutor(num_threads)
-
-    def pairs_per_call(self, height: int, width: int) -> int:
-        """Return 64 regardless of frame size, since pairs are processed independently."""
-        del height, width
-        return 64
-
     def _pair(self, first: np.ndarray, second: np.ndarray) -> np.ndarray:
-        params = self._values
+        params = self.settings
         if isinstance(params, DISParameters):
             # One per pair, because an instance keeps buffers and is not thread-safe.
             dis: Any = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_FAST)
@@ -49,7 +35,6 @@ class OpenCVFlow:
             dis.setGradientDescentIterations(params.num_iterations)
             dis.setVariationalRefinementIterations(params.refinement_iterations)
             return np.asarray(dis.calc(first, second, None)).transpose(2, 0, 1)
-        assert isinstance(params, FarnebackParameters)
         flow: np.ndarray = cv2.calcOpticalFlowFarneback(
             first,
             second,
@@ -65,15 +50,13 @@ class OpenCVFlow:
         return flow.transpose(2, 0, 1)
 
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
-        """See ``methods.MotionMethod``."""
+        """Compute the flow of each pair."""
         if min(frames.shape[1:3]) < MIN_SIDE:
             raise ValueError(f"frames of {frames.shape[2]}×{frames.shape[1]} px; the flow method needs {MIN_SIDE} px")
         pairs = pair_indices(len(frames), frame_offset)
-        fields = list(self._pool.map(lambda pair: self._pair(frames[pair[0]], frames[pair[1]]), pairs))
+        with ThreadPoolExecutor(self.num_threads) as pool:
+            fields = list(pool.map(lambda pair: self._pair(frames[pair[0]], frames[pair[1]]), pairs))
         return torch.from_numpy(np.stack(fields))
 
 
-def create(kind: Motion, device: torch.device, num_threads: int) -> OpenCVFlow:
-    """Create the method, which always runs on the CPU."""
-    del device
-    return OpenCVFlow(kind, num_threads)
+create = OpenCVFlow

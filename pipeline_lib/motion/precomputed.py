@@ -19,7 +19,6 @@ import torch
 
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.errors import parsed
@@ -28,15 +27,15 @@ from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.stage_modules import motion_modules
 from pipeline_lib.data.manifest.content import digest_as, eval_only, read_frame_folder, read_shard_list, videos_digest
 from pipeline_lib.data.video.shards import Shard, ShardPart, ShardVideo
+from pipeline_lib.motion.base import shard_parameters
 from pipeline_lib.motion.quantize import Quantization, encode_image, stack_channels
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
 
-def create(kind: Motion, device: torch.device, num_threads: int) -> NoReturn:
+def create(*_: object) -> NoReturn:
     """Raise ``UserError``, since precomputed flow cannot be computed from frames."""
-    del kind, device, num_threads
     raise UserError(
         "This model was trained on flow read from files (motion method `precomputed`), which cannot be computed for "
         "a new video. Train it on a motion such as `tvl1`, or use its distilled student."
@@ -73,11 +72,7 @@ def _flow_files(
 
 
 def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
-    """Read a pair of u and v images, written with the given bound, as float32 (2, H, W) flow in pixels.
-
-    Raises:
-        _UnusableError: If an image cannot be decoded or the two differ in size.
-    """
+    """Read a pair of u and v images, written with the given bound, as float32 (2, H, W) flow in pixels."""
     planes = []
     for file in files:
         plane = cv2.imdecode(np.frombuffer(file.read_bytes(), dtype=np.uint8), cv2.IMREAD_GRAYSCALE)
@@ -91,11 +86,7 @@ def read_flow(files: Sequence[Path], bound: float) -> np.ndarray:
 
 
 def resized_flow(flow: np.ndarray, height: int, width: int) -> np.ndarray:
-    """Downscale float32 (2, H, W) flow to the stored frame size by area averaging, and rescale its vectors.
-
-    Raises:
-        _UnusableError: If the flow is smaller than the frames or has a different aspect ratio.
-    """
+    """Downscale float32 (2, H, W) flow to the stored frame size by area averaging, and rescale its vectors."""
     flow_height, flow_width = flow.shape[1:]
     if (flow_height, flow_width) == (height, width):
         return flow
@@ -110,47 +101,23 @@ def resized_flow(flow: np.ndarray, height: int, width: int) -> np.ndarray:
 
 
 def pack_motion(
-    specification: MotionSpec,
-    frames: Path,
-    videos: Path,
-    output: Path,
-    num_threads: int,
-    max_failed_fraction: float = 1.0,
+    spec: MotionSpec, frames: Path, videos: Path, output: Path, num_threads: int, max_failed_fraction: float = 1.0
 ) -> dict[str, Any]:
     """Build a motion shard from precomputed flow images, resuming a partial shard if there is one.
 
-    If there is one flow image per frame pair, frames without a pair repeat the nearest field, as for computed flow. The
-    u and v images are re-encoded as one grayscale JPEG at the configured ``jpeg_quality``.
-
-    Args:
-        specification: Job spec whose motion method is ``precomputed``.
-        frames: Frame shard that the motion is aligned with.
-        videos: The manifest's ``shards/{shard}.json``, which lists the image folders.
-        output: Path of the motion shard.
-        num_threads: Number of threads for reading and encoding.
-        max_failed_fraction: Maximum fraction of videos that may fail, in [0, 1].
-
-    Returns:
-        Throughput metrics, or an empty dict if the shard is up to date.
+    ``videos`` is the manifest's ``shards/{shard}.json``, which lists the image folders. The other arguments and the
+    result are those of ``extract_motion``. As there, frames without a pair repeat the nearest field.
     """
-    kind = specification.motion_kind
-    params = parsed(PrecomputedParameters, kind.parameters, f"motion {specification.motion}: parameters")
+    kind = spec.motion_kind
+    params = parsed(PrecomputedParameters, kind.parameters, f"motion {spec.motion}: parameters")
     quantization = Quantization.of(kind)
     entries = read_shard_list(videos)
     skipped = eval_only(entries) if kind.training_videos_only else []
     num_repeated = abs(kind.frame_offset) if params.count == "pairs" else 0
-    side = "end" if kind.frame_offset > 0 else "start"
     with Stage("extract_motion", motion_modules(kind), output) as stage:
         shard = Shard(frames)
         if stage.reuse(
-            {
-                "motion": kind.model_dump(),
-                "method_parameters": params.model_dump(),
-                "quantization": quantization.attributes(),
-                "frame_offset": kind.frame_offset,
-                "boundary": {"rows": num_repeated, "side": side, "rule": "nearest row repeated"},
-            }
-            | ({"eval_only": digest(skipped)} if kind.training_videos_only else {}),
+            shard_parameters(kind, params.model_dump(), quantization, num_repeated, skipped),
             {frames: content_digest(frames), videos: videos_digest(entries)},
             distribution_versions(["torch", "simplejpeg", "opencv-contrib-python-headless"]),
         ):
@@ -163,43 +130,36 @@ def pack_motion(
             image = stack_channels(quantization.quantize(torch.from_numpy(flow[None])))[0].numpy()
             return encode_image(image, kind.jpeg_quality)
 
-        with ShardPart(output, stage.record["digest"]) as part:
-            resumed, done = part.resumed, part.done | set(skipped)
-            label = f"{specification.motion} {specification.dataset}"
-            with (
-                ThreadPoolExecutor(num_threads) as pool,
-                Progress(label, len(shard.videos), "videos", resumed) as progress,
-            ):
-                for video in shard.videos:
-                    if video.id in done:
-                        continue
-                    try:
-                        files = _flow_files(video, by_id.get(video.id), kind, params.count)
-                        rows = list(pool.map(row, files, [video] * len(files)))
-                    except _UnusableError as reason:
-                        part.reject(video.id, str(reason))
-                        logger.warning(f"{video.id}: {reason}")
-                    except OSError as error:
-                        raise UserError(
-                            f"{by_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again "
-                            "when the file system answers."
-                        ) from error
-                    else:
-                        num_rows += len(rows)
-                        rows = (
-                            rows + rows[-1:] * num_repeated if kind.frame_offset > 0 else rows[:1] * num_repeated + rows
-                        )
-                        part.append(video.id, rows, video.height, video.width, video.fps)
-                    progress.advance()
-            part.check_rejects(
-                len(shard.videos), max_failed_fraction, f"datasets.{specification.dataset}.max_failed_fraction"
-            )
+        label = f"{spec.motion} {spec.dataset}"
+        with (
+            ShardPart(output, stage.record["digest"]) as part,
+            ThreadPoolExecutor(num_threads) as pool,
+            Progress(label, len(shard.videos), "videos", part.resumed) as progress,
+        ):
+            done = part.done | set(skipped)
+            for video in shard.videos:
+                if video.id in done:
+                    continue
+                try:
+                    files = _flow_files(video, by_id.get(video.id), kind, params.count)
+                    rows = list(pool.map(row, files, [video] * len(files)))
+                except _UnusableError as reason:
+                    part.reject(video.id, str(reason))
+                    logger.warning(f"{video.id}: {reason}")
+                except OSError as error:
+                    raise UserError(
+                        f"{by_id[video.id]['path']} cannot be read: {error.strerror}. Run the same command again when "
+                        "the file system answers."
+                    ) from error
+                else:
+                    num_rows += len(rows)
+                    rows = rows + rows[-1:] * num_repeated if kind.frame_offset > 0 else rows[:1] * num_repeated + rows
+                    part.append(video.id, rows, video.height, video.width, video.fps)
+                progress.advance()
+            setting = f"datasets.{spec.dataset}.max_failed_fraction"
+            part.check_rejects(len(shard.videos), max_failed_fraction, setting)
             part.finish(stage.record, [video.id for video in shard.videos])
-        seconds = time.perf_counter() - start
-        metrics = {
-            "pairs": num_rows,
-            "pairs_per_second": round(num_rows / seconds, 2) if seconds else 0.0,
-            "videos_resumed": resumed,
-        }
+        rate = round(num_rows / (time.perf_counter() - start), 2)
+        metrics = {"pairs": num_rows, "pairs_per_second": rate, "videos_resumed": part.resumed}
         stage.finish(metrics)
         return metrics

@@ -121,13 +121,8 @@ def stack_channels(quantized: "torch.Tensor") -> "torch.Tensor":
 
 def encode_image(image: np.ndarray, quality: int) -> bytes:
     """Encode a uint8 (rows, W) grayscale image as JPEG."""
-    jpeg: bytes = simplejpeg.encode_jpeg(
-        np.ascontiguousarray(image)[..., None],
-        quality=quality,
-        colorspace="GRAY",
-        colorsubsampling="Gray",
-        fastdct=False,
-    )
+    gray = np.ascontiguousarray(image)[..., None]
+    jpeg: bytes = simplejpeg.encode_jpeg(gray, quality, colorspace="GRAY", colorsubsampling="Gray", fastdct=False)
     return jpeg
 
 

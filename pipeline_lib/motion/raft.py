@@ -3,9 +3,9 @@
 Uses torchvision's models with a faster forward pass that matches theirs up to rounding:
 
 - Each frame is encoded once, although it belongs to two pairs.
-- The context term of the update is computed once per pair (``raft.update``).
+- The context term of the update is computed once per pair (``UpdateStep``).
 - Only the last iteration is upsampled.
-- Feature maps are channels-last, and the lookup is JIT-compiled on the CPU (``raft.lookup``).
+- Feature maps are channels-last, and the lookup is JIT-compiled on the CPU (``CorrelationPyramid``).
 
 With autocast (the default on GPUs), the encoders and update block run in 16 bits. Coordinates and the correlation
 lookup stay in float32.
@@ -20,7 +20,6 @@ in the small model and a third in the large one. The z and r gates are fused int
 """
 
 import copy
-import hashlib
 import logging
 import re
 from collections.abc import Callable
@@ -37,11 +36,9 @@ from torchvision.models.optical_flow._utils import make_coords_grid, upsample_fl
 
 from pipeline_lib.artifacts.sealing import file_digest
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.models.pretrained.torchvision_weights import fetch
-from pipeline_lib.motion.base import pair_indices
-from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.motion.base import MotionMethod, pair_indices
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -104,8 +101,7 @@ def load_weights(network: torch.nn.Module, parameters: RAFTParameters) -> str:
     elif not path.is_file():
         raise UserError(f"motion method raft: parameter `weights` names {path}, which does not exist")
     else:
-        content = path.read_bytes()
-        digest = hashlib.sha256(content).hexdigest()
+        digest = file_digest(path)
         if sha256 is not None and digest != sha256:
             raise UserError(f"{path} has the SHA-256 {digest}, not {sha256}: download it again")
         try:
@@ -158,13 +154,9 @@ def _look_up(level, points, scale, radius, out, offset):  # type: ignore[no-unty
 
 
 class CorrelationPyramid:
-    """Multi-scale all-pairs correlation volume of two feature maps.
+    """Multi-scale all-pairs correlation volume of two contiguous float32 (B, C, H, W) feature maps.
 
-    Args:
-        first: Contiguous float32 (B, C, H, W) features of the first frame.
-        second: Features of the second frame, in the same format.
-        num_levels: Number of pyramid levels. Each one halves the resolution of ``second``.
-        radius: Lookup radius in pixels of each level.
+    Each level halves the resolution of ``second``. The lookup ``radius`` is in pixels of each level.
     """
 
     def __init__(self, first: torch.Tensor, second: torch.Tensor, num_levels: int, radius: int) -> None:
@@ -268,11 +260,7 @@ MIN_SIDE = 128
 
 
 def pad_frames(frames: torch.Tensor) -> tuple[torch.Tensor, tuple[int, int]]:
-    """Replicate-pad (N, 3, H, W) frames symmetrically to a multiple of 8 and at least 128 px.
-
-    Returns:
-        The padded frames and the (top, left) padding.
-    """
+    """Replicate-pad (N, 3, H, W) frames to a multiple of 8, at least 128 px. Also return the (top, left) padding."""
     height, width = frames.shape[-2:]
     rows = max(MIN_SIDE, -(-height // STRIDE) * STRIDE) - height
     columns = max(MIN_SIDE, -(-width // STRIDE) * STRIDE) - width
@@ -374,16 +362,7 @@ class RAFT:
         return flow
 
     def pairs(self, frames: torch.Tensor, pairs: list[tuple[int, int]], batch: int) -> torch.Tensor:
-        """Estimate the flow between pairs of frames.
-
-        Args:
-            frames: uint8 or float (N, 3, H, W) RGB in [0, 255], of any size.
-            pairs: (source, target) frame indices.
-            batch: Batch size.
-
-        Returns:
-            float32 (len(pairs), 2, H, W).
-        """
+        """Estimate float32 (len(pairs), 2, H, W) flow between pairs of (N, 3, H, W) RGB frames in [0, 255]."""
         height, width = frames.shape[-2:]
         with torch.inference_mode():
             padded, (top, left) = pad_frames(frames.to(self._device).float() / 127.5 - 1)
@@ -401,33 +380,27 @@ class RAFT:
 
     def _map(self, function: Callable[[int], torch.Tensor], starts: range) -> list[torch.Tensor]:
         """Map ``function`` over batch offsets in inference mode, using a thread pool on the CPU."""
-
-        def call(start: int) -> torch.Tensor:
-            with torch.inference_mode():
-                return function(start)
-
+        call = torch.inference_mode()(function)
         if not self._has_threads:
             return [call(start) for start in starts]
         with ThreadPoolExecutor(self.num_threads, initializer=torch.set_num_threads, initargs=(1,)) as pool:
             return list(pool.map(call, starts))
 
 
-class RAFTMethod:
+class RAFTMethod(MotionMethod):
     """RAFT as a ``MotionMethod`` on RGB frames."""
 
     color = True
     versions = ("torchvision",)
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int) -> None:
-        params = parsed(RAFTParameters, kind.parameters, f"motion method {kind.method}: parameters")
-        self._raft = RAFT(params, device, num_threads)
-        self.parameters: dict[str, object] = params.model_dump() | {"weights_sha256": self._raft.digest}
-        self.quantization = Quantization.of(kind)
-        self._device = device
+        super().__init__(kind, device, num_threads)
+        self._raft = RAFT(self.settings, device, num_threads)
+        self.parameters["weights_sha256"] = self._raft.digest
 
     def _batch(self, height: int, width: int) -> int:
         """Return the batch size: 32 at 340×256 on a GPU, and 1 on the CPU to stay in cache."""
-        if self._device.type == "cpu":
+        if self.device.type == "cpu":
             return 1
         # The correlation volume is quadratic in the frame area.
         area = max(height, MIN_SIDE) * max(width, MIN_SIDE) / (340 * 256)
@@ -435,10 +408,10 @@ class RAFTMethod:
 
     def pairs_per_call(self, height: int, width: int) -> int:
         """Return two batches on a GPU and at least 16 pairs on the CPU, to amortize re-encoding boundary frames."""
-        return max(16, 4 * self._raft.num_threads) if self._device.type == "cpu" else 2 * self._batch(height, width)
+        return max(16, 4 * self._raft.num_threads) if self.device.type == "cpu" else 2 * self._batch(height, width)
 
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
-        """See ``methods.MotionMethod``."""
+        """Compute the flow of each pair."""
         rgb = torch.from_numpy(frames).permute(0, 3, 1, 2)
         # The caller halves the number of pairs after an OOM, so the batch size must shrink with it.
         num_pairs = len(frames) - abs(frame_offset)
@@ -446,6 +419,4 @@ class RAFTMethod:
         return self._raft.pairs(rgb, pair_indices(len(frames), frame_offset), batch)
 
 
-def create(kind: Motion, device: torch.device, num_threads: int) -> RAFTMethod:
-    """Create the RAFT method."""
-    return RAFTMethod(kind, device, num_threads)
+create = RAFTMethod

@@ -19,11 +19,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 def endpoint_error(flow: np.ndarray, reference: np.ndarray) -> np.ndarray:
-    """Compute the per-pixel Euclidean distance between two (…, 2, H, W) flow fields.
-
-    Returns:
-        float32 (…, H, W) in pixels.
-    """
+    """Compute the float32 (…, H, W) Euclidean distance in pixels between two (…, 2, H, W) flow fields."""
     if flow.shape != reference.shape or flow.shape[-3] != 2:
         raise ValueError(f"flow of shapes {flow.shape} and {reference.shape} cannot be compared")
     difference = flow.astype(np.float32) - reference.astype(np.float32)
@@ -46,7 +42,7 @@ def summarize(flow: np.ndarray, reference: np.ndarray) -> dict[str, float]:
 
 
 def compute(method: MotionMethod, frames: np.ndarray, frame_offset: int) -> np.ndarray:
-    """Compute float32 (T − abs(gap), C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory."""
+    """Compute float32 (num_pairs, C, H, W) motion from (T, H, W, 3) RGB frames, in chunks that fit in memory."""
     offset = abs(frame_offset)
     num_pairs = len(frames) - offset
     if num_pairs < 1:
@@ -99,22 +95,19 @@ def largest(fields: np.ndarray) -> float:
 
 def write_video(path: Path, frames: Iterator[np.ndarray], fps: float) -> None:
     """Atomically write equally sized (H, W, 3) RGB frames as an H.264 MP4."""
-    with atomic_path(path) as temporary:
-        with av.open(f"file:{temporary}", "w", format="mp4") as container:
-            stream: Any = None
-            for image in frames:
-                # 4:2:0 chroma subsampling requires even dimensions.
-                even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
-                if stream is None:
-                    stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
-                    stream.height, stream.width = even.shape[:2]
-                    stream.pix_fmt = "yuv420p"
-                    stream.options = {"crf": "18"}
-                for packet in stream.encode(av.VideoFrame.from_ndarray(even, format="rgb24")):
-                    container.mux(packet)
-            if stream is not None:
-                for packet in stream.encode():
-                    container.mux(packet)
+    with atomic_path(path) as temporary, av.open(f"file:{temporary}", "w", format="mp4") as container:
+        stream: Any = None
+        for image in frames:
+            # 4:2:0 chroma subsampling requires even dimensions.
+            even = np.ascontiguousarray(image[: image.shape[0] // 2 * 2, : image.shape[1] // 2 * 2])
+            if stream is None:
+                stream = container.add_stream("libx264", rate=Fraction(fps).limit_denominator(1001))
+                stream.height, stream.width = even.shape[:2]
+                stream.pix_fmt = "yuv420p"
+                stream.options = {"crf": "18"}
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(even, format="rgb24")))
+        if stream is not None:
+            container.mux(stream.encode())
 
 
 def side_by_side(frames: np.ndarray, fields: np.ndarray, frame_offset: int) -> Iterator[np.ndarray]:

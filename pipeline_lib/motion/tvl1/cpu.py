@@ -20,7 +20,6 @@ The Art of Computer Programming 3, 5.3.4).
 """
 
 import math
-from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -283,12 +282,9 @@ def _median_of_rows(r0, r1, r2, r3, r4):  # type: ignore[no-untyped-def]
 
 @njit(**_OPTIONS)
 def median_5x5(source, target, columns):  # type: ignore[no-untyped-def]
-    """Apply a 5×5 median filter with replicated borders, like ``cv2.medianBlur``.
+    """Apply a 5×5 median filter with replicated borders to a float32 (H, W) image, like ``cv2.medianBlur``.
 
-    Args:
-        source: float32 (H, W) input.
-        target: float32 (H, W) output. Must not alias ``source``.
-        columns: float32 (5, W + 4) scratch buffer.
+    ``target`` must not alias ``source``. ``columns`` is a float32 (5, W + 4) scratch buffer.
     """
     height, width = target.shape
     for y in range(height):
@@ -313,26 +309,6 @@ def median_5x5(source, target, columns):  # type: ignore[no-untyped-def]
             )
 
 
-@dataclass(frozen=True)
-class _Level:
-    """Work buffers of one pyramid level. See ``kernels`` for the layout."""
-
-    u: np.ndarray
-    px: np.ndarray
-    py: np.ndarray
-    constants: np.ndarray
-    filtered: np.ndarray
-    columns: np.ndarray
-    places: np.ndarray
-    weights: np.ndarray
-    samples: np.ndarray
-
-    @property
-    def flow(self) -> np.ndarray:
-        """A (2, H, W) view of u without padding."""
-        return self.u[:, :, : self.filtered.shape[1]]
-
-
 def _aligned(*shape: int) -> np.ndarray:
     """Allocate float32 zeros with rows padded and aligned to 64-byte cache lines."""
     *rows, length = shape
@@ -342,33 +318,31 @@ def _aligned(*shape: int) -> np.ndarray:
     return memory[offset : offset + math.prod(padded_shape)].reshape(padded_shape)
 
 
+class _Level:
+    """Work buffers of one pyramid level, laid out as this module's docstring says. ``flow`` is u without padding."""
+
+    def __init__(self, height: int, width: int) -> None:
+        self.u = _aligned(2, height, width + 1)
+        self.flow = self.u[:, :, :width]
+        self.px, self.py = _aligned(2, height, LEFT + width), _aligned(2, height + 1, width)
+        self.constants = _aligned(4, height, width)
+        self.filtered = np.zeros((height, width), np.float32)
+        self.columns = np.zeros((5, width + 4), np.float32)
+        self.places = np.zeros((2, width), np.int32)
+        self.weights = np.zeros((8, width), np.float32)
+        self.samples = np.zeros((width, 4), np.float32)
+
+
 class TVL1:
     """TV-L1 solver for a fixed frame size. Not thread-safe."""
 
     def __init__(self, height: int, width: int, parameters: TVL1Parameters) -> None:
         self.sizes = level_sizes(height, width, parameters)
         self.parameters = parameters
-        self._levels = [self._work(*size) for size in self.sizes]
-
-    @staticmethod
-    def _work(height: int, width: int) -> _Level:
-        return _Level(
-            u=_aligned(2, height, width + 1),
-            px=_aligned(2, height, LEFT + width),
-            py=_aligned(2, height + 1, width),
-            constants=_aligned(4, height, width),
-            filtered=np.zeros((height, width), np.float32),
-            columns=np.zeros((5, width + 4), np.float32),
-            places=np.zeros((2, width), np.int32),
-            weights=np.zeros((8, width), np.float32),
-            samples=np.zeros((width, 4), np.float32),
-        )
+        self._levels = [_Level(*size) for size in self.sizes]
 
     def pyramid(self, frame: np.ndarray) -> list[np.ndarray]:
-        """Build the packed pyramid of an (H, W) grayscale frame in [0, 255], finest level first.
-
-        The same pyramid can be used as either frame of a pair.
-        """
+        """Build the packed pyramid of an (H, W) grayscale frame in [0, 255], finest level first."""
         if frame.shape != self.sizes[0]:
             raise ValueError(f"a frame of shape {frame.shape}; wanted {self.sizes[0]}")
         image = np.ascontiguousarray(frame, dtype=np.float32)
@@ -439,15 +413,7 @@ class TVL1:
 
     def _iterate(self, level: _Level, count: int) -> float:
         parameters = self.parameters
-        change: float = iterate(
-            level.u,
-            level.px,
-            level.py,
-            level.constants,
-            *level.filtered.shape,
-            count,
-            np.float32(parameters.lambda_ * parameters.theta),
-            np.float32(parameters.theta),
-            np.float32(parameters.tau / parameters.theta),
-        )
-        return change
+        limit, theta = np.float32(parameters.lambda_ * parameters.theta), np.float32(parameters.theta)
+        rate = np.float32(parameters.tau / parameters.theta)
+        planes = level.u, level.px, level.py, level.constants
+        return float(iterate(*planes, *level.filtered.shape, count, limit, theta, rate))

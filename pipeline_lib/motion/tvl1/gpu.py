@@ -1,12 +1,26 @@
-"""Batched TV-L1 in ``fixed`` mode on the GPU, captured in a CUDA graph.
+"""Batched TV-L1 in ``fixed`` mode on the GPU: Triton kernels, captured in a CUDA graph.
 
 Each call copies the frames into a static buffer. The first calls launch the kernels one by one, and later ones replay a
 graph. Pyramids and gradients are computed once per frame, and pairs index them by offset.
+
+``iterate_tiles`` keeps a tile and its halo in registers for several iterations, reading neighbors with ``tl.gather``.
+Boundary errors spread by one pixel per iteration, so after n iterations the outer n pixels are discarded.
+
+``active`` is int32 (B,). All other tensors are contiguous float32:
+
+- u: (B, 2, H, W).
+- p: (B, 4, H, W) as p11, p12, p21, p22.
+- constants: (B, 4, H, W) as x gradient, y gradient, constant part of ρ, 1 / |gradient|².
+- levels: (N, 3, H, W).
 """
+# mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
 from dataclasses import dataclass
+from functools import cache
 
 import torch
+import triton
+import triton.language as tl
 
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.tvl1.torch_solver import (
@@ -14,9 +28,223 @@ from pipeline_lib.motion.tvl1.torch_solver import (
     has_large_motion,
     iteration_bounds,
     pyramid,
-    resize_linear,
+    upsample_flow,
 )
-from pipeline_lib.motion.tvl1.triton_solver import iterate_tiles, prepare_warp
+
+
+@triton.jit
+def _order(a, b):
+    return tl.minimum(a, b), tl.maximum(a, b)
+
+
+@triton.jit
+def _sort5(a, b, c, d, e):
+    a, b = _order(a, b)
+    d, e = _order(d, e)
+    c, e = _order(c, e)
+    c, d = _order(c, d)
+    b, e = _order(b, e)
+    a, d = _order(a, d)
+    a, c = _order(a, c)
+    b, d = _order(b, d)
+    b, c = _order(b, c)
+    return a, b, c, d, e
+
+
+@triton.jit
+def _column(pointer, x, y, height, width, mask):
+    """Load and sort five vertical neighbors in column x, with clamped indices."""
+    column = tl.minimum(tl.maximum(x, 0), width - 1)
+    a = tl.load(pointer + tl.maximum(y - 2, 0) * width + column, mask=mask, other=0.0)
+    b = tl.load(pointer + tl.maximum(y - 1, 0) * width + column, mask=mask, other=0.0)
+    c = tl.load(pointer + y * width + column, mask=mask, other=0.0)
+    d = tl.load(pointer + tl.minimum(y + 1, height - 1) * width + column, mask=mask, other=0.0)
+    e = tl.load(pointer + tl.minimum(y + 2, height - 1) * width + column, mask=mask, other=0.0)
+    return _sort5(a, b, c, d, e)
+
+
+@triton.jit
+def _median(pointer, x, y, height, width, mask):
+    """Compute the 5×5 median with replicated borders, using the sorting network of ``cpu.median_5x5``."""
+    p0, p1, p2, p3, p4 = _column(pointer, x - 2, y, height, width, mask)
+    q0, q1, q2, q3, q4 = _column(pointer, x - 1, y, height, width, mask)
+    r0, r1, r2, r3, r4 = _column(pointer, x, y, height, width, mask)
+    s0, s1, s2, s3, s4 = _column(pointer, x + 1, y, height, width, mask)
+    t0, t1, t2, t3, t4 = _column(pointer, x + 2, y, height, width, mask)
+    _a0, _a1, _a2, a3, a4 = _sort5(p0, q0, r0, s0, t0)
+    _b0, _b1, b2, b3, b4 = _sort5(p1, q1, r1, s1, t1)
+    _c0, c1, c2, c3, _c4 = _sort5(p2, q2, r2, s2, t2)
+    d0, d1, d2, _d3, _d4 = _sort5(p3, q3, r3, s3, t3)
+    e0, e1, _e2, _e3, _e4 = _sort5(p4, q4, r4, s4, t4)
+    a3, c1 = _order(a3, c1)
+    b4, e1 = _order(b4, e1)
+    a4, d2 = _order(a4, d2)
+    b2, d0 = _order(b2, d0)
+    c1, d0 = _order(c1, d0)
+    c3, e0 = _order(c3, e0)
+    a4, b3 = _order(a4, b3)
+    a4, b4 = _order(a4, b4)
+    a4, c2 = _order(a4, c2)
+    a4, c3 = _order(a4, c3)
+    b3, b4 = _order(b3, b4)
+    b4, d1 = _order(b4, d1)
+    b3, b4 = _order(b3, b4)
+    c2, c3 = _order(c2, c3)
+    b3, c2 = _order(b3, c2)
+    b4, c3 = _order(b4, c3)
+    b4, c2 = _order(b4, c2)
+    b4, d0 = _order(b4, d0)
+    c2, d0 = _order(c2, d0)
+    return c2
+
+
+@triton.jit
+def _cubic(x, tap: tl.constexpr):
+    """Return OpenCV's bicubic weight (a = −0.75) of tap −1 … 2 (``tap`` 0 … 3) for an offset in [0, 1)."""
+    if tap == 0:
+        z = x + 1.0
+        weight = ((-0.75 * z + 3.75) * z - 6.0) * z + 3.0
+    elif tap == 1:
+        weight = (1.25 * x - 2.25) * x * x + 1.0
+    elif tap == 2:
+        y = 1.0 - x
+        weight = (1.25 * y - 2.25) * y * y + 1.0
+    else:
+        z = 2.0 - x
+        weight = ((-0.75 * z + 3.75) * z - 6.0) * z + 3.0
+    return weight
+
+
+@triton.jit
+def prepare_warp(
+    levels,
+    u_in,
+    u_out,
+    constants,
+    first_offset,
+    second_offset,
+    height,
+    width,
+    epsilon,
+    FILTER: tl.constexpr,
+    BLOCK: tl.constexpr,
+):
+    """Compute the per-warp constants and write the median-filtered u to ``u_out``. Grid: (pixel blocks, pairs)."""
+    pair = tl.program_id(1).to(tl.int64)
+    size = height * width
+    index = tl.program_id(0) * BLOCK + tl.arange(0, BLOCK)
+    mask = index < size
+    x, y = index % width, index // width
+    u_pair = u_in + pair * 2 * size
+    u1 = tl.load(u_pair + index, mask=mask, other=0.0)
+    u2 = tl.load(u_pair + size + index, mask=mask, other=0.0)
+    second = levels + (pair + second_offset) * 3 * size
+    # Clamping is safe: beyond these bounds, all taps fall in the zero padding.
+    xs = tl.minimum(tl.maximum(x + u1, -8.0), width + 8.0)
+    ys = tl.minimum(tl.maximum(y + u2, -8.0), height + 8.0)
+    x0, y0 = tl.floor(xs), tl.floor(ys)
+    fx, fy = xs - x0, ys - y0
+    column, row = x0.to(tl.int32), y0.to(tl.int32)
+    value = tl.zeros([BLOCK], tl.float32)
+    ix = tl.zeros([BLOCK], tl.float32)
+    iy = tl.zeros([BLOCK], tl.float32)
+    for j in tl.static_range(4):
+        for i in tl.static_range(4):
+            xx, yy = column + (i - 1), row + (j - 1)
+            inside = mask & (xx >= 0) & (xx < width) & (yy >= 0) & (yy < height)
+            weight = _cubic(fx, i) * _cubic(fy, j)
+            tap_ptr = second + yy * width + xx
+            value += weight * tl.load(tap_ptr, mask=inside, other=0.0)
+            ix += weight * tl.load(tap_ptr + size, mask=inside, other=0.0)
+            iy += weight * tl.load(tap_ptr + 2 * size, mask=inside, other=0.0)
+    first = tl.load(levels + (pair + first_offset) * 3 * size + index, mask=mask, other=0.0)
+    out = constants + pair * 4 * size + index
+    tl.store(out, ix, mask=mask)
+    tl.store(out + size, iy, mask=mask)
+    tl.store(out + 2 * size, value - ix * u1 - iy * u2 - first, mask=mask)
+    tl.store(out + 3 * size, 1.0 / tl.maximum(ix * ix + iy * iy, epsilon), mask=mask)
+    if FILTER:
+        u1 = _median(u_pair, x, y, height, width, mask)
+        u2 = _median(u_pair + size, x, y, height, width, mask)
+    tl.store(u_out + pair * 2 * size + index, u1, mask=mask)
+    tl.store(u_out + pair * 2 * size + size + index, u2, mask=mask)
+
+
+@triton.jit
+def _dual(px, py, u, right, below, has_right, has_below, rate):
+    """Apply the dual update to one flow component. Differences are 0 in the last column and row."""
+    ux = tl.where(has_right, tl.gather(u, right, 1) - u, 0.0) * rate
+    uy = tl.where(has_below, tl.gather(u, below, 0) - u, 0.0) * rate
+    scale = 1.0 / (1.0 + tl.sqrt(ux * ux + uy * uy))
+    return (px + ux) * scale, (py + uy) * scale
+
+
+@triton.jit
+def iterate_tiles(
+    u_in,
+    p_in,
+    u_out,
+    p_out,
+    constants,
+    active,
+    height,
+    width,
+    limit,
+    theta,
+    rate,
+    COUNT: tl.constexpr,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+):
+    """Run ``COUNT`` iterations on a ROWS × COLUMNS tile, including its halo. Grid: (x tiles, y tiles, pairs).
+
+    Nothing is written for inactive pairs.
+    """
+    pair = tl.program_id(2).to(tl.int64)
+    if tl.load(active + pair) == 0:
+        return
+    size = height * width
+    row = tl.arange(0, ROWS)[:, None] + tl.zeros([1, COLUMNS], tl.int32)
+    column = tl.arange(0, COLUMNS)[None, :] + tl.zeros([ROWS, 1], tl.int32)
+    y = tl.program_id(1) * (ROWS - 2 * COUNT) - COUNT + row
+    x = tl.program_id(0) * (COLUMNS - 2 * COUNT) - COUNT + column
+    inside = (x >= 0) & (x < width) & (y >= 0) & (y < height)
+    offsets = y * width + x
+    constants_ptr = constants + pair * 4 * size + offsets
+    ix = tl.load(constants_ptr, mask=inside, other=0.0)
+    iy = tl.load(constants_ptr + size, mask=inside, other=0.0)
+    rho_constant = tl.load(constants_ptr + 2 * size, mask=inside, other=0.0)
+    inverse = tl.load(constants_ptr + 3 * size, mask=inside, other=0.0)
+    u1 = tl.load(u_in + pair * 2 * size + offsets, mask=inside, other=0.0)
+    u2 = tl.load(u_in + pair * 2 * size + size + offsets, mask=inside, other=0.0)
+    dual = p_in + pair * 4 * size + offsets
+    p11 = tl.load(dual, mask=inside, other=0.0)
+    p12 = tl.load(dual + size, mask=inside, other=0.0)
+    p21 = tl.load(dual + 2 * size, mask=inside, other=0.0)
+    p22 = tl.load(dual + 3 * size, mask=inside, other=0.0)
+    left, right = tl.maximum(column - 1, 0), tl.minimum(column + 1, COLUMNS - 1)
+    above, below = tl.maximum(row - 1, 0), tl.minimum(row + 1, ROWS - 1)
+    has_left, has_above = x > 0, y > 0
+    has_right, has_below = x < width - 1, y < height - 1
+    for _ in range(COUNT):
+        rho = rho_constant + ix * u1 + iy * u2
+        step = tl.minimum(tl.maximum(-rho * inverse, -limit), limit)
+        divergence1 = p11 - tl.where(has_left, tl.gather(p11, left, 1), 0.0)
+        divergence1 += p12 - tl.where(has_above, tl.gather(p12, above, 0), 0.0)
+        divergence2 = p21 - tl.where(has_left, tl.gather(p21, left, 1), 0.0)
+        divergence2 += p22 - tl.where(has_above, tl.gather(p22, above, 0), 0.0)
+        u1 += step * ix + theta * divergence1
+        u2 += step * iy + theta * divergence2
+        p11, p12 = _dual(p11, p12, u1, right, below, has_right, has_below, rate)
+        p21, p22 = _dual(p21, p22, u2, right, below, has_right, has_below, rate)
+    interior = inside & (row >= COUNT) & (row < ROWS - COUNT) & (column >= COUNT) & (column < COLUMNS - COUNT)
+    tl.store(u_out + pair * 2 * size + offsets, u1, mask=interior)
+    tl.store(u_out + pair * 2 * size + size + offsets, u2, mask=interior)
+    target = p_out + pair * 4 * size + offsets
+    tl.store(target, p11, mask=interior)
+    tl.store(target + size, p12, mask=interior)
+    tl.store(target + 2 * size, p21, mask=interior)
+    tl.store(target + 3 * size, p22, mask=interior)
 
 
 @dataclass(frozen=True)
@@ -44,7 +272,6 @@ BLOCK = 256
 # Capturing costs the host more than a call without a graph, so it pays only for a shape that keeps coming back. These
 # calls also compile the kernels, which is not allowed during capture.
 CALLS_BEFORE_CAPTURE = 4
-_TILE_CACHE: dict[torch.device, Tile] = {}
 
 
 def iterate(
@@ -55,16 +282,7 @@ def iterate(
     parameters: TVL1Parameters,
     tile: Tile,
 ) -> None:
-    """Run ``count`` iterations on the active pairs.
-
-    Args:
-        planes: Input u and p, then output u and p. See ``triton_solver`` for shapes.
-        constants: Per-warp constants from ``prepare_warp``.
-        active: int32 (B,) mask. Pairs with 0 are skipped.
-        count: Number of iterations, at most ``tile.iterations``.
-        parameters: Provides tau, lambda and theta.
-        tile: Tiling configuration.
-    """
+    """Run ``count`` ≤ ``tile.iterations`` iterations on the active pairs. ``planes`` are u and p in, then out."""
     num_pairs, _, height, width = constants.shape
     rows, columns = tile.rows - 2 * count, tile.columns - 2 * count
     iterate_tiles[(-(-width // columns), -(-height // rows), num_pairs)](
@@ -83,27 +301,27 @@ def iterate(
     )
 
 
+@cache
 def fastest_tile(device: torch.device) -> Tile:
     """Autotune the tiling on 16 pairs of 340 × 256. Takes a few seconds, once per process and device."""
     if device.type != "cuda":
         return TILES[0]
-    if device not in _TILE_CACHE:
-        parameters = TVL1Parameters()
-        u, u_out = torch.zeros(2, 16, 2, 256, 340, device=device)
-        p, p_out, constants = torch.zeros(3, 16, 4, 256, 340, device=device)
-        active = torch.ones(16, dtype=torch.int32, device=device)
-        times = {}
-        for tile in TILES:
-            start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
-            for repeat in range(12):
-                if repeat == 2:
-                    start.record()
-                iterate((u, p, u_out, p_out), constants, active, tile.iterations, parameters, tile)
-            end.record()
-            end.synchronize()
-            times[tile] = start.elapsed_time(end) / tile.iterations
-        _TILE_CACHE[device] = min(times, key=lambda tile: times[tile])
-    return _TILE_CACHE[device]
+    parameters = TVL1Parameters()
+    u, u_out = torch.zeros(2, 16, 2, 256, 340, device=device)
+    p, p_out, constants = torch.zeros(3, 16, 4, 256, 340, device=device)
+    active = torch.ones(16, dtype=torch.int32, device=device)
+
+    def time_per_iteration(tile: Tile) -> float:
+        start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))  # type: ignore[no-untyped-call]
+        for repeat in range(12):
+            if repeat == 2:
+                start.record()
+            iterate((u, p, u_out, p_out), constants, active, tile.iterations, parameters, tile)
+        end.record()
+        end.synchronize()
+        return float(start.elapsed_time(end)) / tile.iterations
+
+    return min(TILES, key=time_per_iteration)
 
 
 def _divided(iterations: int, most: int, is_even: bool) -> list[int]:
@@ -114,16 +332,9 @@ def _divided(iterations: int, most: int, is_even: bool) -> list[int]:
 
 
 class BatchedTVL1:
-    """TV-L1 flow for all pairs (t, t + gap) in a fixed number of consecutive frames.
+    """TV-L1 flow for all pairs (t, t + frame_offset) in a fixed number of consecutive frames of one size.
 
-    Args:
-        num_frames: Number of frames per call.
-        height: Frame height in pixels, ≥ 16.
-        width: Frame width in pixels, ≥ 16.
-        frame_offset: Frame offset.
-        parameters: TV-L1 parameters with mode ``fixed``.
-        device: CUDA device. The CPU works with TRITON_INTERPRET=1, without a graph.
-        tile: Tiling configuration. Autotuned by default.
+    The CPU works as ``device`` with TRITON_INTERPRET=1, without a graph. ``tile`` is autotuned by default.
     """
 
     def __init__(
@@ -145,10 +356,7 @@ class BatchedTVL1:
         self._num_calls = 0
 
     def __call__(self, frames: torch.Tensor) -> torch.Tensor:
-        """Compute float32 (num_frames − abs(gap), 2, H, W) flow from (num_frames, 1, H, W) frames in [0, 255].
-
-        The result is a new tensor that later calls do not overwrite.
-        """
+        """Compute float32 (num_pairs, 2, H, W) flow, in a new tensor, from (num_frames, 1, H, W) frames in [0, 255]."""
         self._frames.copy_(frames)
         self._num_calls += 1
         if self._graph is None and self._frames.is_cuda and self._num_calls > CALLS_BEFORE_CAPTURE:
@@ -178,10 +386,7 @@ class BatchedTVL1:
         all_pairs = torch.ones(self._num_pairs, dtype=torch.int32, device=coarsest.device)
         fast_pairs = all_pairs
         for level in reversed(levels):
-            height, width = level.shape[-2:]
-            if u.shape[-2:] != level.shape[-2:]:
-                scale = (u.shape[-2] / height, u.shape[-1] / width)
-                u = resize_linear(u, (height, width), scale) * (1 / self._parameters.scale_step)
+            u = upsample_flow(u, level, self._parameters)
             u = self._level(level.contiguous(), u.contiguous(), all_pairs, fast_pairs)
             if level is coarsest:
                 fast_pairs = has_large_motion(u, len(levels), self._parameters).to(torch.int32)
@@ -202,11 +407,8 @@ class BatchedTVL1:
         constants = torch.empty_like(p)
         min_iters, max_iters = iteration_bounds(parameters)
         launches = [(every, count) for count in _divided(min_iters, self._tile.iterations, is_even=False)]
-        if max_iters > min_iters:
-            launches += [
-                (all_iterations, count)
-                for count in _divided(max_iters - min_iters, self._tile.iterations, is_even=True)
-            ]
+        extra_counts = _divided(max_iters - min_iters, self._tile.iterations, is_even=True)
+        launches += [(all_iterations, count) for count in extra_counts]
         for _ in range(parameters.num_warps):
             prepare_warp[(-(-height * width // BLOCK), self._num_pairs)](
                 level,

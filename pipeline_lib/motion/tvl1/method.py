@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 from subprocess import CalledProcessError
 
 import cv2
@@ -10,10 +11,8 @@ import numpy as np
 import torch
 
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.motion.base import pair_indices
-from pipeline_lib.motion.quantize import Quantization
+from pipeline_lib.motion.base import MotionMethod, pair_indices
 from pipeline_lib.motion.tvl1.cpu import TVL1
 from pipeline_lib.motion.tvl1.torch_solver import MIN_SIDE, level_sizes, pyramid, tvl1_from_pyramids
 from pipeline_lib.utils.errors import UserError
@@ -35,43 +34,29 @@ def opencv_object(parameters: TVL1Parameters) -> "cv2.optflow.DualTVL1OpticalFlo
     )
 
 
-class TVL1OnCPU:
+class TVL1OnCPU(MotionMethod):
     """TV-L1 on the CPU. Each thread handles consecutive pairs so that it can reuse their pyramids."""
 
-    color = False
     versions = ("numba", "numpy", "opencv-contrib-python-headless")
 
-    def __init__(self, kind: Motion, num_threads: int) -> None:
-        self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
-        self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantization = Quantization.of(kind)
-        self._num_threads = num_threads
+    def __init__(self, kind: Motion, device: torch.device, num_threads: int) -> None:
+        super().__init__(kind, device, num_threads)
         self._pool = ThreadPoolExecutor(num_threads)
         self._local = threading.local()
         # Trigger JIT compilation now. It costs as much as thousands of small pairs and would skew the ETA.
         self.motion(np.zeros((2, MIN_SIDE, MIN_SIDE), np.uint8), frame_offset=1)
 
-    def pairs_per_call(self, height: int, width: int) -> int:
-        """Return 64 regardless of frame size, since pairs are processed independently."""
-        del height, width
-        return 64
-
-    def _solver(self, shape: tuple[int, int]) -> TVL1:
-        """Return the thread-local solver for a frame size."""
-        if getattr(self._local, "shape", None) != shape:
-            self._local.solver = TVL1(*shape, self._values)
-            self._local.shape = shape
-        solver: TVL1 = self._local.solver
-        return solver
-
     def _run(self, frames: np.ndarray, pairs: list[tuple[int, int]], target: np.ndarray) -> None:
         """Write the flow of consecutive pairs to ``target`` (len(pairs), 2, H, W)."""
-        if self._values.mode == "library":
-            solver = opencv_object(self._values)
+        if self.settings.mode == "library":
+            solver = opencv_object(self.settings)
             for index, (first, second) in enumerate(pairs):
                 target[index] = solver.calc(frames[first], frames[second], None).transpose(2, 0, 1)  # type: ignore[call-overload]
             return
-        numba_solver = self._solver((frames.shape[1], frames.shape[2]))
+        height, width = frames.shape[1:]
+        if getattr(self._local, "shape", None) != (height, width):
+            self._local.solver, self._local.shape = TVL1(height, width, self.settings), (height, width)
+        numba_solver: TVL1 = self._local.solver
         pyramids: dict[int, list[np.ndarray]] = {}
         for index, (first, second) in enumerate(pairs):
             for frame in (first, second):
@@ -81,28 +66,24 @@ class TVL1OnCPU:
             pyramids.pop(min(first, second), None)
 
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
-        """See ``methods.MotionMethod``."""
+        """Compute the flow of each pair."""
         height, width = frames.shape[1:3]
-        level_sizes(height, width, self._values)
+        level_sizes(height, width, self.settings)
         pairs = pair_indices(len(frames), frame_offset)
         fields = np.empty((len(pairs), 2, height, width), np.float32)
-        bounds = np.linspace(0, len(pairs), min(self._num_threads, len(pairs)) + 1).astype(int).tolist()
-        chunks = [(pairs[a:b], fields[a:b]) for a, b in zip(bounds[:-1], bounds[1:], strict=True)]
+        bounds = np.linspace(0, len(pairs), min(self.num_threads, len(pairs)) + 1).astype(int).tolist()
+        chunks = [(pairs[a:b], fields[a:b]) for a, b in pairwise(bounds)]
         list(self._pool.map(lambda chunk: self._run(frames, *chunk), chunks))
         return torch.from_numpy(fields)
 
 
-class TVL1OnGPU:
+class TVL1OnGPU(MotionMethod):
     """Batched TV-L1 on the GPU, building each frame's pyramid once."""
 
-    color = False
     versions = ("torch", "triton")
 
-    def __init__(self, kind: Motion, device: torch.device) -> None:
-        self._values = parsed(TVL1Parameters, kind.parameters, f"motion method {kind.method}: parameters")
-        self.parameters: dict[str, object] = self._values.model_dump(by_alias=True)
-        self.quantization = Quantization.of(kind)
-        self._device = device
+    def __init__(self, kind: Motion, device: torch.device, num_threads: int = 1) -> None:
+        super().__init__(kind, device, num_threads)
         self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
 
     def pairs_per_call(self, height: int, width: int) -> int:
@@ -110,15 +91,15 @@ class TVL1OnGPU:
         return max(1, min(256, 64 * 340 * 256 // (height * width)))
 
     def motion(self, frames: np.ndarray, frame_offset: int) -> torch.Tensor:
-        """See ``methods.MotionMethod``."""
+        """Compute the flow of each pair."""
         height, width = frames.shape[1:3]
-        level_sizes(height, width, self._values)
-        gray = torch.from_numpy(frames).to(self._device, non_blocking=True)[:, None]
-        if self._values.mode == "opencv":
-            levels = pyramid(gray, self._values)
+        level_sizes(height, width, self.settings)
+        gray = torch.from_numpy(frames).to(self.device, non_blocking=True)[:, None]
+        if self.settings.mode == "opencv":
+            levels = pyramid(gray, self.settings)
             first, second = (list(side) for side in zip(*pair_indices(len(frames), frame_offset), strict=True))
             return tvl1_from_pyramids(
-                [level[first] for level in levels], [level[second] for level in levels], self._values
+                [level[first] for level in levels], [level[second] for level in levels], self.settings
             )
         try:
             return self._solver(len(gray), height, width, frame_offset)(gray)
@@ -136,7 +117,7 @@ class TVL1OnGPU:
 
         key = (num_frames, height, width, frame_offset)
         is_cached = key in self._batched
-        self._batched[key] = self._batched.pop(key) if is_cached else BatchedTVL1(*key, self._values, self._device)
+        self._batched[key] = self._batched.pop(key) if is_cached else BatchedTVL1(*key, self.settings, self.device)
         if len(self._batched) > 4:
             del self._batched[next(iter(self._batched))]
         return self._batched[key]
@@ -155,9 +136,9 @@ def _start_triton() -> None:
         ) from error
 
 
-def create(kind: Motion, device: torch.device, num_threads: int) -> TVL1OnCPU | TVL1OnGPU:
+def create(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod:
     """Create the TV-L1 method for the device."""
     if device.type == "cuda" and kind.uses_gpu:
         _start_triton()
         return TVL1OnGPU(kind, device)
-    return TVL1OnCPU(kind, num_threads)
+    return TVL1OnCPU(kind, device, num_threads)

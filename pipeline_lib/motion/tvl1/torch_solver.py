@@ -1,8 +1,8 @@
-"""Batched PyTorch reference implementation of TV-L1, used to test the CPU and GPU kernels.
+"""Batched TV-L1 in PyTorch with OpenCV's stopping rule, and what the CPU and GPU kernels share with it.
 
 Follows OpenCV's CPU version step by step (opencv_contrib, modules/optflow/src/tvl1flow.cpp, with γ = 0), including its
-resizing, zero-padded bicubic ``remap`` and median filter. Mode ``opencv`` checks each pair for convergence after every
-iteration. Mode ``fixed`` sets the iteration count after the coarsest level, which avoids host synchronization.
+resizing, zero-padded bicubic ``remap`` and median filter. Each pair is checked for convergence after every iteration.
+The kernels' mode ``fixed`` instead sets the iteration count after the coarsest level, which needs no synchronization.
 """
 
 from typing import TypeVar
@@ -46,15 +46,8 @@ def iteration_bounds(parameters: TVL1Parameters) -> tuple[int, int]:
 def has_large_motion(u: _Array, num_levels: int, parameters: TVL1Parameters) -> _Array:
     """Return which pairs need ``MAX_ITERATIONS`` at finer levels: those where over 1% of pixels move over 4 px.
 
-    Doubling the iterations barely changes the flow of the other pairs (docs/flow.md).
-
-    Args:
-        u: (…, 2, h, w) flow at the coarsest level, in that level's pixels.
-        num_levels: Number of pyramid levels.
-        parameters: Provides ``scale_step``.
-
-    Returns:
-        bool (…).
+    ``u`` is the (…, 2, h, w) flow at the coarsest level, in that level's pixels, and the result is bool (…). Doubling
+    the iterations barely changes the flow of the other pairs (docs/flow.md).
     """
     limit = _FAR * parameters.scale_step ** (num_levels - 1)
     far = (u * u).sum(axis=-3) > limit * limit  # type: ignore[call-overload]
@@ -96,13 +89,7 @@ def _linear_axis(size: int, target: int, scale: float, device: torch.device) -> 
 
 
 def resize_linear(images: torch.Tensor, size: tuple[int, int], scale: tuple[float, float]) -> torch.Tensor:
-    """Resize images like ``cv::resize`` with INTER_LINEAR.
-
-    Args:
-        images: float32 (B, C, H, W).
-        size: Output (H, W).
-        scale: Source pixels per output pixel, as (vertical, horizontal).
-    """
+    """Resize (B, C, H, W) like ``cv::resize`` (INTER_LINEAR). ``scale`` is source pixels per output pixel (y, x)."""
     height, width = images.shape[-2:]
     top, down = _linear_axis(height, size[0], scale[0], images.device)
     left, right = _linear_axis(width, size[1], scale[1], images.device)
@@ -186,26 +173,7 @@ def _iterate(
     return new_u, (px + dual_step * ux) * scale, (py + dual_step * uy) * scale
 
 
-def _level_fixed(
-    first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters, all_iterations: torch.Tensor
-) -> torch.Tensor:
-    """Run all warps of one level, with extra iterations where ``all_iterations`` (B, 1, 1, 1) is True."""
-    min_iters, max_iters = iteration_bounds(p)
-    px, py = torch.zeros_like(u), torch.zeros_like(u)
-    for _ in range(p.num_warps):
-        warped = _Warped(first, second, u)
-        if p.median_size > 1:
-            u = median_5x5(u)
-        for _ in range(min_iters):
-            u, px, py = _iterate(warped, u, px, py, p)
-        for _ in range(max_iters - min_iters):
-            new_u, new_px, new_py = _iterate(warped, u, px, py, p)
-            u = torch.where(all_iterations, new_u, u)
-            px, py = torch.where(all_iterations, new_px, px), torch.where(all_iterations, new_py, py)
-    return u
-
-
-def _level_opencv(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters) -> torch.Tensor:
+def _solve_level(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters) -> torch.Tensor:
     """Run all warps of one level, stopping early for each pair that has converged."""
     px, py = torch.zeros_like(u), torch.zeros_like(u)
     threshold = p.epsilon**2 * first.shape[-2] * first.shape[-1]
@@ -229,10 +197,7 @@ def _level_opencv(first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p:
 
 
 def pyramid(frames: torch.Tensor, parameters: TVL1Parameters) -> list[torch.Tensor]:
-    """Build an image pyramid, finest level first, of float32 (N, 3, H, W) intensity and x and y gradients.
-
-    The same pyramid can be used as either frame of a pair.
-    """
+    """Build an image pyramid, finest level first, of float32 (N, 3, H, W) intensity and x and y gradients."""
     height, width = frames.shape[-2:]
     images = frames.float()
     levels = []
@@ -243,30 +208,19 @@ def pyramid(frames: torch.Tensor, parameters: TVL1Parameters) -> list[torch.Tens
     return levels
 
 
+def upsample_flow(u: torch.Tensor, level: torch.Tensor, parameters: TVL1Parameters) -> torch.Tensor:
+    """Resize (B, 2, h, w) flow to a pyramid level, scaling vectors by the nominal factor, not the size ratio."""
+    height, width = level.shape[-2:]
+    if u.shape[-2:] == (height, width):
+        return u
+    return resize_linear(u, (height, width), (u.shape[-2] / height, u.shape[-1] / width)) * (1 / parameters.scale_step)
+
+
 def tvl1_from_pyramids(
     first: list[torch.Tensor], second: list[torch.Tensor], parameters: TVL1Parameters
 ) -> torch.Tensor:
-    """Compute TV-L1 flow for a batch of frame pairs.
-
-    Args:
-        first: ``pyramid`` of the B grayscale source frames.
-        second: ``pyramid`` of the B target frames.
-        parameters: TV-L1 parameters. ``mode`` selects the stopping rule.
-
-    Returns:
-        float32 (B, 2, H, W) as (u, v) in pixels.
-    """
+    """Compute float32 (B, 2, H, W) flow, as (u, v) in pixels, from the pyramids of B source and B target frames."""
     u = torch.zeros_like(first[-1][:, :2])
-    all_iterations = torch.ones(len(u), 1, 1, 1, dtype=torch.bool, device=u.device)
-    for index in reversed(range(len(first))):
-        size = tuple(first[index].shape[-2:])
-        if u.shape[-2:] != first[index].shape[-2:]:
-            scale = (u.shape[-2] / size[0], u.shape[-1] / size[1])
-            u = resize_linear(u, (size[0], size[1]), scale) * (1 / parameters.scale_step)
-        if parameters.mode == "opencv":
-            u = _level_opencv(first[index][:, :1], second[index], u, parameters)
-            continue
-        u = _level_fixed(first[index][:, :1], second[index], u, parameters, all_iterations)
-        if index == len(first) - 1:
-            all_iterations = has_large_motion(u, len(first), parameters).view(-1, 1, 1, 1)
+    for source, target in zip(reversed(first), reversed(second), strict=True):
+        u = _solve_level(source[:, :1], target, upsample_flow(u, source, parameters), parameters)
     return u

@@ -14,6 +14,7 @@ from pipeline_lib.artifacts.journal import part_folder
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.motion.base import MotionMethod
 from pipeline_lib.motion.extract import extract_motion, motion_images
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.utils.device import choose_device
@@ -131,14 +132,14 @@ def test_long_videos_are_computed_in_overlapping_pieces(tmp_path: Path, monkeypa
     frames = write_frames_shard(tmp_path / "frames.h5", {"long": moving_frames(11, 32, 40, (1, 0))})
     wanted = specification(method="frame_difference", frame_offset=3, bound=255.0)
     extract_motion(wanted, frames, tmp_path / "whole.h5", 1)
-    from pipeline_lib.motion import frame_difference
+    from pipeline_lib.motion import differences
 
-    monkeypatch.setattr(frame_difference.FrameDifference, "pairs_per_call", lambda *_: 3)
+    monkeypatch.setattr(differences.FrameDifference, "pairs_per_call", lambda *_: 3)
     extract_motion(wanted, frames, tmp_path / "pieces.h5", 1)
     assert (tmp_path / "whole.h5").read_bytes() == (tmp_path / "pieces.h5").read_bytes()
 
 
-class _SmallDevice:
+class _SmallDevice(MotionMethod):
     """Stands for a device whose memory holds two pairs: the real error, raised where a real one raises it."""
 
     quantization = Quantization(("u", "v"), 20.0)
@@ -159,7 +160,7 @@ class _SmallDevice:
 def test_batch_is_halved_when_memory_runs_out(capsys: pytest.CaptureFixture[str]) -> None:
     frames = np.arange(8, dtype=np.uint8)[:, None, None].repeat(16, 1).repeat(16, 2) ** 2
     device = _SmallDevice()
-    (images,) = motion_images([device], frames, 1)  # type: ignore[list-item]
+    (images,) = motion_images([device], frames, 1)
     assert images[:, 0, 0].tolist() == [128 + round(127 * min(2 * t + 1, 20) / 20) for t in range(7)]
     assert max(device.calls) == 7 and device.calls.count(7) == 1
     assert re.search(r"memory.*\b7\b.*\b3\b", capsys.readouterr().err)

@@ -22,8 +22,8 @@ from pipeline_lib.data.synthetic.objects import CLASSES, Pose
 from pipeline_lib.data.synthetic.videos import Scene, render, sample_scene, true_flow
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.base import create_method
-from pipeline_lib.motion.edges import create as create_edges
-from pipeline_lib.motion.edges import sobel_magnitude
+from pipeline_lib.motion.differences import create as create_edges
+from pipeline_lib.motion.differences import sobel_magnitude
 from pipeline_lib.motion.extract import extract_motion
 from pipeline_lib.motion.quantize import Quantization, decode_image
 from pipeline_lib.motion.raft import RAFT, CorrelationPyramid, create, from_original, load_weights, pad_frames
@@ -395,5 +395,5 @@ def test_device_batches_shrink_with_the_frames(weights: Path) -> None:
     kind = Motion(method="raft", parameters={"model": "small", "weights": str(weights / "raft-small.pth")})
     method = create(kind, CPU, 1)
     assert method.pairs_per_call(256, 340) == 16
-    method._device = torch.device("cuda")
+    method.device = torch.device("cuda")
     assert method._batch(1024, 1360) < method._batch(512, 680) < method._batch(256, 340)

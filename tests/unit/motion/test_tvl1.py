@@ -10,7 +10,7 @@ import pytest
 import torch
 import yaml
 from documents import REPOSITORY
-from flow_fixtures import defined_tvl1, moving_frames, read_flo, textured
+from flow_fixtures import defined_tvl1, moving_frames, read_flo, textured, tvl1_from_pyramids
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -26,7 +26,6 @@ from pipeline_lib.motion.tvl1.torch_solver import (
     median_5x5,
     pyramid,
     resize_linear,
-    tvl1_from_pyramids,
     warp_cubic,
 )
 from pipeline_lib.motion.visualize import endpoint_error, summarize

@@ -20,7 +20,6 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.extract import motion_images
 from pipeline_lib.motion.tvl1 import gpu as tvl1_gpu
-from pipeline_lib.motion.tvl1 import triton_solver as tvl1_triton
 from pipeline_lib.motion.tvl1.gpu import BLOCK, TILES, Tile
 from pipeline_lib.motion.tvl1.method import TVL1OnGPU
 from pipeline_lib.motion.tvl1.torch_solver import MAX_ITERATIONS, MIN_ITERATIONS
@@ -110,10 +109,10 @@ from pathlib import Path
 import triton
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
-from pipeline_lib.motion.tvl1 import triton_solver as tvl1_triton
+from pipeline_lib.motion.tvl1 import gpu as tvl1_gpu
 
 kernel, signature, constants, warps, capability = json.loads(sys.argv[1])
-source = ASTSource(getattr(tvl1_triton, kernel), signature, constants)
+source = ASTSource(getattr(tvl1_gpu, kernel), signature, constants)
 compiled = triton.compile(source, target=GPUTarget("cuda", capability, 32), options={"num_warps": warps})
 assembler = Path(triton.__file__).parent / "backends/nvidia/bin/ptxas"
 with tempfile.NamedTemporaryFile("w", suffix=".ptx") as file:
@@ -136,7 +135,7 @@ def test_kernels_fit_the_registers_of_a_gpu(kernel: str, capability: int) -> Non
     constants = {"COUNT": tile.iterations, "ROWS": tile.rows, "COLUMNS": tile.columns}
     if kernel == "prepare_warp":
         constants = {"FILTER": 1, "BLOCK": BLOCK}
-    names = inspect.signature(getattr(tvl1_triton, kernel).fn).parameters
+    names = inspect.signature(getattr(tvl1_gpu, kernel).fn).parameters
     kinds = dict.fromkeys(_POINTERS, "*fp32") | dict.fromkeys(constants, "constexpr")
     kinds |= {"active": "*i32"} | dict.fromkeys(("height", "width", "first_offset", "second_offset"), "i32")
     signature = {name: kinds.get(name, "fp32") for name in names}
