@@ -14,8 +14,7 @@ Motion distillation for self-supervised video representation learning"). The pap
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import cv2
 import numpy as np
@@ -25,6 +24,7 @@ from pipeline_lib.config.training import Colors, Erasing, MixupConfig, RandAugme
 from pipeline_lib.data.loading.sampling import ERASING, MIXUP, RAND_AUGMENT, generator
 
 SIGMA = (0.1, 2.0)
+_GEOMETRIC_OPS = frozenset({"ShearX", "ShearY", "TranslateX", "TranslateY", "Rotate"})
 
 
 def sample_colors(random: np.random.Generator, settings: Colors) -> list[float]:
@@ -44,16 +44,7 @@ def mix_colors(clip: np.ndarray, random: np.random.Generator) -> np.ndarray:
 
 
 def augment_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:
-    """Apply color augmentation, with the same parameters for every frame of a clip.
-
-    Args:
-        clips: uint8 (B, T, H, W, 3).
-        colors: (B, 5) CPU tensor of parameters from ``sample_colors``.
-
-    Returns:
-        uint8 (B, T, H, W, 3).
-    """
-    # Imported lazily because torchvision is slow to import.
+    """Apply the (B, 5) CPU parameters from ``sample_colors`` to all frames of uint8 (B, T, H, W, 3) clips."""
     from torchvision.transforms.v2 import functional as transforms
 
     augmented = []
@@ -75,12 +66,6 @@ def augment_colors(clips: torch.Tensor, colors: torch.Tensor) -> torch.Tensor:
     return torch.stack(augmented)
 
 
-if TYPE_CHECKING:
-    from torchvision.transforms import v2
-
-_GEOMETRIC_OPS = frozenset({"ShearX", "ShearY", "TranslateX", "TranslateY", "Rotate"})
-
-
 @contextmanager
 def seeded(seed: int, purpose: int, counter: int) -> Iterator[None]:
     """Seed torch's CPU RNG from the arguments, and restore its state on exit."""
@@ -89,37 +74,27 @@ def seeded(seed: int, purpose: int, counter: int) -> Iterator[None]:
         yield
 
 
-@lru_cache(maxsize=4)
-def _transform(num_ops: int, magnitude: int, operations: str) -> "v2.RandAugment":
-    from torchvision.transforms import v2
-
-    transform = v2.RandAugment(num_ops, magnitude)
-    if operations == "colors":
-        space = transform._AUGMENTATION_SPACE
-        transform._AUGMENTATION_SPACE = {name: value for name, value in space.items() if name not in _GEOMETRIC_OPS}
-    return transform
-
-
 def rand_augment(clip: np.ndarray, settings: RandAugment, seed: int, sample: int) -> np.ndarray:
     """Apply RandAugment to a uint8 (T, H, W, 3) RGB clip, with the same operations for every frame.
 
     ``sample`` is the global sample index. Geometric operations fill with black, as in torchvision.
     """
+    from torchvision.transforms import v2
     from torchvision.tv_tensors import Video
 
+    transform = v2.RandAugment(settings.num_ops, settings.magnitude)
+    if settings.operations == "colors":
+        space = transform._AUGMENTATION_SPACE
+        transform._AUGMENTATION_SPACE = {name: value for name, value in space.items() if name not in _GEOMETRIC_OPS}
     frames = Video(torch.from_numpy(clip).permute(0, 3, 1, 2))
     with seeded(seed, RAND_AUGMENT, sample):
-        augmented = _transform(settings.num_ops, settings.magnitude, settings.operations)(frames)
+        augmented = transform(frames)
     result: np.ndarray = augmented.as_subclass(torch.Tensor).permute(0, 2, 3, 1).numpy()
     return result
 
 
 def sample_erasing(settings: Erasing, side: int, seed: int, sample: int) -> list[int]:
-    """Sample the random erasing rectangle of a ``side`` × ``side`` clip, given its global sample index.
-
-    Returns:
-        (top, left, height, width) in pixels, or all zeros if nothing is erased.
-    """
+    """Sample the (top, left, height, width) to erase in a ``side`` × ``side`` clip, or all zeros for nothing."""
     from torchvision.transforms import v2
 
     transform = v2.RandomErasing(settings.probability, settings.area, settings.aspect)
@@ -133,12 +108,7 @@ def sample_erasing(settings: Erasing, side: int, seed: int, sample: int) -> list
 
 
 class Mixture(NamedTuple):
-    """MixUp or CutMix parameters of one step.
-
-    Attributes:
-        share: Weight λ of the clip's own label, in [0, 1].
-        box: CutMix region (left, top, right, bottom) in pixels, or None for MixUp.
-    """
+    """A step's weight λ of the clip's own label, and its CutMix (left, top, right, bottom), or None for MixUp."""
 
     share: float
     box: tuple[int, int, int, int] | None
@@ -169,15 +139,9 @@ def erase(clips: torch.Tensor, rectangles: Sequence[Sequence[int]]) -> torch.Ten
 
 
 def mix(clips: torch.Tensor, partners: torch.Tensor, mixture: Mixture) -> torch.Tensor:
-    """Apply MixUp or CutMix to the first B clips.
+    """Apply MixUp or CutMix to the first B of float (B + E, C, T, H, W) clips, and return those.
 
-    Args:
-        clips: float (B + E, C, T, H, W). The micro-batch, followed by E partners from other micro-batches.
-        partners: int64 (B,) index of each clip's partner in ``clips``.
-        mixture: Mixing parameters.
-
-    Returns:
-        float (B, C, T, H, W).
+    ``partners`` (B,) indexes ``clips``, whose last E come from other micro-batches.
     """
     inputs, partner_clips = clips[: len(partners)], clips[partners]
     if mixture.box is None:

@@ -36,9 +36,8 @@ def normalize_rgb(clip: torch.Tensor) -> torch.Tensor:
 def normalize_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> torch.Tensor:
     """Convert uint8 (B, T, H, W, 2) flow to channels-last float32 (B, 2, T, H, W) in [-1, 1].
 
-    Args:
-        clip: Quantized flow, q = round(127 · clip(value / bound, −1, 1)) + 128. 128 maps to exactly 0.
-        scale: float32 (B, 2) resize factors for u and v. Rescaled values are clamped to the bound.
+    The bytes are round(127 · clip(value / bound, −1, 1)) + 128. ``scale`` holds the float32 (B, 2) resize factors of u
+    and v, and rescaled values are clamped to the bound.
     """
     flow = clip.permute(0, 4, 1, 2, 3).to(torch.float32).sub_(128.0).mul_(1 / 127.0)
     if scale is not None:
@@ -50,13 +49,7 @@ def normalize_flow(clip: torch.Tensor, scale: torch.Tensor | None = None) -> tor
 
 
 def normalize_motion(clip: torch.Tensor, zero: int, scale: int) -> torch.Tensor:
-    """Convert uint8 (B, T, H, W, C) motion to float32 (B, C, T, H, W), in units of the bound.
-
-    Args:
-        clip: Quantized motion other than flow, whose values are not rescaled on resize.
-        zero: Quantization zero point.
-        scale: Number of quantization levels between the zero point and the bound.
-    """
+    """Convert uint8 (B, T, H, W, C) motion other than flow to float32 (B, C, T, H, W), in units of the bound."""
     values = clip.permute(0, 4, 1, 2, 3).to(torch.float32)
     return values.sub_(float(zero)).mul_(1 / scale).clamp_(-1.0 if zero else 0.0, 1.0)
 
@@ -72,14 +65,6 @@ def flip_clips(clips: torch.Tensor, flip: torch.Tensor) -> torch.Tensor:
     return flipped
 
 
-def blank(clip: torch.Tensor, padding: torch.Tensor) -> torch.Tensor:
-    """Zero the frames of (B, C, T, H, W) clips where ``padding`` (B, T) is True, in place.
-
-    This must follow normalization, because zero in normalized RGB is 127.5, which uint8 cannot represent.
-    """
-    return clip.masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
-
-
 def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
     """Move a batch from ``ClipReader.read`` to the device, then augment and normalize it.
 
@@ -92,46 +77,33 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         ``videos`` and ``samples`` are passed through. MixUp and CutMix add ``other_labels`` (B,) and the scalar
         ``share``, the weight λ of ``labels``.
     """
-    inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items()}
-    erased, mixup, partners = (inputs.pop(name, None) for name in ("erased", "mixup", "partners"))
-    flip = inputs.pop("flip")
-    any_flip = bool(batch["flip"].any())
-    scale = inputs.get("flow_scale")
-    inputs.pop("flow_stored", None)
+    on_cpu = ("erased", "flow_stored", "colors")
+    inputs = {name: tensor.to(device, non_blocking=True) for name, tensor in batch.items() if name not in on_cpu}
+    mixup, partners, flip = inputs.pop("mixup", None), inputs.pop("partners", None), inputs.pop("flip")
     flow_flip = inputs.pop("flow_flip", flip)
-    any_flow_flip = bool(batch.get("flow_flip", batch["flip"]).any())
-    colors = inputs.pop("colors", None)
-    paddings = {name: inputs.pop(f"{name}_padding", None) for name in CHANNELS}
     if "rgb" in inputs:
-        if colors is not None:
-            inputs["rgb"] = augment_colors(inputs["rgb"], batch["colors"])
-        inputs["rgb"] = normalize_rgb(flip_clips(inputs["rgb"], flip) if any_flip else inputs["rgb"])
+        clip = augment_colors(inputs["rgb"], batch["colors"]) if "colors" in batch else inputs["rgb"]
+        inputs["rgb"] = normalize_rgb(flip_clips(clip, flip) if batch["flip"].any() else clip)
     if "flow" in inputs:
-        assert scale is not None
-        is_flow = "flow_stored" not in batch
-        clip = flip_clips(inputs["flow"], flow_flip) if any_flow_flip else inputs["flow"]
-        if is_flow:
-            u_scale = torch.where(flow_flip, -scale[:, 0], scale[:, 0])
-            inputs["flow"] = normalize_flow(clip, torch.stack([u_scale, scale[:, 1]], dim=1))
-        else:
+        clip = flip_clips(inputs["flow"], flow_flip) if batch.get("flow_flip", batch["flip"]).any() else inputs["flow"]
+        if "flow_stored" in batch:
             inputs["flow"] = normalize_motion(clip, *batch["flow_stored"].tolist())
-    for name, padding in paddings.items():
-        if padding is not None:
-            inputs[name] = blank(inputs[name], padding)
+        else:
+            u_scale, v_scale = inputs["flow_scale"].unbind(1)
+            inputs["flow"] = normalize_flow(clip, torch.stack([torch.where(flow_flip, -u_scale, u_scale), v_scale], 1))
     for name in CHANNELS.keys() & inputs.keys():
-        if erased is not None:
-            inputs[name] = erase(inputs[name], batch["erased"].tolist())
+        if (padding := inputs.pop(f"{name}_padding", None)) is not None:
+            # This must follow normalization, because zero in normalized RGB is 127.5, which uint8 cannot represent.
+            inputs[name].masked_fill_(padding.view(len(padding), 1, -1, 1, 1), 0.0)
+        if "erased" in batch:
+            erase(inputs[name], batch["erased"].tolist())
         if partners is not None:
-            inputs[name] = mix(inputs[name], partners, _mixture(batch["mixup"]))
+            share, left, top, right, bottom = batch["mixup"].tolist()
+            box = None if right < 0 else (int(left), int(top), int(right), int(bottom))
+            inputs[name] = mix(inputs[name], partners, Mixture(share, box))
     if mixup is not None and partners is not None:
         inputs["other_labels"] = inputs["labels"][partners]
         inputs["share"] = mixup[0].to(torch.float32)
         for name in ("labels", "videos", "samples"):
             inputs[name] = inputs[name][: len(partners)]
     return inputs
-
-
-def _mixture(values: torch.Tensor) -> Mixture:
-    lam, left, top, right, bottom = values.tolist()
-    # MixUp has no box, encoded as −1.
-    return Mixture(lam, None if right < 0 else (int(left), int(top), int(right), int(bottom)))

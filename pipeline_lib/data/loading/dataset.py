@@ -10,12 +10,14 @@ import re
 import signal
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
+import cv2
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, Sampler, get_worker_info
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from pipeline_lib.config.training import MixupConfig, SamplingConfig
 from pipeline_lib.data.loading.augmentations import (
@@ -27,12 +29,7 @@ from pipeline_lib.data.loading.augmentations import (
 )
 from pipeline_lib.data.loading.batches import as_words
 from pipeline_lib.data.loading.columns import shared_folder
-from pipeline_lib.data.loading.decoding import (
-    FrameCache,
-    decode_frames,
-    decode_motion,
-    read_encoded,
-)
+from pipeline_lib.data.loading.decoding import FrameCache, decode_frames, decode_motion, read_encoded
 from pipeline_lib.data.loading.index import FLOW_STORED, ClipIndex, OpenShards
 from pipeline_lib.data.loading.sampling import (
     AUGMENTATION,
@@ -47,7 +44,7 @@ from pipeline_lib.data.loading.sampling import (
 from pipeline_lib.data.loading.transport import ReceivedBatches, empty_clips, shared, use_shared_buffers
 from pipeline_lib.utils.errors import UserError
 
-Batch: TypeAlias = dict[str, torch.Tensor]
+Batch: TypeAlias = dict[str, Tensor]
 
 # From this many videos (8 MB), the epoch permutation is shared between workers.
 _MMAP_MIN_VIDEOS = 1_000_000
@@ -60,9 +57,7 @@ _WAITING_BYTES = 8 * 2**30
 class ClipReader:
     """Reads clip requests into batches. Cheap to send to workers, because shards are opened lazily.
 
-    Args:
-        index: Video index.
-        modalities: ``rgb``, ``flow`` or both. They share frame indices, crop and flip.
+    The ``modalities``, ``rgb``, ``flow`` or both, share frame indices, crop and flip.
     """
 
     def __init__(self, index: ClipIndex, modalities: Sequence[str]) -> None:
@@ -72,11 +67,7 @@ class ClipReader:
         self.cache: FrameCache | None = None
 
     def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
-        """Read a batch of clips.
-
-        Args:
-            requests: Clips to read. All must have the same ``num_frames`` and ``size``.
-            modalities: Subset of the reader's modalities. Defaults to all.
+        """Read clips of equal ``num_frames`` and ``size``, in all of the reader's modalities or in the given ones.
 
         Returns:
             A dict of tensors. Clips are not flipped yet.
@@ -90,7 +81,7 @@ class ClipReader:
             - ``labels``, ``videos`` (index rows), ``samples``: int64 (B,).
         """
         index = self.index
-        batch: dict[str, torch.Tensor] = {
+        batch = {
             "labels": torch.tensor([request.label for request in requests], dtype=torch.int64),
             "videos": torch.tensor([request.video for request in requests], dtype=torch.int64),
             "samples": torch.tensor([request.sample for request in requests], dtype=torch.int64),
@@ -100,12 +91,12 @@ class ClipReader:
         padding = np.zeros((len(requests), requests[0].num_frames), dtype=np.bool_)
         if "rgb" in selected and requests[0].frame_offset:
             pairs = [request.as_pairs(int(index.video_frames[request.video])) for request in requests]
-            batch |= self._pixels("rgb", 3, pairs, padding.repeat(2, axis=1))
+            batch["rgb"] = self._pixels("rgb", 3, pairs, padding.repeat(2, axis=1))
         elif "rgb" in selected:
-            batch |= self._pixels("rgb", 3, requests, padding)
+            batch["rgb"] = self._pixels("rgb", 3, requests, padding)
         if "flow" in selected:
             num_channels, *zero_and_scale = index.motion_stored
-            batch |= self._pixels("flow", num_channels, requests, padding)
+            batch["flow"] = self._pixels("flow", num_channels, requests, padding)
             cuts = [request.cut(*self._shape(request.video)) for request in requests]
             batch["flow_scale"] = torch.tensor([cut.factors for cut in cuts], dtype=torch.float32)
             if index.motion_stored != FLOW_STORED:
@@ -118,7 +109,7 @@ class ClipReader:
         """Return the (height, width) of a video's stored frames."""
         return int(self.index.heights[video]), int(self.index.widths[video])
 
-    def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Batch:
+    def _pixels(self, name: str, num_channels: int, requests: Sequence[ClipRequest], padding: np.ndarray) -> Tensor:
         """Read one modality, and fill in ``padding``."""
         index, num_frames, size = self.index, requests[0].num_frames, requests[0].size
         paths, first = index.frames_paths, index.frames_first
@@ -144,7 +135,7 @@ class ClipReader:
             else:
                 decode_frames(clips, video_requests, out, source, cache)
         pixels[padding] = 0
-        return {name: tensor}
+        return tensor
 
 
 def directional_labels(classes: Sequence[str]) -> frozenset[int]:
@@ -245,32 +236,20 @@ class TrainingClips(Dataset[Batch]):
                 micro-batches are appended after the B clips.
             - ``mixup``: float64 (5,), λ followed by the CutMix box (−1 for MixUp).
         """
-        mix_params = self._mixed(samples)
-        partners = mix_params.pop("partners", None)
-        to_read = list(samples)
-        if partners is not None:
-            partner_samples = [int(sample) for sample in partners]
-            to_read += [sample for sample in dict.fromkeys(partner_samples) if sample not in to_read]
-            mix_params["partners"] = torch.tensor(
-                [to_read.index(sample) for sample in partner_samples], dtype=torch.int64
-            )
+        to_read, mix_params = self._with_partners(samples)
         batch = self.reader.read([self.request(sample) for sample in to_read])
         sampling = self.sampling
-        if sampling.rand_augment is not None and "rgb" in batch:
+        if "rgb" in batch:
             for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
-                clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
-        if sampling.color_jitter is not None and "rgb" in self.reader.modalities:
-            color_params = [
-                sample_colors(generator(self.seed, COLORS, sample), sampling.color_jitter) for sample in to_read
-            ]
-            batch["colors"] = torch.tensor(color_params, dtype=torch.float32)
-        if sampling.color_mixing and "rgb" in batch:
-            for clip, sample in zip(batch["rgb"].numpy(), to_read, strict=True):
-                clip[:] = mix_colors(clip, generator(self.seed, COLOR_MIXING, sample))
-        if sampling.random_erasing is not None:
-            rectangles = [
-                sample_erasing(sampling.random_erasing, sampling.crop, self.seed, sample) for sample in to_read
-            ]
+                if sampling.rand_augment is not None:
+                    clip[:] = rand_augment(clip, sampling.rand_augment, self.seed, sample)
+                if sampling.color_mixing:
+                    clip[:] = mix_colors(clip, generator(self.seed, COLOR_MIXING, sample))
+            if (jitter := sampling.color_jitter) is not None:
+                colors = [sample_colors(generator(self.seed, COLORS, sample), jitter) for sample in to_read]
+                batch["colors"] = torch.tensor(colors, dtype=torch.float32)
+        if (erasing := sampling.random_erasing) is not None:
+            rectangles = [sample_erasing(erasing, sampling.crop, self.seed, sample) for sample in to_read]
             batch["erased"] = torch.tensor(rectangles, dtype=torch.int64)
         if self.multi_label:
             index = self.reader.index
@@ -280,67 +259,44 @@ class TrainingClips(Dataset[Batch]):
             batch["class_weights"] = self.class_weights
         return batch | mix_params
 
-    def _mixed(self, samples: Sequence[int]) -> Batch:
-        """Return the mixing parameters and partner samples, or an empty dict if the step is not mixed.
+    def _with_partners(self, samples: Sequence[int]) -> tuple[list[int], Batch]:
+        """Return the samples to read and, if the step is mixed, the batch's ``partners`` and ``mixup``.
 
         As in torchvision, partners are the global batch rolled by one, so a micro-batch needs at most one extra clip.
         """
-        if self.mixup is None:
-            return {}
         size = self.global_batch_size
         step = samples[0] // size
-        mixture = sample_mixup(self.mixup, self.sampling.crop, self.seed, step)
+        mixture = None if self.mixup is None else sample_mixup(self.mixup, self.sampling.crop, self.seed, step)
         if mixture is None:
-            return {}
-        partners = [step * size + (sample - step * size - 1) % size for sample in samples]
-        values = [mixture.share, *(mixture.box or (-1, -1, -1, -1))]
-        return {"partners": torch.tensor(partners), "mixup": torch.tensor(values, dtype=torch.float64)}
+            return list(samples), {}
+        partners = [step * size + (sample - 1) % size for sample in samples]
+        to_read = [*samples, *(partner for partner in dict.fromkeys(partners) if partner not in samples)]
+        return to_read, {
+            "partners": torch.tensor([to_read.index(partner) for partner in partners]),
+            "mixup": torch.tensor([mixture.share, *(mixture.box or (-1, -1, -1, -1))], dtype=torch.float64),
+        }
 
 
-class MicroBatchSampler(Sampler[list[int]]):
-    """Yields the global sample indices of this rank's micro-batches.
+def micro_batch_samples(steps: range, global_batch_size: int, slices: Sequence[tuple[int, int]]) -> Iterator[list[int]]:
+    """Yield the global sample indices of a rank's micro-batches, each given as (offset in the global batch, size).
 
     With global batch size G, step s covers samples [s·G, (s + 1)·G). A rank takes the same slices of every step.
-
-    Args:
-        first_step: Step to start or resume from.
-        last_step: End step, exclusive.
-        global_batch_size: Clips per optimizer step across all ranks.
-        places: (offset in the global batch, size) of each of this rank's micro-batches.
     """
-
-    def __init__(
-        self, first_step: int, last_step: int, global_batch_size: int, places: Sequence[tuple[int, int]]
-    ) -> None:
-        self.first_step, self.last_step = first_step, last_step
-        self.global_batch_size, self.places = global_batch_size, places
-
-    def __len__(self) -> int:
-        return (self.last_step - self.first_step) * len(self.places)
-
-    def __iter__(self) -> Iterator[list[int]]:
-        for step in range(self.first_step, self.last_step):
-            for offset, num_clips in self.places:
-                first = step * self.global_batch_size + offset
-                yield list(range(first, first + num_clips))
+    for step in steps:
+        for offset, num_clips in slices:
+            first = step * global_batch_size + offset
+            yield list(range(first, first + num_clips))
 
 
-def _identity(batch: Any) -> Any:
-    return batch
+class _WholeBatches(Dataset[Any]):
+    """Loads a batch per item. A ``UserError`` is returned, since a worker would wrap a raised one in a traceback."""
 
-
-class _CatchUserError(Dataset[Batch]):
-    """Returns a ``UserError`` instead of raising it, so the worker does not wrap it in a traceback."""
-
-    def __init__(self, dataset: Dataset[Batch]) -> None:
+    def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
 
-    def __getitem__(self, place: Any) -> Any:
-        return self.__getitems__([place])
-
-    def __getitems__(self, places: Sequence[Any]) -> Any:
+    def __getitem__(self, keys: Sequence[Any]) -> Any:
         try:
-            return self.dataset.__getitems__(places)  # type: ignore[attr-defined]
+            return self.dataset.__getitems__(keys)
         except UserError as error:
             return error
 
@@ -357,8 +313,6 @@ def _prepare_worker(_worker: int) -> None:
 
     Workers ignore process-group signals (Ctrl-C, preemption), since the main process needs them to finish its step.
     """
-    import cv2
-
     for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1):
         signal.signal(signum, signal.SIG_IGN)
     # torch only watches the process that forked the worker, which may be a fork server.
@@ -370,33 +324,26 @@ def _prepare_worker(_worker: int) -> None:
 
 
 def clip_loader(
-    dataset: Dataset[Batch], batches: Sampler[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
+    dataset: Dataset[Batch], batches: Iterable[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
 ) -> ReceivedBatches:
-    """Build a dataloader whose batches do not depend on the number of workers.
+    """Build a dataloader that calls ``dataset.__getitems__`` with each of ``batches``, for any number of workers.
 
-    Args:
-        dataset: ``TrainingClips`` or ``ProtocolClips``.
-        batches: Batch sampler.
-        num_workers: Number of worker processes. 0 decodes in the main process.
-        pin_memory: Whether to return batches in pinned memory.
-        batch_bytes: Size of the largest batch, used to limit the prefetch factor.
+    ``batch_bytes``, the size of the largest batch, limits the prefetch factor.
     """
     if num_workers:
-        import cv2
-
         # Stop OpenCV's threads. A forked worker inherits their locks but not the threads, and would deadlock.
         cv2.setNumThreads(1)
     # Numba's threads have the same problem but cannot be stopped, so avoid forking from this process.
     context = "forkserver" if num_workers and "numba" in sys.modules else None
     loader = DataLoader(
-        _CatchUserError(dataset),
-        batch_sampler=batches,
+        _WholeBatches(dataset),
+        batch_size=None,
+        sampler=batches,
         multiprocessing_context=context,
         num_workers=num_workers,
-        collate_fn=shared if num_workers else _identity,  # type: ignore[arg-type]
+        collate_fn=shared if num_workers else lambda batch: batch,  # type: ignore[arg-type]
         pin_memory=pin_memory,
-        persistent_workers=False,
         prefetch_factor=max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes))) if num_workers else None,
-        worker_init_fn=_prepare_worker if num_workers else None,
+        worker_init_fn=_prepare_worker,
     )
     return ReceivedBatches(loader)

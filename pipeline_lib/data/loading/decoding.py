@@ -164,14 +164,10 @@ def decode_frames(
     what: str,
     cache: FrameCache | None = None,
 ) -> None:
-    """Decode, resize and crop the RGB clips of one video.
+    """Decode, resize and crop the RGB clips of one video into ``out``, one uint8 (T, H, W, 3) array per request.
 
-    Args:
-        clips: JPEGs of each clip. Repeated objects (looping, overlapping clips, multi-crop) are decoded once.
-        requests: One request per clip, all with the same ``size``.
-        out: One uint8 (T, H, W, 3) output array per clip. Padded frames are left untouched.
-        what: Name of the video for error messages.
-        cache: Where to keep decoded frames, if anywhere.
+    A JPEG that occurs repeatedly (looping, overlapping clips, multi-crop) is decoded once. Padded frames are left
+    untouched. ``what`` names the video in error messages.
     """
     frames = _decoded(clips, "RGB", what, requests, cache)
     _write(((places, [image], shape) for places, image, shape in frames), requests, out)
@@ -186,18 +182,10 @@ def decode_motion(
     what: str,
     cache: FrameCache | None = None,
 ) -> None:
-    """Decode, resize and crop the motion clips of one video.
+    """Decode motion clips like ``decode_frames``, into contiguous uint8 (T, H, W, C) arrays.
 
-    Each motion frame is a grayscale JPEG with its channels stacked vertically.
-
-    Args:
-        clips: JPEGs of each clip, as in ``decode_frames``.
-        height: Stored RGB frame height in pixels.
-        width: Stored RGB frame width in pixels.
-        requests: One request per clip, all with the same ``size``.
-        out: One contiguous uint8 (T, H, W, C) array per clip, with (u, v) if C = 2. Padded frames are left untouched.
-        what: Name of the video for error messages.
-        cache: Where to keep decoded frames, if anywhere.
+    Each frame is a grayscale JPEG with its channels stacked vertically. ``height`` and ``width`` are those of the
+    stored RGB frames.
     """
     expected = (out[0].shape[-1] * padded(height), width, 1)
 

@@ -2,21 +2,17 @@
 
 import itertools
 import math
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import ClassVar
 
 import torch
-from torch.utils.data import Dataset, Sampler
+from torch.utils.data import Dataset
 
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, clip_loader
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.data.loading.sampling import (
-    ClipRequest,
-    video_requests,
-)
+from pipeline_lib.data.loading.sampling import ClipRequest, video_requests
 
 # Limits per forward pass (the pixel limit is eight 64 × 224² clips). They are fixed so that outputs do not depend on
 # where an evaluation was resumed.
@@ -51,13 +47,7 @@ class ProtocolClips(Dataset[Batch]):
     The clips and crops of a video overlap, so each video is read in one go to decode every frame once, even if it takes
     several forward passes. Only videos with very many clips are read in chunks.
 
-    Args:
-        index: Video index.
-        protocol: Evaluation protocol.
-        sampling: Sampling options of the training recipe, used as defaults for the protocol.
-        modalities: Modalities to read.
-        rows: Videos to evaluate. Defaults to all.
-        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+    The recipe's ``sampling`` gives the defaults of ``protocol``. ``rows`` selects the videos, by default all.
     """
 
     passes_per_read: ClassVar[int] = 4
@@ -155,32 +145,6 @@ class ProtocolClips(Dataset[Batch]):
         if self.index.in_memory:
             # For a single video, setting up a DataLoader would be a large part of the latency.
             return ((places, self.__getitems__(places)) for places in self.reads(is_done))
-        return EvalLoader(self, num_workers, device, is_done)
-
-
-class _QueueSampler(Sampler[list[Place]]):
-    """Sampler that queues each group it yields, so the consumer can match it to its batch."""
-
-    def __init__(self, reads: Iterator[list[Place]]) -> None:
-        self.reads = reads
-        self.drawn: deque[list[Place]] = deque()
-
-    def __iter__(self) -> Iterator[list[Place]]:
-        for read in self.reads:
-            self.drawn.append(read)
-            yield read
-
-
-class EvalLoader:
-    """Iterates over (places, batch) pairs."""
-
-    def __init__(
-        self, clips: ProtocolClips, num_workers: int, device: torch.device, is_done: Callable[[int], bool]
-    ) -> None:
-        self._noted = _QueueSampler(clips.reads(is_done))
-        max_batch_bytes = 3 * PIXELS_PER_PASS * clips.passes_per_read
-        self._loader = clip_loader(clips, self._noted, num_workers, device.type == "cuda", max_batch_bytes)
-
-    def __iter__(self) -> Iterator[tuple[list[Place], Batch]]:
-        for batch in self._loader:
-            yield self._noted.drawn.popleft(), batch
+        reads, sampler = itertools.tee(self.reads(is_done))
+        max_batch_bytes = 3 * PIXELS_PER_PASS * self.passes_per_read
+        return zip(reads, clip_loader(self, sampler, num_workers, device.type == "cuda", max_batch_bytes), strict=True)

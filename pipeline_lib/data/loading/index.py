@@ -4,9 +4,10 @@ import hashlib
 import resource
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
+from itertools import compress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 import pandas as pd
@@ -18,7 +19,7 @@ from pipeline_lib.artifacts.records import contents_digest
 from pipeline_lib.artifacts.sealing import canonical_json, digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
-from pipeline_lib.data.loading.columns import Labels, SharedArrays, Texts
+from pipeline_lib.data.loading.columns import Labels, SharedPickle, Texts
 from pipeline_lib.data.loading.keyframes import Keyframes, read_keyframes
 from pipeline_lib.data.loading.sampling import StoredVideo, Strengths, read_strengths
 from pipeline_lib.data.video.shards import Shard
@@ -28,12 +29,17 @@ FLOW_STORED = (2, 128, 127)
 """Flow quantization: channels (u, v), zero at 128, the bound at ±127 (``pipeline_lib.motion.quantize``)."""
 
 
-_COLUMNS = (
-    *("shards", "frames_first", "motion_first", "video_frames"),
-    *("heights", "widths", "fps"),
-)
-_RAGGED = {"ids": Texts, "labels": Labels}
-_GROUPS = {"strengths": Strengths, "keyframes": Keyframes}
+_COLUMNS = {
+    "shards": np.int32,
+    "frames_first": np.int64,
+    "motion_first": np.int64,
+    "video_frames": np.int64,
+    "heights": np.int32,
+    "widths": np.int32,
+    "fps": np.float64,
+}
+# ``listed`` is a video's position in the subset, which is sorted by id.
+_ROW = np.dtype([("listed", np.int64), *_COLUMNS.items()])
 _DIGEST_ROWS = 10_000
 # Frames and motion of 4,096 shards, and what else a process opens.
 _OPEN_FILES, _OTHER_FILES = 8192 + 256, 256
@@ -51,7 +57,7 @@ class FrameSource(Protocol):
 class ClipIndex:
     """The readable videos of one dataset subset, stored as columns in shared memory.
 
-    Forked workers inherit the columns. Pickling puts them in one memory-mapped file (``SharedArrays``), so ten million
+    Forked workers inherit the columns. Pickling puts them in one memory-mapped file (``SharedPickle``), so ten million
     videos take about a gigabyte per machine, regardless of the number of workers.
 
     A video is included if the manifest accepts it and every required shard contains it. Rows are sorted by id.
@@ -103,32 +109,14 @@ class ClipIndex:
     def __len__(self) -> int:
         return len(self.ids)
 
-    def _arrays(self) -> dict[str, np.ndarray]:
-        arrays = {name: self.__dict__[name] for name in _COLUMNS if self.__dict__[name] is not None}
-        for name in _RAGGED:
-            column = self.__dict__[name]
-            arrays |= {f"{name}.values": column.values, f"{name}.offsets": column.offsets}
-        for name in _GROUPS:
-            if self.__dict__[name] is not None:
-                arrays |= {f"{name}.{column}": array for column, array in vars(self.__dict__[name]).items()}
-        return arrays
+    def __getstate__(self) -> SharedPickle:
+        if "_shared" not in self.__dict__:
+            # The file lives as long as this index.
+            self.__dict__["_shared"] = SharedPickle(self.__dict__)
+        return cast(SharedPickle, self.__dict__["_shared"])
 
-    def __getstate__(self) -> dict[str, Any]:
-        shared = self.__dict__.get("_shared") or SharedArrays(self._arrays())
-        # The file lives as long as this index.
-        self.__dict__["_shared"] = shared
-        return {name: self.__dict__[name] for name in self.__dict__ if name not in (*_COLUMNS, *_RAGGED, *_GROUPS)}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        shared = state["_shared"]
-        self.__dict__.update(state)
-        self.__dict__.update({name: shared.get(name) for name in _COLUMNS})
-        for name, kind in _RAGGED.items():
-            self.__dict__[name] = kind(shared[f"{name}.values"], shared[f"{name}.offsets"])
-        for name, group in _GROUPS.items():
-            columns = {column.name: shared.get(f"{name}.{column.name}") for column in fields(group)}
-            was_read = all(column is not None for column in columns.values())
-            self.__dict__[name] = group(**columns) if was_read else None
+    def __setstate__(self, shared: SharedPickle) -> None:
+        self.__dict__.update(shared.load(), _shared=shared)
 
     def video(self, row: int) -> StoredVideo:
         """Return the video in a row."""
@@ -221,21 +209,12 @@ def build_index(
     proposals: str | None = None,
     as_windows: bool = True,
 ) -> ClipIndex:
-    """Join the manifest with the shards' tables.
+    """Join the manifest of a dataset with its shards' tables.
 
-    Args:
-        layout: Paths below the output root.
-        dataset: Dataset name.
-        frame_format: Frame format name.
-        motion: Motion name, or None to read only RGB.
-        num_shards: The dataset's number of shards.
-        split: Official split, starting at 1.
-        subset: ``train``, ``validation`` or ``unlabeled``, or several joined by ``+``.
-        with_strengths: Also load the motion strength tables.
-        share: Fraction of each class to keep, in (0, 1]. See ``kept_fraction``.
-        with_keyframes: Also load the keyframes and boxes of a detection dataset.
-        proposals: Name of the proposals to load. None uses the ground-truth boxes.
-        as_windows: If the manifest lists windows of its videos, each with its own labels, index those.
+    ``subset`` is ``train``, ``validation`` or ``unlabeled``, or several joined by ``+``, and ``split`` counts from 1.
+    Without ``motion`` only RGB is read. ``share`` is the fraction of each class to keep (``kept_fraction``). Keyframes
+    come with the named ``proposals``, or else with their ground-truth boxes. With ``as_windows``, a manifest that lists
+    labeled windows of its videos gives an index of those.
     """
     summary = read_summary(layout.summary(dataset))
     classes, below = tuple(summary.classes), summary.shard_owner or dataset
@@ -245,78 +224,67 @@ def build_index(
     frames_paths = tuple(layout.frames(below, frame_format, name) for name in names)
     motion_paths = tuple(layout.motion(below, frame_format, motion, name) for name in names) if motion else ()
 
-    shard_of = {name: position for position, name in enumerate(names)}
-    parts: list[_Rows] = []
-    origins: list[str] = []
-    bound = 0.0
-    stored = FLOW_STORED
-    frames_parameters = None
+    parts, origins = [np.empty(0, _ROW)], []
+    bound, stored, frames_parameters = 0.0, FLOW_STORED, None
     for name, group in listed.groupby(listed["shard"].astype(str), sort=True):
-        if name not in shard_of:
+        if name not in names:
             raise UserError(
                 f"{layout.manifest(dataset)} names shard {name}, but {dataset} has num_shards: {num_shards}. "
                 "Build the manifest again."
             )
-        position = shard_of[str(name)]
-        frames = Shard(frames_paths[position])
-        flow = Shard(motion_paths[position]) if motion else None
-        frames_parameters = frames.record.get("parameters", {}).get("frames")
-        if flow is not None:
-            quantization = flow.record["parameters"]["quantization"]
+        position = names.index(str(name))
+        shards = [Shard(paths[position]) for paths in (frames_paths, motion_paths) if paths]
+        frames_parameters = shards[0].record.get("parameters", {}).get("frames")
+        if motion:
+            quantization = shards[1].record["parameters"]["quantization"]
             bound = float(quantization["bound"])
             stored = (len(quantization["channels"]), int(quantization["zero"]), int(quantization["scale"]))
-        parts.append(_rows_of_shard(position, group, frames, flow))
+        parts.append(_rows_of_shard(position, group, shards))
         # Only the listed videos count, so that a new validation video in the same shard restarts no training.
-        shards = [frames] if flow is None else [frames, flow]
-        usable = listed["id"].iloc[parts[-1].listed]
-        video_digests = [[shard.video_digest(id) for shard in shards] for id in usable]
-        origins.append(digest([video_digests, parts[-1].fps.tolist(), bound, stored]))
-        frames.close()
-        if flow is not None:
-            flow.close()
-    rows = _Rows.joined(parts)
-    if not len(rows.listed):
+        video_digests = [[shard.video_digest(id) for shard in shards] for id in listed["id"].iloc[parts[-1]["listed"]]]
+        origins.append(digest([video_digests, parts[-1]["fps"].tolist(), bound, stored]))
+        for shard in shards:
+            shard.close()
+    rows = np.concatenate(parts)
+    rows = rows[np.argsort(rows["listed"])]
+    if not len(rows):
         raise UserError(
             f"{dataset} has no usable video in the {subset} subset of split {split}: the manifest lists "
             f"{len(listed)}, but none is in the shards of {frame_format}{' and ' + motion if motion else ''}. See "
             f"{layout.summary(dataset)} for the rejection reasons."
         )
-    chosen = listed.iloc[rows.listed]
+    chosen = listed.iloc[rows["listed"]]
     ids, labels = chosen["id"].tolist(), []
     for id, video_labels in zip(ids, chosen["labels"], strict=True):
-        unknown = [label for label in video_labels if label not in class_index]
-        if unknown:
+        if unknown := [label for label in video_labels if label not in class_index]:
             raise UserError(f"{layout.manifest(dataset)}: video {id} has the class {unknown[0]!r}, not in summary.json")
         labels.append(tuple(class_index[label] for label in video_labels))
     if share < 1.0:
         kept = kept_fraction(ids, labels, share)
-        places = np.array([place for place, id in enumerate(ids) if id in kept])
-        rows, ids, labels = rows.take(places), [ids[at] for at in places], [labels[at] for at in places]
+        is_kept = [id in kept for id in ids]
+        rows, ids, labels = rows[is_kept], list(compress(ids, is_kept)), list(compress(labels, is_kept))
     inputs = _described(layout, frames_paths) | _described(layout, motion_paths)
-    strengths = None
+    strengths = keyframes = None
     if motion and with_strengths:
         tables = [layout.strength(below, frame_format, motion, name) for name in names]
-        strengths, digests = read_strengths(tables, ids, rows.shard, rows.num_frames)
+        strengths, digests = read_strengths(tables, ids, rows["shards"], rows["video_frames"])
         origins += digests
         inputs |= _described(layout, tables)
-    keyframes = None
     if with_keyframes:
-        proposed = proposals and [layout.proposals(below, frame_format, proposals, name) for name in names]
-        place = (ids, class_index, rows.num_frames, rows.fps)
-        keyframes, content = read_keyframes(layout, dataset, *place, proposed or None)
+        tables = [layout.proposals(below, frame_format, proposals, name) for name in names] if proposals else []
+        keyframes, content = read_keyframes(
+            layout, dataset, ids, class_index, rows["video_frames"], rows["fps"], tables or None
+        )
         origins.append(content)
-        inputs |= _described(layout, proposed or ())
+        inputs |= _described(layout, tables)
+    columns: dict[str, Any] = {name: rows[name].copy() for name in _COLUMNS}
+    if not motion:
+        columns["motion_first"] = None
     index = ClipIndex(
         classes=classes,
         ids=Texts.of(ids),
         labels=Labels.of(labels),
-        shards=rows.shard,
-        frames_first=rows.first,
-        motion_first=rows.motion_first if motion else None,
-        video_frames=rows.num_frames,
-        heights=rows.height,
-        widths=rows.width,
-        fps=rows.fps,
+        **columns,
         frames_paths=frames_paths,
         motion_paths=motion_paths,
         motion_bound=bound,
@@ -337,59 +305,29 @@ def build_index(
     )
 
 
-@dataclass(frozen=True)
-class _Rows:
-    """Videos present in every required shard. ``listed`` is each one's position in the subset, sorted by id."""
-
-    listed: np.ndarray
-    shard: np.ndarray
-    first: np.ndarray
-    motion_first: np.ndarray
-    num_frames: np.ndarray
-    height: np.ndarray
-    width: np.ndarray
-    fps: np.ndarray
-
-    def take(self, places: np.ndarray) -> "_Rows":
-        return _Rows(*(column[places] for column in self.__dict__.values()))
-
-    @classmethod
-    def joined(cls, parts: Sequence["_Rows"]) -> "_Rows":
-        """Concatenate the parts in subset order."""
-        if not parts:
-            return cls(*(np.empty(0, dtype=np.int64) for _ in fields(cls)))
-        columns = [np.concatenate(column) for column in zip(*(part.__dict__.values() for part in parts), strict=True)]
-        return cls(*columns).take(np.argsort(columns[0], kind="stable"))
-
-
-def _rows_of_shard(position: int, group: pd.DataFrame, frames: Shard, flow: Shard | None) -> _Rows:
-    """Return the listed videos that are in both a frame shard and its motion shard."""
-    held = [
-        (place, frames.index[id], -1 if flow is None else flow.videos[flow.index[id]].first_frame)
-        for place, id in zip(group.index, group["id"], strict=True)
-        if id in frames.index and (flow is None or id in flow.index)
-    ]
-    videos = [frames.videos[at] for _, at, _ in held]
-    return _Rows(
-        listed=np.array([place for place, _, _ in held], dtype=np.int64),
-        shard=np.full(len(held), position, dtype=np.int32),
-        first=np.array([video.first_frame for video in videos], dtype=np.int64),
-        motion_first=np.array([first for _, _, first in held], dtype=np.int64),
-        num_frames=np.array([video.num_frames for video in videos], dtype=np.int64),
-        height=np.array([video.height for video in videos], dtype=np.int32),
-        width=np.array([video.width for video in videos], dtype=np.int32),
-        fps=np.array([video.fps for video in videos], dtype=np.float64),
-    )
+def _rows_of_shard(position: int, group: pd.DataFrame, shards: Sequence[Shard]) -> np.ndarray:
+    """Return a ``_ROW`` for each listed video that is in the frame shard and, if given, in its motion shard."""
+    rows = []
+    for listed, id in group["id"].items():
+        if all(id in shard.index for shard in shards):
+            videos = [shard.videos[shard.index[id]] for shard in shards]
+            video, firsts = videos[0], (videos[0].first_frame, videos[-1].first_frame)
+            rows.append((listed, position, *firsts, video.num_frames, video.height, video.width, video.fps))
+    return np.array(rows, _ROW)
 
 
 def _digest(
-    classes: Sequence[str], ids: Sequence[str], labels: Sequence[Sequence[int]], rows: _Rows, origins: Sequence[str]
+    classes: Sequence[str],
+    ids: Sequence[str],
+    labels: Sequence[Sequence[int]],
+    rows: np.ndarray,
+    origins: Sequence[str],
 ) -> str:
     """Compute ``digest([classes, [[id, labels, frames, height, width], …], origins])`` incrementally."""
     hasher = hashlib.sha256(f"[{canonical_json(list(classes))},[".encode())
     for begin in range(0, len(ids), _DIGEST_ROWS):
         block = slice(begin, begin + _DIGEST_ROWS)
-        columns = (rows.num_frames[block].tolist(), rows.height[block].tolist(), rows.width[block].tolist())
+        columns = [rows[name][block].tolist() for name in ("video_frames", "heights", "widths")]
         text = canonical_json([list(row) for row in zip(ids[block], labels[block], *columns, strict=True)])
         hasher.update(f"{',' if begin else ''}{text[1:-1]}".encode())
     hasher.update(f"],{canonical_json(list(origins))}]".encode())
@@ -423,17 +361,13 @@ class OpenShards:
         self._open: OrderedDict[Path, Shard] = OrderedDict()
 
     def __getitem__(self, path: Path) -> Shard:
-        shard = self._open.get(path)
-        if shard is None:
-            shard = Shard(path)
-            self._open[path] = shard
+        if path not in self._open:
+            self._open[path] = Shard(path)
             self.limit = self.limit or _most_open_files()
             if len(self._open) > self.limit:
-                _, oldest = self._open.popitem(last=False)
-                oldest.close()
-        else:
-            self._open.move_to_end(path)
-        return shard
+                self._open.popitem(last=False)[1].close()
+        self._open.move_to_end(path)
+        return self._open[path]
 
     def __getstate__(self) -> dict[str, object]:
         return {"limit": None, "_open": OrderedDict()}

@@ -1,7 +1,7 @@
 """Keyframes, ground-truth boxes and proposals, stored in flat columns that processes can share."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,12 +20,7 @@ _MAKER = "`job manifest` makes it, for datasets with boxes"
 
 
 class People(NamedTuple):
-    """The unique annotated people in a keyframe.
-
-    Attributes:
-        corners: float64 (P, 4) normalized boxes.
-        targets: float32 (P, classes) multi-hot action labels.
-    """
+    """A keyframe's people: normalized ``corners`` float64 (P, 4) and multi-hot ``targets`` float32 (P, classes)."""
 
     corners: np.ndarray
     targets: np.ndarray
@@ -105,17 +100,17 @@ class Keyframes:
     def whole_frames(self) -> "Keyframes":
         """Return a copy with one full-frame proposal per keyframe, for models that predict their own boxes."""
         count = len(self.frames)
-        columns = {
-            "proposal_first": np.arange(count + 1),
-            "flat_proposals": np.tile([0.0, 0.0, 1.0, 1.0], count),
-            "proposal_scores": np.ones(count),
-            "reads_proposals": np.array([True]),
-        }
-        return Keyframes(**(self.__dict__ | columns))
+        return replace(
+            self,
+            proposal_first=np.arange(count + 1),
+            flat_proposals=np.tile([0.0, 0.0, 1.0, 1.0], count),
+            proposal_scores=np.ones(count),
+            reads_proposals=np.array([True]),
+        )
 
     def until(self, num_videos: int) -> "Keyframes":
         """Keep only the first ``num_videos`` videos. The unreferenced rows of the other columns are left in place."""
-        return Keyframes(**(self.__dict__ | {"first": self.first[: num_videos + 1]}))
+        return replace(self, first=self.first[: num_videos + 1])
 
 
 def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
@@ -127,13 +122,8 @@ def frame_of(seconds: np.ndarray, fps: np.ndarray | float) -> np.ndarray:
 def window(frame: int, num_frames: int, stride: float, video_frames: int) -> tuple[int, ...]:
     """Return the frame indices of a clip with the keyframe at position T/2, clamped to the video.
 
-    Matches PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ).
-
-    Args:
-        frame: Frame index of the keyframe, in [0, video_frames).
-        num_frames: Clip length T.
-        stride: Stride τ in stored frames. Fractional positions are rounded to the nearest frame.
-        video_frames: Number of frames in the video.
+    Matches PySlowFast's ``get_sequence`` (slowfast/datasets/utils.py): range(center − T·τ/2, center + T·τ/2, τ). The
+    stride τ is in stored frames, and fractional positions are rounded to the nearest frame.
     """
     before, after = num_frames // 2, num_frames - num_frames // 2
     offsets = np.concatenate([-frame_offsets(before + 1, stride)[:0:-1], frame_offsets(after, stride)])
@@ -154,21 +144,10 @@ def read_keyframes(
     fps: np.ndarray,
     proposals: Sequence[Path] | None = None,
 ) -> tuple[Keyframes, str]:
-    """Join the manifest's keyframes, boxes and optional proposals with the videos of an index.
+    """Join the manifest's keyframes and boxes with the sorted videos of an index. Return them and their digest.
 
+    ``proposals`` are tables with the columns id, time, x1, y1, x2, y2 and score; None uses the ground-truth boxes.
     Keyframes past the last stored frame are dropped.
-
-    Args:
-        layout: Output directory layout.
-        dataset: Dataset name.
-        ids: Sorted video IDs.
-        classes: Mapping from class name to index.
-        num_frames: Number of stored frames per video.
-        fps: Stored frame rate per video.
-        proposals: Tables with columns id, time, x1, y1, x2, y2 and score. If None, use the ground-truth boxes.
-
-    Returns:
-        The keyframes and their content digest.
     """
     row_of = pd.Series(np.arange(len(ids)), index=list(ids))
     table = read_table(layout.keyframes(dataset), ["id", "time", "status", "seconds"], _MAKER).to_pandas()

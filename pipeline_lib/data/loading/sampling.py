@@ -49,17 +49,10 @@ class StoredVideo(NamedTuple):
 
 
 def generator(seed: int, purpose: int, first: int, second: int = 0) -> np.random.Generator:
-    """Create an RNG that depends only on its arguments.
+    """Create an RNG that depends only on the seed, a stream ID and two counters, such as the global sample index.
 
     Philox is counter-based (Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011), so the streams of
-    different samples are independent and share no state. A sample gets the same random numbers after resuming or
-    changing the world size.
-
-    Args:
-        seed: Random seed, ≥ 0.
-        purpose: One of this module's stream IDs.
-        first: Counter such as the global sample index, ≥ 0.
-        second: Second counter, ≥ 0.
+    different samples are independent, and unaffected by resuming or changing the world size.
     """
     return np.random.Generator(np.random.Philox(key=[seed, purpose], counter=[0, 0, second, first]))
 
@@ -109,18 +102,7 @@ def clip_span(num_frames: int, stride: float) -> int:
 def frame_indices(
     start: int, num_frames: int, stride: float, video_frames: int, pad_mode: PadMode = "loop"
 ) -> np.ndarray:
-    """Return the frame indices ``start``, ``start + stride``, …, rounded as in ``frame_offsets``.
-
-    Args:
-        start: First frame, in [0, video_frames).
-        num_frames: Clip length.
-        stride: Stride in stored frames.
-        video_frames: Number of frames in the video.
-        pad_mode: Padding mode past the end of the video.
-
-    Returns:
-        int64 (num_frames,) in [0, video_frames), or ``PADDING`` past the end in ``pad`` mode.
-    """
+    """Return the int64 (num_frames,) indices ``start`` + ``frame_offsets``. Past the end they follow ``pad_mode``."""
     indices: np.ndarray = start + frame_offsets(num_frames, stride)
     if pad_mode == "loop":
         indices %= video_frames
@@ -158,16 +140,9 @@ def uniform_starts(num_clips: int, num_frames: int, stride: float, video_frames:
 def segment_frames(num_frames: int, video_frames: int, uniform: np.ndarray | None = None) -> tuple[int, ...]:
     """Sample one frame from each of ``num_frames`` equal segments of the video (``spacing: segments``).
 
-    Matches ``get_seq_frames`` in PySlowFast's slowfast/datasets/ssv2.py: segment i spans round(i · s) to round((i + 1)
-    · s) inclusive, with s = (video_frames − 1) / num_frames and ties rounded to even.
-
-    Args:
-        num_frames: Clip length.
-        video_frames: Number of frames in the video. Frames repeat if it is less than ``num_frames``.
-        uniform: One random value in [0, 1) per segment. If None, take each segment's middle frame.
-
-    Returns:
-        Non-decreasing frame indices in [0, video_frames).
+    ``uniform`` holds one value in [0, 1) per segment, and None takes the middle frames. Matches ``get_seq_frames`` in
+    PySlowFast's slowfast/datasets/ssv2.py: segment i spans round(i · s) to round((i + 1) · s) inclusive, with s =
+    (video_frames − 1) / num_frames and ties rounded to even.
     """
     bounds = np.round(np.arange(num_frames + 1) * ((video_frames - 1) / num_frames)).astype(np.int64)
     first, last = bounds[:-1], bounds[1:]
@@ -181,12 +156,10 @@ def num_uniform(sampling: SamplingConfig) -> int:
 
 
 class Cut(NamedTuple):
-    """Spatial transform of a clip: extract a rectangle, resize it, then crop. All values are in pixels.
+    """Spatial transform of a clip, in pixels.
 
-    Attributes:
-        rectangle: (top, left, height, width) in the stored frame.
-        resized: (height, width) of the rectangle after resizing.
-        corner: (top, left) of the crop in the resized rectangle.
+    It extracts ``rectangle`` (top, left, height, width) from the stored frame, resizes it to ``resized`` (height,
+    width), and crops at ``corner`` (top, left).
     """
 
     rectangle: tuple[int, int, int, int]
@@ -292,23 +265,12 @@ def crop_corner(height: int, width: int, request: ClipRequest) -> tuple[int, int
 def random_rectangle(
     height: int, width: int, area: tuple[float, float], aspect: tuple[float, float], uniform: np.ndarray
 ) -> tuple[int, int, int, int]:
-    """Sample the region for a random resized crop.
+    """Sample the (top, left, height, width) of a random resized crop from the values of an AUGMENTATION stream.
 
     This is Inception-style augmentation (Szegedy et al., "Going deeper with convolutions", section 6), as in
-    torchvision's RandomResizedCrop and MaCLR's ``get_crop_params`` (slowfast/datasets/transform.py). The area is
-    uniform and the aspect ratio log-uniform. After ten failed attempts, fall back to the largest center crop with an
+    torchvision's RandomResizedCrop and MaCLR's ``get_crop_params`` (slowfast/datasets/transform.py). The area fraction
+    is uniform and width / height log-uniform. After ten failed attempts, fall back to the largest center crop with an
     aspect ratio in range.
-
-    Args:
-        height: Frame height in pixels.
-        width: Frame width in pixels.
-        area: Range of the area fraction, in (0, 1].
-        aspect: Range of width / height, > 0.
-        uniform: At least ``NUM_UNIFORM`` values in [0, 1). Elements 2 and 3 set the position, and those from 6 on the
-            attempts.
-
-    Returns:
-        (top, left, height, width) in pixels.
     """
     low, high = math.log(aspect[0]), math.log(aspect[1])
     for u_area, u_aspect in uniform[6:NUM_UNIFORM].reshape(CROP_ATTEMPTS, 2).tolist():
@@ -327,15 +289,9 @@ def random_rectangle(
 def random_request(
     sampling: SamplingConfig, uniform: np.ndarray, video: StoredVideo, sample: int, label: int, mirrored: bool
 ) -> ClipRequest:
-    """Sample a training clip at a random temporal and spatial position.
+    """Sample a training clip from ``num_uniform(sampling)`` values in [0, 1). ``mirrored`` allows a flip.
 
-    Args:
-        sampling: Sampling options. With augmentation disabled, the crop is centered and never flipped.
-        uniform: ``num_uniform(sampling)`` random values in [0, 1).
-        video: Source video.
-        sample: Global sample index.
-        label: Class index, or −1 for none.
-        mirrored: Whether the clip may be flipped.
+    With augmentation disabled, the crop is centered and never flipped.
     """
     no_augment = sampling.augmentation == "none"
     if sampling.spacing == "segments":
@@ -388,11 +344,9 @@ class Strengths:
 
 
 class MotionStarts(NamedTuple):
-    """Candidate start frames for the motion clips of a video.
+    """Candidate starts of a video's motion clips, ascending int64 (S,) with S ≥ 1, and how many pass the threshold γ.
 
-    Attributes:
-        starts: int64 (S,) with S ≥ 1, ascending, in [0, latest_start].
-        num_allowed: Number of starts that pass the threshold γ. If 0, ``starts`` holds the strongest clips instead.
+    If none does, ``starts`` holds the strongest clips instead.
     """
 
     starts: np.ndarray
@@ -413,13 +367,8 @@ def strong_starts(
     does not say how it handles videos without any. Dropping them would shrink the dataset, so we use the clips with the
     highest mean strength. Two are returned so that the two motion views can differ.
 
-    Args:
-        strengths: (T,) per-frame strengths of the video.
-        num_frames: Clip length.
-        stride: Clip stride in stored frames.
-        threshold: γ, in the same unit as ``strengths``. 0 allows every start.
-        every_frame: If True, every frame of the clip must exceed γ. Otherwise only the mean must.
-        pad_mode: Padding mode for videos shorter than the clip.
+    ``threshold`` is γ in the unit of the (T,) per-frame ``strengths``, and 0 allows every start. It applies to
+    ``every_frame`` of a clip, or else to their mean.
     """
     # Comparing in float32 would round γ.
     strengths = strengths.astype(np.float64)
@@ -442,11 +391,7 @@ def strong_starts(
 def read_strengths(
     paths: Sequence[Path], ids: Sequence[str], shards: np.ndarray, video_frames: np.ndarray
 ) -> tuple[Strengths, list[str]]:
-    """Load the motion strengths of the videos in an index.
-
-    Returns:
-        The strengths and the content digests of the tables that were read.
-    """
+    """Load the motion strengths of the videos in an index, and return them with the digests of their tables."""
     first = np.concatenate([[0], np.cumsum(video_frames)[:-1]]).astype(np.int64)
     values = np.zeros(int(video_frames.sum()), np.float32)
     digests = []
@@ -492,41 +437,29 @@ def video_requests(protocol: EvalConfig, sampling: SamplingConfig, video: Stored
     """
     crop = protocol.crop or sampling.crop
     num_frames = protocol.num_frames or sampling.num_frames
-    frames, stride = None, 1.0
-    if protocol.num_clips != "all_frames" and sampling.spacing == "segments":
-        # Each clip spans the whole video, so all clips are identical, as in PySlowFast's ssv2.py.
-        frames = segment_frames(num_frames, video.num_frames)
-        starts = [frames[0]] * protocol.num_clips
+    short_side, resize = eval_resize(sampling, crop)
+    pad_mode = protocol.pad_mode or sampling.pad_mode
+    request = ClipRequest(
+        video.row, 0, num_frames, crop, short_side, resize=resize, reverse=protocol.reverse, pad_mode=pad_mode
+    )
+    frame_offset = pair_offset(sampling, video)
+    if protocol.num_clips == "all_frames":
+        if frame_offset:
+            raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
+        stride = stored_stride(sampling.stride, sampling.fps, video)
+        length = whole_length(protocol, num_frames, stride, video.num_frames)
+        clips = [replace(request, stride=stride, num_frames=length)]
+    elif sampling.spacing == "segments":
+        clips = []
+        for clip in range(protocol.num_clips):
+            # Clips of pairs are spread over the segments. Other clips are identical, as in PySlowFast's ssv2.py.
+            shift = np.full(num_frames, (clip + 0.5) / protocol.num_clips) if frame_offset else None
+            frames = segment_frames(num_frames, max(1, video.num_frames - (frame_offset or 0)), shift)
+            clips.append(replace(request, start=frames[0], frames=frames, frame_offset=frame_offset))
     else:
         stride = stored_stride(sampling.stride, sampling.fps, video)
-        if protocol.num_clips == "all_frames":
-            num_frames = whole_length(protocol, num_frames, stride, video.num_frames)
-            starts = [0]
-        else:
-            starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames)
-    short_side, resize = eval_resize(sampling, crop)
-    request = ClipRequest(
-        video=video.row,
-        start=starts[0],
-        num_frames=num_frames,
-        stride=stride,
-        crop=crop,
-        short_side=short_side,
-        resize=resize,
-        reverse=protocol.reverse,
-        pad_mode=protocol.pad_mode or sampling.pad_mode,
-        frames=frames,
-    )
-    clips = [replace(request, start=start) for start in starts]
-    if frame_offset := pair_offset(sampling, video):
-        if protocol.num_clips == "all_frames":
-            raise UserError("num_clips: a model of frame pairs cannot take `all_frames`; give a number.")
-        num_starts = max(1, video.num_frames - frame_offset)
-        shifts = (np.full(num_frames, (clip + 0.5) / len(starts)) for clip in range(len(starts)))
-        clips = [
-            replace(request, start=frames[0], frames=frames, frame_offset=frame_offset)
-            for frames in (segment_frames(num_frames, num_starts, shift) for shift in shifts)
-        ]
+        starts = uniform_starts(protocol.num_clips, num_frames, stride, video.num_frames)
+        clips = [replace(request, start=start, stride=stride) for start in starts]
     positions = crop_positions(protocol.num_crops, *request.resized(video.height, video.width))
     return [
         replace(clip, vertical=vertical, horizontal=horizontal) for clip in clips for vertical, horizontal in positions

@@ -12,10 +12,10 @@ from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import (
     ClipReader,
-    MicroBatchSampler,
     TrainingClips,
     clip_loader,
     directional_labels,
+    micro_batch_samples,
 )
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import OpenShards, build_index
@@ -154,7 +154,7 @@ def test_training_clips_depend_on_seed_and_sample_alone(packed):
 
     def batches(num_workers: int, first: int, seed: int = 0):
         clips = TrainingClips(ClipReader(index, ("rgb", "flow")), sampling, seed, horizontal_flip=True)
-        return list(clip_loader(clips, MicroBatchSampler(first, 4, 6, [(0, 3), (3, 3)]), num_workers))
+        return list(clip_loader(clips, micro_batch_samples(range(first, 4), 6, [(0, 3), (3, 3)]), num_workers))
 
     whole, resumed, other = batches(0, 0), batches(2, 2), batches(0, 0, seed=1)
     assert len(whole) == 8

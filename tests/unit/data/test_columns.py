@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from packed_set import PackedSet, make_packed_set, measure_strengths
 
 from pipeline_lib.data.loading import index as index_module
-from pipeline_lib.data.loading.columns import Labels, SharedArrays, Texts
+from pipeline_lib.data.loading.columns import Labels, SharedPickle, Texts
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 
 
@@ -36,8 +36,6 @@ def test_texts_are_those_that_went_in(texts: list[str], data: st.DataObject) -> 
     assert list(column) == texts and len(column) == len(texts)
     cut = data.draw(st.slices(len(texts)))
     assert list(column[cut]) == texts[cut]
-    rows = data.draw(st.lists(st.integers(0, len(texts) - 1))) if texts else []
-    assert list(column.take(np.array(rows, dtype=np.int64))) == [texts[row] for row in rows]
     if texts:
         assert column[-1] == texts[-1]
     with pytest.raises(IndexError):
@@ -55,8 +53,8 @@ def test_another_process_sees_the_same_arrays(types: list[str], data: st.DataObj
         f"column {number}": np.arange(data.draw(st.integers(0, 100))).astype(dtype)
         for number, dtype in enumerate(types)
     }
-    shared = SharedArrays(arrays)
-    loaded = pickle.loads(pickle.dumps(shared))
+    shared = SharedPickle(arrays)
+    loaded = pickle.loads(pickle.dumps(shared)).load()
     assert list(loaded) == list(arrays)
     for name, array in arrays.items():
         assert loaded[name].dtype == array.dtype and np.array_equal(loaded[name], array)
@@ -90,10 +88,10 @@ def test_a_process_that_is_started_anew_reads_the_same_index(index: ClipIndex, t
 
 def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipIndex, tmp_path: Path) -> None:
     program = (
-        "import os, sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedArrays\n"
-        "shared = SharedArrays({'a': np.arange(9)})\n"
+        "import os, sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedPickle\n"
+        "shared = SharedPickle({'a': np.arange(9)})\n"
         "if os.fork() == 0: del shared; sys.exit()\n"
-        "os.wait(); print(len(os.listdir(os.environ['TMPDIR'])), shared['a'].sum())"
+        "os.wait(); print(len(os.listdir(os.environ['TMPDIR'])), shared.load()['a'].sum())"
     )
     printed = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, env={"TMPDIR": str(tmp_path)}
@@ -104,8 +102,8 @@ def test_the_shared_file_goes_with_its_owner_and_with_nobody_else(index: ClipInd
 @pytest.mark.slow
 def test_the_files_of_a_killed_process_go_with_the_next_one_and_those_of_a_living_one_stay(tmp_path: Path) -> None:
     program = (
-        "import sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedArrays\n"
-        "shared = SharedArrays({'a': np.arange(9)}); print(shared._path.parent, flush=True); sys.stdin.read()"
+        "import sys; import numpy as np; from pipeline_lib.data.loading.columns import SharedPickle\n"
+        "shared = SharedPickle({'a': np.arange(9)}); print(shared._path.parent, flush=True); sys.stdin.read()"
     )
 
     def started() -> tuple[subprocess.Popen[str], Path]:

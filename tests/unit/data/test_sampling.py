@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pipeline_lib.data.loading import dataset
-from pipeline_lib.data.loading.dataset import EpochOrders, MicroBatchSampler
+from pipeline_lib.data.loading.dataset import EpochOrders, micro_batch_samples
 from pipeline_lib.data.loading.sampling import (
     ClipRequest,
     clip_span,
@@ -89,9 +89,8 @@ def test_crops_stay_inside_the_resized_frame(height, width, vertical, horizontal
     num_steps=st.integers(1, 4),
 )
 def test_a_process_takes_the_same_places_of_every_steps_batch(places, first, num_steps):
-    sampler = MicroBatchSampler(first, first + num_steps, 25, places)
-    found = list(sampler)
-    assert len(found) == len(sampler) == num_steps * len(places)
+    found = list(micro_batch_samples(range(first, first + num_steps), 25, places))
+    assert len(found) == num_steps * len(places)
     for number, samples in enumerate(found):
         step, (place, num_clips) = first + number // len(places), places[number % len(places)]
         assert samples == [25 * step + place + clip for clip in range(num_clips)]
