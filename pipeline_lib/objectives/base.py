@@ -53,23 +53,16 @@ class TrainingObjective(Protocol):
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return named scalar losses. ``total`` is minimized and the others are only logged.
 
-        Args:
-            student: Module being trained.
-            batch: float32 clips (B, C, T, H, W) in [-1, 1] by modality, and int64 ``labels`` (B,). With mixup, also
-                ``other_labels`` and ``share`` (see ``cross_entropy``).
-            teacher: Frozen model in eval mode.
+        ``batch`` comes from ``to_model_input``. ``teacher`` is frozen and in eval mode.
         """
         ...
 
 
 def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float = 0.0) -> torch.Tensor:
-    """Compute the mean cross-entropy. With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels).
+    """Compute the mean cross-entropy of float32 (B, num_classes) logits and the batch's ``labels``.
 
-    Args:
-        logits: float32 (B, num_classes).
-        batch: Contains ``labels`` (B,) and, with mixup, ``other_labels`` (B,) and the scalar λ as ``share``.
-            ``class_weights`` (num_classes,) are optional.
-        label_smoothing: In [0, 1).
+    With mixup, this is λ · CE(labels) + (1 − λ) · CE(other_labels), where λ is the batch's ``share``. Its
+    ``class_weights`` (num_classes,) are optional.
     """
 
     def mean_loss(labels: torch.Tensor) -> torch.Tensor:
@@ -80,18 +73,19 @@ def cross_entropy(logits: torch.Tensor, batch: Outputs, label_smoothing: float =
         losses = F.cross_entropy(logits, labels, reduction="none", label_smoothing=label_smoothing)
         return (weights * losses).sum() / weights.sum()
 
-    loss = mean_loss(batch["labels"])
-    if "share" not in batch:
-        return loss
-    return batch["share"] * loss + (1.0 - batch["share"]) * mean_loss(batch["other_labels"])
+    return _mixed(mean_loss, batch)
 
 
 def batch_top1(logits: torch.Tensor, batch: Outputs) -> torch.Tensor:
     """Compute top-1 accuracy. With mixup, the two labels are weighted by λ and 1 − λ."""
-    accuracy = top1(logits, batch["labels"])
+    return _mixed(lambda labels: top1(logits, labels), batch)
+
+
+def _mixed(metric: Callable[[torch.Tensor], torch.Tensor], batch: Outputs) -> torch.Tensor:
+    value = metric(batch["labels"])
     if "share" not in batch:
-        return accuracy
-    return batch["share"] * accuracy + (1.0 - batch["share"]) * top1(logits, batch["other_labels"])
+        return value
+    return batch["share"] * value + (1.0 - batch["share"]) * metric(batch["other_labels"])
 
 
 def top1(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:

@@ -82,7 +82,7 @@ class ClassificationObjective:
         return {"total": loss, "top1": batch_top1(logits, batch)}
 
 
-def build(specification: TrainingSpec) -> ClassificationObjective:
+def build(spec: TrainingSpec) -> ClassificationObjective:
     """Build the objective from a training spec."""
-    assert isinstance(specification.objective, Classification)
-    return ClassificationObjective(specification.objective, specification.modality)
+    assert isinstance(spec.objective, Classification)
+    return ClassificationObjective(spec.objective, spec.modality)

@@ -20,17 +20,12 @@ from pipeline_lib.utils.errors import UserError
 
 
 def distance(kind: str, student: torch.Tensor, teacher: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
-    """Compute the distillation loss as a float32 scalar.
+    """Compute the distillation loss between (B, C, …) outputs as a float32 scalar. The teacher's are detached.
 
-    Args:
-        kind: ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: the sum
-            of squared differences divided by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section
-            5.6), and the paper's λ = 100 for convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher
-            ‖ student) with a softmax at temperature T over dimension 1, averaged over the other dimensions (Hinton et
-            al. 2015, equation 1 and section 2).
-        student: Student outputs (B, C, …).
-        teacher: Teacher outputs of the same shape. Detached.
-        temperature: T. Only used by ``kl``.
+    ``mse`` averages squared differences over all elements. ``mse_literal`` is equation 2 as written: their sum divided
+    by max(N − 1, 1) for N clips. λ is meant to balance the two losses (section 5.6), and the paper's λ = 100 for
+    convolutional layers only does so with ``mse``. ``kl`` is T² · KL(teacher ‖ student) with a softmax at temperature T
+    over dimension 1, averaged over the other dimensions (Hinton et al. 2015, equation 1 and section 2).
     """
     student, teacher = student.float(), teacher.detach().float()
     if kind in PLUGINS["distance"]:
@@ -58,14 +53,9 @@ def resampling(size: int, target: int) -> torch.Tensor:
 
 
 class Adapter(nn.Module):
-    """Adapter from student to teacher features: a 1×1×1 convolution, then resampling over T, H and W.
+    """Adapter from the student's feature ``shape`` (C, T, H, W) to the teacher's: a 1×1×1 convolution and resampling.
 
-    Resampling uses one matmul per axis, because the backward pass of trilinear interpolation is nondeterministic on
-    GPU.
-
-    Args:
-        shape: Student feature shape (C, T, H, W).
-        target: Teacher feature shape (C', T', H', W').
+    Resampling uses one matmul per axis, because trilinear interpolation's backward pass is nondeterministic on GPU.
     """
 
     def __init__(self, shape: tuple[int, ...], target: tuple[int, ...]) -> None:
@@ -101,12 +91,8 @@ class AdaptedModule(TrainModule):
 class DistillationObjective:
     """D3D's equation 1: L = ce_weight · cross-entropy + λ · L_distill, between one endpoint of each model.
 
-    Args:
-        settings: Endpoints, distance and loss weights.
-        student_modality: ``rgb`` or ``flow``.
-        teacher_modality: ``rgb``, ``flow`` or ``rgb+flow``.
-        clip: (num_frames, crop size) of the training clips, used to size the adapter.
-        target: Teacher feature shape (C, T, H, W) for such a clip. None disables the adapter.
+    ``target`` is the teacher's feature shape (C, T, H, W) for a training ``clip`` of (num_frames, crop size). None
+    disables the adapter.
     """
 
     views = None
@@ -143,11 +129,7 @@ class DistillationObjective:
         return AdaptedModule(network, settings.endpoint, Adapter(shape, target))
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
-        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``.
-
-        Raises:
-            UserError: If the student and teacher outputs differ in shape, e.g. in the number of classes.
-        """
+        """Return ``total``, ``action`` (cross-entropy), ``distillation`` (before weighting by λ) and ``top1``."""
         assert teacher is not None
         settings = self.settings
         outputs = student(batch[self.student_modality], tuple(dict.fromkeys((settings.endpoint, LOGITS))))
@@ -190,15 +172,15 @@ def check_endpoint(network: nn.Module, endpoint: str, who: str) -> None:
         )
 
 
-def build(specification: TrainingSpec) -> DistillationObjective:
+def build(spec: TrainingSpec) -> DistillationObjective:
     """Build the objective from a training spec."""
-    settings, teacher, target = specification.objective, specification.teacher, None
+    settings, teacher, target = spec.objective, spec.teacher, None
     assert isinstance(settings, Distillation) and teacher is not None
-    clip = (specification.recipe.sampling.num_frames, specification.recipe.sampling.crop)
+    clip = (spec.recipe.sampling.num_frames, spec.recipe.sampling.crop)
     if settings.endpoint != LOGITS:
         with torch.device("meta"):
             meta_teacher = build_network(teacher.model, 1, teacher.modality)
         assert isinstance(meta_teacher, VideoNetwork)
         check_endpoint(meta_teacher, settings.teacher_layer_name, "teacher")
         target = meta_teacher.endpoint_shapes([settings.teacher_layer_name], *clip)[settings.teacher_layer_name]
-    return DistillationObjective(settings, specification.modality, teacher.modality, clip, target)
+    return DistillationObjective(settings, spec.modality, teacher.modality, clip, target)

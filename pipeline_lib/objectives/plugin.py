@@ -43,6 +43,4 @@ class FunctionObjective:
         return {name: loss if name == "total" else loss.detach() for name, loss in losses.items()}
 
 
-def build(spec: TrainingSpec) -> FunctionObjective:
-    """Build the objective from a training spec."""
-    return FunctionObjective(spec)
+build = FunctionObjective

@@ -58,7 +58,7 @@ class StemDistillationObjective:
         return {"total": torch.stack(list(errors.values())).sum()} | {name: x.detach() for name, x in errors.items()}
 
 
-def build(specification: TrainingSpec) -> StemDistillationObjective:
+def build(spec: TrainingSpec) -> StemDistillationObjective:
     """Build the objective from a training spec."""
-    assert isinstance(specification.objective, StemDistillation)
-    return StemDistillationObjective(specification.objective.endpoints)
+    assert isinstance(spec.objective, StemDistillation)
+    return StemDistillationObjective(spec.objective.endpoints)

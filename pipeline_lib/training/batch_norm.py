@@ -60,13 +60,8 @@ def set_momentum(network: nn.Module, momentum: float) -> None:
 def reestimate(network: nn.Module, forward: Callable[[Batch], None], batches: Iterable[Batch]) -> None:
     """Recompute the running statistics as a plain average over training batches (PreciseBN).
 
-    See Wu & Johnson, "Rethinking 'Batch' in BatchNorm" (2021), section 3.2. This runs on a single rank, so call
-    ``separate`` first if BatchNorm is synchronized.
-
-    Args:
-        network: Model to update. Only the layers that ``forward`` runs are affected. Its train/eval mode is restored.
-        forward: Runs the model on one batch.
-        batches: Training batches of the size used in training.
+    See Wu & Johnson, "Rethinking 'Batch' in BatchNorm" (2021), section 3.2. Only the layers that ``forward`` runs are
+    affected. This runs on a single rank, so call ``separate`` first if BatchNorm is synchronized.
     """
     norms = batch_norms(network)
     momenta = [module.momentum for module in norms]

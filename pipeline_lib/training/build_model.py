@@ -43,21 +43,9 @@ def autocast(device: torch.device, precision: str) -> torch.autocast:
 
 
 def build_network(model: ModelConfig, num_classes: int, modality: str, dropout: float = 0.0) -> VideoNetwork:
-    """Build a model, randomly initialized from torch's global RNG.
-
-    Args:
-        model: Registered model name and option overrides.
-        num_classes: Number of logits.
-        modality: ``rgb`` (3 channels), ``flow`` (2 channels) or ``rgb+flow`` (a ``TwoStreams`` model).
-        dropout: Dropout probability before the classifier, unless the model options set one.
-    """
+    """Build a model, randomly initialized from torch's global RNG. ``rgb+flow`` gives a ``TwoStreams`` model."""
     networks = [build_model(model, num_classes, CHANNELS[stream], dropout) for stream in streams(modality)]
     return networks[0] if len(networks) == 1 else TwoStreams(*networks)
-
-
-def build_pathway(model: ModelConfig, in_channels: int) -> VideoNetwork:
-    """Build a randomly initialized motion pathway with a placeholder classifier, which the caller replaces."""
-    return build_model(model, 1, in_channels, 0.0)
 
 
 def build_model(model: ModelConfig, num_classes: int, in_channels: int, dropout: float = 0.0) -> VideoNetwork:
@@ -79,19 +67,11 @@ def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
 
 
 def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> list[str]:
-    """Load initial weights from another run or a pretrained checkpoint, inflating 2D weights if needed.
+    """Load initial weights from another run or a pretrained checkpoint, and return the keys that were not loaded.
 
-    The classifier keeps its random init if the checkpoint has none or has different classes. So do ``added_parts``
-    (e.g. a flow predictor) and layers that image models lack (e.g. gates).
-
-    Args:
-        network: Model to initialize in place.
-        path: Weights file.
-        classes: The model's class names in logit order. The classifier is dropped if the checkpoint names different
-            classes, even if their number matches.
-
-    Returns:
-        Keys of the tensors that were not loaded.
+    2D weights are inflated. The classifier keeps its random init if the checkpoint has none or names other ``classes``,
+    even if their number matches. So do ``added_parts`` (e.g. a flow predictor) and layers that image models lack (e.g.
+    gates).
     """
     tensors, metadata = load_weights(path)
     # The source run's task head does not transfer.

@@ -37,15 +37,10 @@ def _sha256(header: Mapping[str, Any], content: bytes | memoryview) -> str:
 
 
 class Checkpoints:
-    """The checkpoints of one run.
+    """The last ``keep`` checkpoints and the best one of the training with provenance ``digest``.
 
     Each file is a JSON header line (step, digest, payload size, and a SHA-256 of these and the payload) followed by the
     state. A truncated or corrupt file is detected before it is loaded.
-
-    Args:
-        folder: Checkpoint folder, created if necessary.
-        digest: The training's provenance digest. ``store.claim`` sets aside checkpoints with other digests.
-        keep: Number of recent checkpoints to keep, in addition to the best one.
     """
 
     def __init__(self, folder: Path, digest: str, keep: int) -> None:
@@ -120,34 +115,18 @@ class Checkpoints:
 
     def read(self, path: Path) -> tuple[int, dict[str, Any]] | None:
         """Load the step and state of a checkpoint; None if it is corrupt."""
-        header = self._header(path)
-        if header is None:
-            return None
         try:
             with open(path, "rb") as file:
-                file.readline()
-                content = file.read()
-        except FileNotFoundError:
+                header, content = parse_json(file.readline(4096)), file.read()
+        # Any other error of reading says nothing about the file, which is kept.
+        except (FileNotFoundError, ValueError):
+            return None
+        if not isinstance(header, dict) or not {"step", "digest", "sha256", "size"} <= set(header):
             return None
         if _sha256(header, content) != header["sha256"] or self.digest not in ("", header["digest"]):
             return None
         state: dict[str, Any] = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
         return int(header["step"]), state
-
-    @staticmethod
-    def _header(path: Path) -> dict[str, Any] | None:
-        try:
-            with open(path, "rb") as file:
-                header = parse_json(file.readline(4096))
-        # Any other error of reading says nothing about the file, which is kept.
-        except (FileNotFoundError, ValueError):
-            return None
-        complete = isinstance(header, dict) and {"step", "digest", "sha256", "size"} <= set(header)
-        return header if complete else None
-
-    def remove(self) -> None:
-        """Delete the folder. Call this after the final weights are written."""
-        shutil.rmtree(self.folder, ignore_errors=True)
 
 
 class CheckpointPolicy:
@@ -159,13 +138,9 @@ class CheckpointPolicy:
     def __init__(self, recipe: Recipe, checkpoints: Checkpoints, device: torch.device, writes: bool) -> None:
         self.recipe, self.checkpoints, self.device, self.writes = recipe, checkpoints, device, writes
         self._best: Score | None = None
-        self._losses = AverageMeter()
+        self.losses = AverageMeter()
         """Mean training loss since the last comparison with the best checkpoint."""
         self._last = time.monotonic()
-
-    def add(self, total: torch.Tensor) -> None:
-        """Accumulate one step's total loss."""
-        self._losses.add({"total": total})
 
     def is_due(self, step: int) -> bool:
         """Return True if a checkpoint is due after ``step`` steps, by step count or elapsed time."""
@@ -180,11 +155,7 @@ class CheckpointPolicy:
     ) -> None:
         """Save a checkpoint. If the disk is full, skip it with a warning and continue training.
 
-        Args:
-            step: Number of completed steps.
-            weights: Trainable parameters, checked for non-finite values.
-            state: Returns the trainer state. Only called on the writing rank.
-            score: Latest validation score, or None without validation.
+        ``state`` is called only on the writing rank. ``score`` is the latest validation score, if any.
         """
         self._check_finite(step, weights)
         previous_best, is_best = self._best, self._is_best(step, score)
@@ -220,9 +191,9 @@ class CheckpointPolicy:
         The training loss is only compared at fixed steps, so that interruptions do not affect the result.
         """
         if not self.recipe.val_every:
-            if not self._is_fixed(step) or not self._losses.count:
+            if not self._is_fixed(step) or not self.losses.count:
                 return False
-            score = Score(self._losses.take()["total"], step)
+            score = Score(self.losses.take()["total"], step)
         if score is None or score.step != step:
             return False
         # A NaN loss ranks below any other.
@@ -233,12 +204,12 @@ class CheckpointPolicy:
 
     def state(self) -> dict[str, Any]:
         """Return the state to checkpoint."""
-        return {"best": None if self._best is None else list(self._best), "losses": self._losses.state()}
+        return {"best": None if self._best is None else list(self._best), "losses": self.losses.state()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the state from a checkpoint."""
         self._best = None if state["best"] is None else Score(*state["best"])
-        self._losses.restore(state["losses"], self.device)
+        self.losses.restore(state["losses"], self.device)
 
 
 EXIT_INTERRUPTED = 75

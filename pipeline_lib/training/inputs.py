@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch.utils.data import Dataset
@@ -26,14 +26,14 @@ from pipeline_lib.config.training import Recipe, SamplingConfig
 from pipeline_lib.data.loading.dataset import (
     Batch,
     ClipReader,
-    MicroBatchSampler,
     TrainingClips,
     clip_loader,
     directional_labels,
+    micro_batch_samples,
 )
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.objectives.base import TrainingObjective
-from pipeline_lib.objectives.modist.views import PairedClips, StartCounts
+from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.training.validation import curve_videos
 from pipeline_lib.utils.errors import UserError
 
@@ -44,11 +44,8 @@ logger = logging.getLogger(__name__)
 class Part:
     """One micro-batch: the slice [``first``, ``first`` + ``num_clips``) of the global batch.
 
-    Attributes:
-        first: Offset in the global batch.
-        num_clips: Micro-batch size, at least 1.
-        number: Index among all micro-batches of the step, used to seed the RNG.
-        counts: False for the dummy micro-batch of an idle rank, which repeats the first group with zero loss weight.
+    ``number``, its index in the step, seeds the RNG. ``counts`` is False for the dummy micro-batch of an idle rank,
+    which repeats the first group with zero loss weight.
     """
 
     first: int
@@ -124,9 +121,6 @@ def plan_batches(recipe: Recipe, world_size: int, synchronized: bool = False) ->
     Groups have ``recipe.micro_batch_size`` clips regardless of the world size (6 in S3D-G and D3D, on 56 and 64 GPUs).
     If that is None, the global batch is divided evenly among the ranks. Group k goes to rank k % ``world_size``. With
     ``synchronized`` (SyncBatchNorm), every group is split across all ranks instead.
-
-    Raises:
-        UserError: If a synchronized group has fewer clips than there are ranks.
     """
     total, size = recipe.global_batch_size, recipe.micro_batch_size
     if size is None:
@@ -160,52 +154,42 @@ def _even(total: int, num_parts: int) -> list[int]:
 _SPARE_BYTES = 2**30
 
 
+def _open_index(spec: TrainingSpec, layout: Layout, subset: str, reads_motion: bool, **options: Any) -> ClipIndex:
+    motion = spec.motion if reads_motion else None
+    return build_index(layout, spec.dataset, spec.frame_format, motion, spec.num_shards, spec.split, subset, **options)
+
+
 def open_train_index(
-    specification: TrainingSpec, layout: Layout, objective: TrainingObjective, overfit: int | None = None
+    spec: TrainingSpec, layout: Layout, objective: TrainingObjective, overfit: int | None = None
 ) -> ClipIndex:
     """Build the index of training videos, keeping only the first ``overfit`` videos if given."""
-    motion = specification.motion if "flow" in objective.modalities else None
-    if "flow" in objective.modalities and motion is None:
-        raise UserError(f"experiment {specification.experiment} takes flow as input but does not set `motion`")
-    index = build_index(
+    if "flow" in objective.modalities and spec.motion is None:
+        raise UserError(f"experiment {spec.experiment} takes flow as input but does not set `motion`")
+    index = _open_index(
+        spec,
         layout,
-        specification.dataset,
-        specification.frame_format,
-        motion,
-        specification.num_shards,
-        specification.split,
-        "+".join(specification.subsets),
-        with_strengths=specification.objective.needs_strength,
-        share=specification.train_fraction,
-        with_keyframes=specification.objective.needs_keyframes,
-        proposals=specification.objective.learned_boxes.proposals,
+        "+".join(spec.subsets),
+        "flow" in objective.modalities,
+        with_strengths=spec.objective.needs_strength,
+        share=spec.train_fraction,
+        with_keyframes=spec.objective.needs_keyframes,
+        proposals=spec.objective.learned_boxes.proposals,
     )
     return index if overfit is None else index.first(overfit)
 
 
-def open_val_index(specification: TrainingSpec, layout: Layout) -> ClipIndex | None:
+def open_val_index(spec: TrainingSpec, layout: Layout) -> ClipIndex | None:
     """Build the index of validation videos.
 
     Returns None if the run does not validate, or if it only wants a validation curve and the subset is unavailable.
     """
-    recipe, task = specification.recipe, specification.objective.task
-    wants_curve = task is not None and curve_videos(recipe) > 0
-    if not recipe.val_every and not wants_curve:
+    recipe, task = spec.recipe, spec.objective.task
+    if task is None or not (recipe.val_every or curve_videos(recipe)):
         return None
-    dataset_and_format = (specification.dataset, specification.frame_format)
-    assert task is not None, "validation needs a task"
-    motion = specification.motion if "flow" in eval_modalities(task, specification.modality) else None
+    reads_motion = "flow" in eval_modalities(task, spec.modality)
     try:
-        index = build_index(
-            layout,
-            *dataset_and_format,
-            motion,
-            specification.num_shards,
-            specification.split,
-            "validation",
-            with_keyframes=TASKS[task].needs_keyframes,
-        )
-        return index.with_whole_frames() if specification.objective.proposes_boxes else index
+        index = _open_index(spec, layout, "validation", reads_motion, with_keyframes=TASKS[task].needs_keyframes)
+        return index.with_whole_frames() if spec.objective.proposes_boxes else index
     except UserError as error:
         if recipe.val_every or isinstance(error, CorruptFileError):
             raise
@@ -251,29 +235,29 @@ class KeyframeObjective(TrainingObjective, Protocol):
         ...
 
 
-def training_clips(index: ClipIndex, objective: TrainingObjective, specification: TrainingSpec) -> Dataset[Batch]:
+def training_clips(index: ClipIndex, objective: TrainingObjective, spec: TrainingSpec) -> Dataset[Batch]:
     """Build the training dataset, indexed by global sample index.
 
     Each sample is one clip, or two views of a video for contrastive objectives.
     """
-    sampling, seed = specification.recipe.sampling, specification.seed
-    if specification.hardware.local_disk is not None:
-        index = stage_shards(index, objective.modalities, specification.hardware.local_disk)
+    sampling, seed = spec.recipe.sampling, spec.seed
+    if spec.hardware.local_disk is not None:
+        index = stage_shards(index, objective.modalities, spec.hardware.local_disk)
     reader = ClipReader(index, objective.modalities)
-    flip_mode = specification.horizontal_flip
+    flip_mode = spec.horizontal_flip
     if objective.views is not None:
         # Without labels we cannot tell which clips are safe to flip, so flip only if all are.
         motion = objective.views if "flow" in objective.modalities else None
         return PairedClips(reader, sampling, seed, flip_mode == "allowed", motion)
     no_flip_labels = directional_labels(index.classes) if flip_mode == "by_label" else frozenset()
-    recipe = specification.recipe
-    if specification.objective.needs_keyframes:
+    recipe = spec.recipe
+    if spec.objective.needs_keyframes:
         return cast(KeyframeObjective, objective).training_clips(reader, no_flip_labels)
     clips = TrainingClips(
         reader, sampling, seed, flip_mode != "forbidden", no_flip_labels, recipe.mixup, recipe.global_batch_size
     )
-    clips.multi_label = getattr(specification.objective, "multi_label", False)
-    if getattr(specification.objective, "class_weights", False):
+    clips.multi_label = getattr(spec.objective, "multi_label", False)
+    if getattr(spec.objective, "class_weights", False):
         counts = torch.tensor(index.labels.values).long().bincount(minlength=len(index.classes))
         clips.class_weights = 1 / counts.clamp(min=1)
     return clips
@@ -285,22 +269,9 @@ def clip_bytes(sampling: SamplingConfig, objective: TrainingObjective) -> int:
     return 3 * sampling.num_frames * sampling.crop**2 * num_clips
 
 
-def motion_start_counts(clips: Dataset[Batch]) -> StartCounts | None:
-    """Count videos where MoDist's γ allows zero or one clip start. Return None without motion-based sampling."""
-    return clips.start_counts() if isinstance(clips, PairedClips) else None
-
-
 @dataclass(frozen=True)
 class MicroBatches:
-    """Factory for data loaders that yield uint8 micro-batches.
-
-    Attributes:
-        clips: Dataset indexed by global sample index.
-        plan: Assignment of micro-batches to ranks.
-        num_workers: Number of loader workers. Does not affect the samples.
-        pin_memory: Use pinned memory for faster copies to the GPU.
-        clip_bytes: Size of one sample's pixels in bytes.
-    """
+    """Factory for loaders of uint8 micro-batches. ``clips`` is indexed by global sample, of ``clip_bytes`` each."""
 
     clips: Dataset[Batch]
     plan: BatchPlan
@@ -311,7 +282,7 @@ class MicroBatches:
     def of_rank(self, rank: int, first_step: int, last_step: int) -> Iterator[Batch]:
         """Iterate over one rank's micro-batches for the steps in [``first_step``, ``last_step``)."""
         slices = [(part.first, part.num_clips) for part in self.plan.parts[rank]]
-        return self._load(first_step, last_step, slices)
+        return self._load(range(first_step, last_step), slices)
 
     def largest(self, rank: int) -> Batch:
         """Load a rank's first micro-batch, which is its largest, in the main process."""
@@ -323,12 +294,10 @@ class MicroBatches:
         Each batch is a full BatchNorm group, even if training spreads the group across ranks.
         """
         sizes = self.plan.groups
-        num_steps = -(-num_batches // len(sizes))
-        return self._load(
-            first_step, first_step + num_steps, list(zip(accumulate(sizes, initial=0), sizes, strict=False))
-        )
+        steps = range(first_step, first_step + math.ceil(num_batches / len(sizes)))
+        return self._load(steps, list(zip(accumulate(sizes, initial=0), sizes, strict=False)))
 
-    def _load(self, first: int, last: int, places: Sequence[tuple[int, int]]) -> Iterator[Batch]:
-        sampler = MicroBatchSampler(first, last, self.plan.global_batch_size, places)
-        batch_bytes = self.clip_bytes * max(size for _, size in places)
+    def _load(self, steps: range, slices: Sequence[tuple[int, int]]) -> Iterator[Batch]:
+        sampler = micro_batch_samples(steps, self.plan.global_batch_size, slices)
+        batch_bytes = self.clip_bytes * max(size for _, size in slices)
         return iter(clip_loader(self.clips, sampler, self.num_workers, self.pin_memory, batch_bytes))

@@ -95,15 +95,10 @@ def peak_gigabytes(device: torch.device) -> float:
 
 
 class MetricsLog:
-    """Writer for ``metrics.jsonl`` and TensorBoard events.
+    """Writer for ``metrics.jsonl``, which has no timings so that it is reproducible, and for TensorBoard events.
 
-    The JSON lines contain no timings, so runs with the same seed produce identical files.
-
-    Args:
-        path: JSON lines file.
-        tensorboard: TensorBoard log directory, or None to disable it.
-        content: Log contents from the resumed checkpoint. Overwrites anything left by an interrupted run.
-        step: Resumed step, or 0. TensorBoard hides existing events after it (``purge_step``).
+    ``content`` is the log of the checkpoint at ``step``. It replaces whatever an interrupted run has left, and
+    TensorBoard hides the events after that step.
     """
 
     def __init__(self, path: Path, tensorboard: Path | None, content: bytes, step: int) -> None:
@@ -129,11 +124,7 @@ class MetricsLog:
             self._writer = None
 
     def flush(self) -> bytes:
-        """Write the buffered lines to disk and return the whole log (a few hundred bytes per line).
-
-        Raises:
-            OSError: If the disk is full. The lines stay buffered.
-        """
+        """Write the buffered lines and return the whole log. If the disk is full, they stay buffered."""
         content = self.content + self._pending
         write_bytes(self._path, content)
         self.content, self._pending = content, b""
@@ -177,19 +168,11 @@ class AverageMeter:
 
 
 class Metrics:
-    """Logger for averaged training losses, throughput and the progress bar.
-
-    Args:
-        recipe: Provides the number of steps and the logging interval.
-        label: Run name for the progress bar.
-        device: Device on which losses are accumulated.
-        log: JSON lines file on rank 0, None on other ranks.
-        tensorboard: TensorBoard log directory.
-    """
+    """Logger for mean training losses, throughput and the progress bar. ``log`` is None except on rank 0."""
 
     def __init__(self, recipe: Recipe, label: str, device: torch.device, log: Path | None, tensorboard: Path) -> None:
         self.recipe, self.label, self.device = recipe, label, device
-        self._means = AverageMeter()
+        self.losses = AverageMeter()
         self._path, self._tensorboard, self.log = log, tensorboard, b""
         """Log contents up to the last checkpoint."""
         self._log: MetricsLog | None = None
@@ -210,34 +193,22 @@ class Metrics:
         finally:
             self._log.close()
 
-    def add(self, losses: Mapping[str, torch.Tensor]) -> None:
-        """Accumulate one step's losses (float64 scalars)."""
-        self._means.add(losses)
-
     def step_done(self, step: int, lr: float) -> None:
         """Advance the progress bar to ``step`` and, if due, log the mean losses and the learning rate."""
         note = ""
         if step % self.recipe.log_every == 0 or step == self.recipe.steps:
             # Reset on every rank, because all ranks resume from rank 0's checkpoint.
-            values = {"lr": lr, **self._means.take()}
+            values = {"lr": lr, **self.losses.take()}
             if self._log is not None:
-                timed = self._rates(step)
-                self._log.write(step, values, timed)
+                now, num_clips = time.monotonic(), (step - self._last_step) * self.recipe.global_batch_size
+                rate = num_clips / max(now - self._last_time, 1e-9)
+                self._last_time, self._last_step = now, step
+                self._log.write(step, values, {"clips_per_second": rate, "gigabytes": peak_gigabytes(self.device)})
                 # There is no loss if every step since the last line was skipped.
                 loss = f"loss {values['total']:.4g}, " if "total" in values else ""
-                note = f"{loss}{self._validation}{timed['clips_per_second']:.0f} clips/s"
+                note = f"{loss}{self._validation}{rate:.0f} clips/s"
         if self._progress is not None:
             self._progress.advance(1, note)
-
-    def _rates(self, step: int) -> dict[str, float]:
-        now = time.monotonic()
-        num_clips = (step - self._last_step) * self.recipe.global_batch_size
-        stats = {
-            "clips_per_second": num_clips / max(now - self._last_time, 1e-9),
-            "gigabytes": peak_gigabytes(self.device),
-        }
-        self._last_time, self._last_step = now, step
-        return stats
 
     def write(self, step: int, values: Mapping[str, float]) -> None:
         """Log additional metrics at ``step``."""
@@ -248,17 +219,13 @@ class Metrics:
             self._validation = f"{name.replace('validation_', 'val ')} {values[name]:.3g}, "
 
     def state(self) -> dict[str, Any]:
-        """Flush the log and return the state to checkpoint. Call on rank 0 only.
-
-        Raises:
-            OSError: If the disk is full. The lines stay buffered.
-        """
+        """Flush the log and return the state to checkpoint. Call on rank 0 only."""
         assert self._log is not None
         self.log = self._log.flush()
         # Embed the log in the checkpoint, so that one checksum covers both and they cannot get out of sync.
-        return {"means": self._means.state(), "log": self.log.decode()}
+        return {"means": self.losses.state(), "log": self.log.decode()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the state from a checkpoint. Call before the log is opened."""
-        self._means.restore(state["means"], self.device)
+        self.losses.restore(state["means"], self.device)
         self.log = str(state["log"]).encode()

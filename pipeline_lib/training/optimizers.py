@@ -61,14 +61,10 @@ def _base_lr_at(schedule: Schedule, step: int, num_steps: int) -> float:
 
 
 class SkippedSteps:
-    """Rollback for steps with a non-finite loss.
+    """Rollback for up to ``allowed`` steps with a non-finite loss.
 
     A non-finite loss is detected before the optimizer step, when only buffers (BatchNorm statistics) have changed.
     Those are therefore backed up before every step.
-
-    Attributes:
-        allowed: Maximum number of skipped steps. 0 disables the backup.
-        count: Number of steps skipped so far.
     """
 
     def __init__(self, module: nn.Module, allowed: int) -> None:

@@ -8,8 +8,9 @@ Whether checkpointing is needed is decided by a dry run, because cuDNN's workspa
 """
 
 import importlib
+import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -31,16 +32,15 @@ from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.stage_modules import training_modules
-from pipeline_lib.config.training import Recipe
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models.base import TwoStreams, VideoNetwork
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
+from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm
-from pipeline_lib.training.batch_norm import batch_norms
 from pipeline_lib.training.build_model import (
     autocast,
     build_network,
@@ -56,7 +56,6 @@ from pipeline_lib.training.inputs import (
     BatchPlan,
     MicroBatches,
     clip_bytes,
-    motion_start_counts,
     open_train_index,
     open_val_index,
     plan_batches,
@@ -64,7 +63,7 @@ from pipeline_lib.training.inputs import (
 )
 from pipeline_lib.training.metrics_log import Metrics, peak_gigabytes
 from pipeline_lib.training.optimizers import describe_lr
-from pipeline_lib.training.trainer import Losses, Runtime, Trainer
+from pipeline_lib.training.trainer import Losses, Runtime, Trainer, trial_pass
 from pipeline_lib.training.validation import Validation
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.errors import UserError, gpu_is_full
@@ -78,7 +77,7 @@ _STATE_COPIES = 4
 @contextmanager
 def _no_bn_update(block: nn.Module) -> Iterator[None]:
     """Keep BatchNorm running statistics from being updated again during recomputation."""
-    norms = batch_norms(block)
+    norms = batch_norm.batch_norms(block)
     saved = [(norm.momentum, cast(torch.Tensor, norm.num_batches_tracked).clone()) for norm in norms]
     try:
         for norm in norms:
@@ -94,10 +93,7 @@ def _run(block: nn.Module, forward: Callable[..., Any], *inputs: Any) -> Any:
     if not torch.is_grad_enabled():
         return forward(*inputs)
 
-    def contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-        return nullcontext(), _no_bn_update(block)
-
-    return checkpoint(forward, *inputs, use_reentrant=False, context_fn=contexts)
+    return checkpoint(forward, *inputs, use_reentrant=False, context_fn=lambda: (nullcontext(), _no_bn_update(block)))
 
 
 def apply_activation_checkpointing(module: nn.Module) -> None:
@@ -111,12 +107,8 @@ def apply_activation_checkpointing(module: nn.Module) -> None:
 def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], device: torch.device) -> bool:
     """Return True if a forward and backward pass fits in device memory without activation checkpointing.
 
-    Args:
-        module: Model in train mode. Its weights and buffers are preserved. It must not use SyncBatchNorm, because a
-            rank that runs out of memory would deadlock the others.
-        total_loss: Computes the loss of the largest micro-batch.
-        device: Device to test. CPU always returns True, because running out of RAM kills the process instead of raising
-            an error.
+    The module must not use SyncBatchNorm, because a rank that runs out of memory would deadlock the others. On the CPU
+    the answer is always True, because running out of RAM kills the process instead of raising an error.
     """
     if device.type == "cpu":
         return True
@@ -130,38 +122,25 @@ def fits_in_memory(module: nn.Module, total_loss: Callable[[], torch.Tensor], de
 
 def fits(module: nn.Module, total_loss: Callable[[], torch.Tensor], spare_bytes: int, device: torch.device) -> bool:
     """Return True if a forward and backward pass leaves memory for the training state plus ``spare_bytes``."""
-    saved_buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
-    weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
-    state_bytes = _STATE_COPIES * sum(weight.numel() * weight.element_size() for weight in weights)
-    reserved = None
+    state_bytes = _STATE_COPIES * sum(weight.nbytes for weight in module.parameters() if weight.requires_grad)
     try:
-        reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
-        torch.autograd.backward(total_loss())
+        with trial_pass(module):
+            _reserved = torch.empty(state_bytes + spare_bytes, dtype=torch.uint8, device=device)
+            torch.autograd.backward(total_loss())
     except RuntimeError as error:
         if not gpu_is_full(error):
             raise
         return False
-    finally:
-        del reserved
-        for weight in weights:
-            weight.grad = None
-        with torch.no_grad():
-            for buffer, saved in saved_buffers:
-                buffer.copy_(saved)
     return True
 
 
 def train(
-    specification: TrainingSpec,
-    root: Path,
-    output: Path,
-    num_workers: int | None = None,
-    overfit: int | None = None,
+    spec: TrainingSpec, root: Path, output: Path, num_workers: int | None = None, overfit: int | None = None
 ) -> int:
     """Train a model, resuming from the latest checkpoint with the same provenance.
 
     Args:
-        specification: Everything that determines the result.
+        spec: Everything that determines the result.
         root: The output root, with the manifest, shards, teacher and initial weights.
         output: The run's folder. It receives ``specification.json``, ``metrics.jsonl``, ``tensorboard/``, temporary
             ``checkpoints/`` and finally ``weights.safetensors``.
@@ -172,35 +151,34 @@ def train(
         0, or ``EXIT_INTERRUPTED`` after a signal. In that case a checkpoint is saved and the same command resumes.
     """
     layout = Layout(root)
-    device = choose_device(specification.hardware.device)
-    prepare_torch(specification.hardware, device)
+    device = choose_device(spec.hardware.device)
+    prepare_torch(spec.hardware, device)
     with (
         joined(device.type) as ranks,
-        Stage("train", training_modules(specification), output / WEIGHTS, exclusive=ranks.is_main) as stage,
+        Stage("train", training_modules(spec), output / WEIGHTS, exclusive=ranks.is_main) as stage,
     ):
         if device.type == "cuda":
             device = torch.device("cuda", ranks.local_rank)
 
         # What is read, and whether this training has been done already.
-        objective = build_objective(specification)
-        index = ranks.once_per_node(lambda: open_train_index(specification, layout, objective, overfit))
-        recipe = specification.recipe.in_steps(len(index))
-        flip_mode = specification.horizontal_flip
+        objective = build_objective(spec)
+        index = ranks.once_per_node(lambda: open_train_index(spec, layout, objective, overfit))
+        recipe = spec.recipe.in_steps(len(index))
+        flip_mode = spec.horizontal_flip
         if flip_mode == "auto":
-            flip_mode = "allowed" if read_summary(layout.summary(specification.dataset)).is_flip_safe else "forbidden"
-        specification = specification.model_copy(update={"recipe": recipe, "horizontal_flip": flip_mode})
-        validation_index = ranks.once_per_node(lambda: open_val_index(specification, layout))
+            flip_mode = "allowed" if read_summary(layout.summary(spec.dataset)).is_flip_safe else "forbidden"
+        spec = spec.model_copy(update={"recipe": recipe, "horizontal_flip": flip_mode})
+        validation_index = ranks.once_per_node(lambda: open_val_index(spec, layout))
         # A list that only draws a curve shapes no weights: one more video in it must not train again.
         lists = {"clips": index}
         if validation_index is not None and recipe.val_every:
             lists["validation"] = validation_index
-        if ranks.broadcast_object(reuse_weights(stage, specification, layout, lists, device)):
+        if ranks.broadcast_object(reuse_weights(stage, spec, layout, lists, device)):
             return 0
         if not recipe.steps:
             if ranks.is_main:
-                network = first_network(specification, layout, index.classes, ranks)
-                write_artifacts(output, network, b"", specification, index, stage, {})
-                stage.finish({}, [output / TRAINING_LOG, output / SPECIFICATION])
+                network = first_network(spec, layout, index.classes, ranks)
+                finish(stage, network, b"", spec, index, {}, {})
             ranks.barrier()
             return 0
         plan = plan_batches(recipe, ranks.world_size, recipe.sync_bn)
@@ -213,21 +191,21 @@ def train(
             )
 
         # What is trained, and what it learns from.
-        network = first_network(specification, layout, index.classes, ranks)
+        network = first_network(spec, layout, index.classes, ranks)
         module = objective.attach(network)
-        for attribute, path in further_starts(specification, layout).items():
+        for attribute, path in further_starts(spec, layout).items():
             initialize(getattr(network.aux_head, attribute), path)
             ranks.say(f"{attribute} started from {path}")
-        module = prepare_module(module, recipe, device)
-        teacher = (
-            load_teacher(specification, layout, index.classes, device)
-            if specification.objective.needs_teacher
-            else None
-        )
+        if recipe.frozen_batch_norm:
+            batch_norm.freeze(module)
+        if recipe.batch_norm_momentum is not None:
+            batch_norm.set_momentum(module, recipe.batch_norm_momentum)
+        place(module, device)
+        teacher = load_teacher(spec, layout, index.classes, device)
         losses = partial(objective.losses, teacher=teacher)
         workers = loader_workers(num_workers, device, ranks.local_world_size)
-        clips = training_clips(index, objective, specification)
-        starts = motion_start_counts(clips) if ranks.is_main else None
+        clips = training_clips(index, objective, spec)
+        starts = clips.start_counts() if ranks.is_main and isinstance(clips, PairedClips) else None
         if starts is not None:
             ranks.say(
                 f"motion threshold: it allows {starts.starts_allowed} of {starts.starts} starts; "
@@ -235,8 +213,8 @@ def train(
                 f"give their strongest clips; {starts.one_allowed} have one, which is both motion views"
             )
         batches = MicroBatches(clips, plan, workers, device.type == "cuda", clip_bytes(recipe.sampling, objective))
-        cuda_graph = device.type == "cuda" and is_capturable(specification)
-        if not keeps_activations(specification, module, losses, batches, device, ranks):
+        cuda_graph = device.type == "cuda" and is_capturable(spec)
+        if not keeps_activations(spec, module, losses, batches, device, ranks):
             apply_activation_checkpointing(module)
             # Comparing a graph with eager mode needs the memory of two passes.
             cuda_graph = False
@@ -246,15 +224,9 @@ def train(
             cuda_graph = False
         validation = None
         if validation_index is not None:
+            task, modality = load_task(spec.objective.task or "classification"), spec.modality
             validation = Validation(
-                validation_index,
-                recipe,
-                load_task(specification.objective.task or "classification"),
-                specification.modality,
-                specification.seed,
-                plan.micro_batch,
-                ranks,
-                workers,
+                validation_index, recipe, task, modality, spec.seed, plan.micro_batch, ranks, workers
             )
 
         # What is written on the way.
@@ -263,25 +235,23 @@ def train(
             claim(checkpoints.folder, checkpoints.digest)
         ranks.barrier()
         log = checkpoints.folder / TRAINING_LOG
-        label = f"train {specification.experiment} {specification.split}-{specification.seed}"
+        label = f"train {spec.experiment} {spec.split}-{spec.seed}"
         metrics = Metrics(recipe, label, device, log if ranks.is_main else None, output / "tensorboard")
         saving = CheckpointPolicy(recipe, checkpoints, device, writes=ranks.is_main)
 
         # From here on the running step is finished after a signal; before, there is no state to lose.
         with stop_requests() as request:
-            runtime = Runtime(device, ranks, specification.hardware.compile, cuda_graph, request)
-            trainer = Trainer(
-                module, losses, batches, index, recipe, specification.seed, runtime, metrics, saving, validation
-            )
+            runtime = Runtime(device, ranks, spec.hardware.compile, cuda_graph, request)
+            trainer = Trainer(module, losses, batches, index, recipe, spec.seed, runtime, metrics, saving, validation)
             trainer.resume()
             if trainer.step:
                 ranks.say(f"resuming after step {trainer.step}")
             try:
                 has_ended = trainer.run()
             except UserError as error:
-                raise UserError(f"experiment {specification.experiment}: {error}") from error
+                raise UserError(f"experiment {spec.experiment}: {error}") from error
             except torch.OutOfMemoryError as error:
-                raise UserError(memory_message(specification, plan)) from error
+                raise UserError(memory_message(spec, plan)) from error
             if not has_ended:
                 # torchrun and srun end every process when one ends, so none may end before the first has saved.
                 ranks.barrier()
@@ -289,35 +259,40 @@ def train(
                 goes_on = "there" if is_saved else "the last good checkpoint, or from the beginning without one"
                 ranks.say(f"stopped after step {trainer.step}; the same command resumes from {goes_on}")
                 return EXIT_INTERRUPTED
-            cpu_time = {"cpu_seconds": round(float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device))), 2)}
+            cpu_seconds = float(ranks.sum(torch.tensor(trainer.cpu_seconds, device=device)))
             if ranks.is_main:
-                network = trainer.final_network()
-                clip_metadata = {} if starts is None else {"motion_starts": starts._asdict()}
-                write_artifacts(output, network, metrics.log, specification, index, stage, clip_metadata)
-                stage.finish(
-                    figures(trainer) | cpu_time | clip_metadata, [output / TRAINING_LOG, output / SPECIFICATION]
-                )
-                ranks.say(f"time in this run: {shares(trainer.times.summary())}")
-                checkpoints.remove()
+                network, seconds = trainer.final_network(), trainer.times.summary()
+                measurements = {
+                    "seconds": seconds,
+                    "training_seconds": round(trainer.elapsed, 3),
+                    "device": str(device),
+                    "processes": ranks.world_size,
+                    "peak_gigabytes": round(peak_gigabytes(device), 3),
+                    "cpu_seconds": round(cpu_seconds, 2),
+                }
+                clip_facts = {} if starts is None else {"motion_starts": starts._asdict()}
+                finish(stage, network, metrics.log, spec, index, clip_facts, measurements)
+                ranks.say(f"time in this run: {shares(seconds)}")
+                shutil.rmtree(checkpoints.folder, ignore_errors=True)
         ranks.barrier()
     return 0
 
 
-def memory_message(specification: TrainingSpec, plan: BatchPlan) -> str:
+def memory_message(spec: TrainingSpec, plan: BatchPlan) -> str:
     """Return advice for a step that runs out of memory."""
     remedies = ["Stop other processes on this GPU; the same command then resumes from the last checkpoint"]
-    if specification.hardware.compile:
+    if spec.hardware.compile:
         remedies.append("set hardware.compile: false, which allows activation checkpointing")
-    elif specification.hardware.activation_checkpointing == "never":
+    elif spec.hardware.activation_checkpointing == "never":
         remedies.append("set hardware.activation_checkpointing: auto (the same weights, about a third slower)")
-    if plan.synchronized or specification.recipe.micro_batch_size is None:
+    if plan.synchronized or spec.recipe.micro_batch_size is None:
         remedies.append("use more GPUs (hardware.gpus_per_training, or the cluster profile)")
     if not plan.synchronized:
         remedies.append(
             "set a smaller recipe.micro_batch_size, which restarts the training and changes the BatchNorm statistics"
         )
     return (
-        f"experiment {specification.experiment}: the GPU is out of memory with {plan.micro_batch} clips per forward "
+        f"experiment {spec.experiment}: the GPU is out of memory with {plan.micro_batch} clips per forward "
         f"pass. {'; or '.join(remedies)}."
     )
 
@@ -339,91 +314,77 @@ def prepare_torch(hardware: Hardware, device: torch.device) -> None:
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
 
 
-def build_objective(specification: TrainingSpec) -> TrainingObjective:
+def build_objective(spec: TrainingSpec) -> TrainingObjective:
     """Instantiate the spec's training objective."""
-    module = importlib.import_module(specification.objective.module)
-    objective: TrainingObjective = module.build(specification)
+    module = importlib.import_module(spec.objective.module)
+    objective: TrainingObjective = module.build(spec)
     return objective
 
 
 def reuse_weights(
-    stage: Stage,
-    specification: TrainingSpec,
-    layout: Layout,
-    lists: Mapping[str, ClipIndex],
-    device: torch.device,
+    stage: Stage, spec: TrainingSpec, layout: Layout, lists: Mapping[str, ClipIndex], device: torch.device
 ) -> bool:
     """Set the training's provenance, and return whether matching weights already exist."""
-    parameters = specification.identity | {name: index.digest for name, index in lists.items()}
+    parameters = spec.identity | {name: index.digest for name, index in lists.items()}
     inputs = {}
-    further = further_starts(specification, layout).values()
-    teacher = teacher_path(specification, layout)
-    for path in (*([] if teacher is None else [teacher]), *start_paths(specification, layout).values(), *further):
+    further = further_starts(spec, layout).values()
+    teacher = teacher_path(spec, layout)
+    for path in (*([] if teacher is None else [teacher]), *start_paths(spec, layout).values(), *further):
         if not path.is_file():
             raise UserError(f"{path} is missing: the experiment that makes it has to be trained first")
         inputs[path] = content_digest(path)
     versions = torch_versions(device.type)
     versions |= distribution_versions(["numpy", "simplejpeg", "opencv-contrib-python-headless"])
-    summary = layout.summary(specification.dataset)
+    summary = layout.summary(spec.dataset)
     shards = {name: value for index in lists.values() for name, value in index.inputs.items()}
     return stage.reuse(parameters, inputs, versions, shards | {summary: content_digest(summary)})
 
 
-def teacher_path(specification: TrainingSpec, layout: Layout) -> Path | None:
+def teacher_path(spec: TrainingSpec, layout: Layout) -> Path | None:
     """Return the path of the teacher's weights, if there is a teacher."""
-    teacher = specification.teacher
+    teacher = spec.teacher
     return None if teacher is None else layout.weights(teacher.experiment, str(teacher.split), str(teacher.seed))
 
 
-def start_paths(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
+def start_paths(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
     """Return the initial weights of each stream by modality, omitting randomly initialized ones."""
-    starts = zip(streams(specification.modality), (specification.init_from, specification.flow_init_from), strict=False)
+    starts = zip(streams(spec.modality), (spec.init_from, spec.flow_init_from), strict=False)
     return {seen: layout.start(init_from) for seen, init_from in starts if init_from not in (RANDOM, None)}
 
 
-def further_starts(specification: TrainingSpec, layout: Layout) -> dict[str, Path]:
+def further_starts(spec: TrainingSpec, layout: Layout) -> dict[str, Path]:
     """Return the initial weights of models inside the auxiliary head, by attribute name."""
-    return {name: layout.start(init_from) for name, init_from in specification.objective.first_weights.items()}
+    return {name: layout.start(init_from) for name, init_from in spec.objective.first_weights.items()}
 
 
-def first_network(specification: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> nn.Module:
+def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ranks: DistContext) -> nn.Module:
     """Build the model and load its initial weights, if the spec names any."""
-    torch.manual_seed(int(generator(specification.seed, INITIALIZATION, 0).integers(2**62)))
-    network = build_network(specification.model, len(classes), specification.modality, specification.recipe.dropout)
-    if specification.objective.copies_teacher and (path := teacher_path(specification, layout)):
+    torch.manual_seed(int(generator(spec.seed, INITIALIZATION, 0).integers(2**62)))
+    network = build_network(spec.model, len(classes), spec.modality, spec.recipe.dropout)
+    if spec.objective.copies_teacher and (path := teacher_path(spec, layout)):
         shapes = {name: tensor.shape for name, tensor in network.state_dict().items()}
         tensors = {name: tensor for name, tensor in load_weights(path)[0].items() if shapes.get(name) == tensor.shape}
         network.load_state_dict(tensors, strict=False)
-    for seen, init_from in start_paths(specification, layout).items():
+    for seen, init_from in start_paths(spec, layout).items():
         fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, init_from, classes)
         ranks.say(f"started from {init_from}; random: {grouped(fresh) or 'nothing'}")
-        if fresh and not specification.recipe.steps:
+        if fresh and not spec.recipe.steps:
             raise UserError(
-                f"experiment {specification.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
-                "not "
-                f"hold the whole network: {grouped(fresh)} would stay random. A classifier is taken over if its "
-                f"classes are those of {specification.dataset}, in the same order."
+                f"experiment {spec.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
+                f"not hold the whole network: {grouped(fresh)} would stay random. A classifier is taken over if its "
+                f"classes are those of {spec.dataset}, in the same order."
             )
     return network
 
 
-def prepare_module(module: TrainModule, recipe: Recipe, device: torch.device) -> TrainModule:
-    """Move the module to its device and configure BatchNorm from the recipe, without synchronizing it."""
-    if recipe.frozen_batch_norm:
-        batch_norm.freeze(module)
-    if recipe.batch_norm_momentum is not None:
-        batch_norm.set_momentum(module, recipe.batch_norm_momentum)
-    return place(module, device)
-
-
-def is_capturable(specification: TrainingSpec) -> bool:
+def is_capturable(spec: TrainingSpec) -> bool:
     """Return whether the settings allow a CUDA graph. A plug-in may keep state in Python, which a replay would skip."""
-    has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(specification))
-    return specification.hardware.cuda_graph and specification.objective.is_capturable and not has_plugins
+    has_plugins = any(name.startswith(PLUGIN_PREFIX) for name in training_modules(spec))
+    return spec.hardware.cuda_graph and spec.objective.is_capturable and not has_plugins
 
 
 def keeps_activations(
-    specification: TrainingSpec,
+    spec: TrainingSpec,
     module: TrainModule,
     losses: Losses,
     batches: MicroBatches,
@@ -434,7 +395,7 @@ def keeps_activations(
 
     We do not shrink the micro-batch instead, because that changes the BatchNorm statistics and so the weights.
     """
-    hardware = specification.hardware
+    hardware = spec.hardware
     if hardware.activation_checkpointing != "auto":
         return hardware.activation_checkpointing == "never"
     if hardware.compile:
@@ -446,7 +407,7 @@ def keeps_activations(
         # They are not synchronized yet, and a process may have a single clip, which has no deviation to divide by.
         for norm in batch_norm.batch_norms(module):
             norm.eval()
-        with autocast(device, specification.recipe.precision):
+        with autocast(device, spec.recipe.precision):
             return losses(module, clips)["total"]
 
     without_room = int(ranks.sum(torch.tensor(int(not fits_in_memory(module, total_loss, device)), device=device)))
@@ -458,60 +419,43 @@ def keeps_activations(
     return not without_room
 
 
-def load_teacher(
-    specification: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device
-) -> nn.Module:
-    """Load the teacher, frozen and in eval mode."""
-    path = teacher_path(specification, layout)
-    assert path is not None and specification.teacher is not None
+def load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], device: torch.device) -> nn.Module | None:
+    """Load the teacher, frozen and in eval mode, if the objective has one."""
+    if not spec.objective.needs_teacher:
+        return None
+    path = teacher_path(spec, layout)
+    assert path is not None and spec.teacher is not None
     network, config = load_network(path)
-    if specification.objective.distills_logits and not same_classes(config.classes or (), classes):
+    if spec.objective.distills_logits and not same_classes(config.classes or (), classes):
         raise UserError(
-            f"experiment {specification.experiment}: its teacher {specification.teacher.experiment} predicts the "
-            f"{config.num_classes} classes of {specification.teacher.dataset}, not the {len(classes)} of "
-            f"{specification.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
+            f"experiment {spec.experiment}: its teacher {spec.teacher.experiment} predicts the "
+            f"{config.num_classes} classes of {spec.teacher.dataset}, not the {len(classes)} of "
+            f"{spec.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
         )
     return place(TrainModule(network), device).eval().requires_grad_(False)
 
 
-def write_artifacts(
-    output: Path,
+def finish(
+    stage: Stage,
     network: nn.Module,
     log: bytes,
-    specification: TrainingSpec,
+    spec: TrainingSpec,
     index: ClipIndex,
-    stage: Stage,
-    found: Mapping[str, Any],
+    clip_facts: dict[str, Any],
+    measurements: dict[str, Any],
 ) -> None:
-    """Write the spec, the log and finally the weights, which mark the training as finished.
-
-    ``found`` holds facts about the training clips for the weights' metadata.
-    """
-    write_json(output / SPECIFICATION, specification.model_dump(mode="json"))
-    write_bytes(output / TRAINING_LOG, log)
-    config = InferenceConfig.from_training(specification, index.classes, index.frame_format, index.fps)
-    save_weights(
-        stage.output,
-        network.state_dict(),
-        {
-            "specification": specification.model_dump(mode="json"),
-            "provenance": stage.record | beside_digests([output / TRAINING_LOG, output / SPECIFICATION]),
-            "config": config.model_dump(mode="json"),
-            **found,
-        },
-    )
-
-
-def figures(trainer: Trainer) -> dict[str, Any]:
-    """Return this run's measurements for its sidecar."""
-    device = trainer.runtime.device
-    return {
-        "seconds": trainer.times.summary(),
-        "training_seconds": round(trainer.elapsed, 3),
-        "device": str(device),
-        "processes": trainer.runtime.ranks.world_size,
-        "peak_gigabytes": round(peak_gigabytes(device), 3),
+    """Write the spec, the log, the weights, which mark the training as finished, and the sidecar."""
+    log_path, spec_path = stage.output.with_name(TRAINING_LOG), stage.output.with_name(SPECIFICATION)
+    write_json(spec_path, spec.model_dump(mode="json"))
+    write_bytes(log_path, log)
+    config = InferenceConfig.from_training(spec, index.classes, index.frame_format, index.fps)
+    metadata = {
+        "specification": spec.model_dump(mode="json"),
+        "provenance": stage.record | beside_digests([log_path, spec_path]),
+        "config": config.model_dump(mode="json"),
     }
+    save_weights(stage.output, network.state_dict(), metadata | clip_facts)
+    stage.finish(measurements | clip_facts, [log_path, spec_path])
 
 
 def shares(seconds: Mapping[str, float]) -> str:

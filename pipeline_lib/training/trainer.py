@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import torch
 from torch import Tensor, nn
@@ -63,17 +63,30 @@ class _Graph(NamedTuple):
         return self.result
 
 
-class GraphedPass:
-    """A training pass with one CUDA graph per batch shape.
+@contextmanager
+def trial_pass(module: nn.Module) -> Iterator[None]:
+    """Restore a module's gradients and BatchNorm statistics afterwards."""
+    gradients = [(weight, weight.grad) for weight in module.parameters()]
+    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
+    try:
+        yield
+    finally:
+        for weight, gradient in gradients:
+            weight.grad = gradient
+        with torch.no_grad():
+            for buffer, saved in buffers:
+                buffer.copy_(saved)
 
-    Args:
-        module: The trained module, on the current GPU.
-        forward: Maps a batch to its named losses. It must run the same operators for all batches of one shape, and keep
-            no state outside the module's buffers.
+
+class GraphedPass:
+    """A training pass of a module on the current GPU, with one CUDA graph per batch shape.
+
+    ``forward`` maps a batch to its named losses. It must run the same operators for all batches of one shape, and keep
+    no state outside the module's buffers.
     """
 
     def __init__(self, module: nn.Module, forward: Callable[[Outputs], Outputs]) -> None:
-        self._forward, self._buffers = forward, list(module.buffers())
+        self._module, self._forward = module, forward
         self._weights = [weight for weight in module.parameters() if weight.requires_grad]
         self._graphs: dict[frozenset, _Graph] = {}
         # The graphs can share memory, because each result is used before the next replay.
@@ -116,22 +129,10 @@ class GraphedPass:
         gradients = {weight: weight.grad for weight in self._weights if weight.grad is not None}
         return _Result({name: loss.detach() for name, loss in losses.items()}, gradients)
 
-    @contextmanager
-    def _trial(self, seed: int) -> Iterator[None]:
-        """Seed the RNG, and afterwards restore the gradients and the BatchNorm statistics."""
-        gradients, buffers = [weight.grad for weight in self._weights], [buffer.clone() for buffer in self._buffers]
-        torch.manual_seed(seed)
-        try:
-            yield
-        finally:
-            for weight, gradient in zip(self._weights, gradients, strict=True):
-                weight.grad = gradient
-            for buffer, saved in zip(self._buffers, buffers, strict=True):
-                buffer.copy_(saved)
-
     def _capture(self, batch: Outputs, seed: int) -> _Graph:
         graph, inputs = torch.cuda.CUDAGraph(), {name: tensor.clone() for name, tensor in batch.items()}
-        with self._trial(seed):
+        with trial_pass(self._module):
+            torch.manual_seed(seed)
             self._stream.wait_stream(torch.cuda.current_stream())
             try:
                 with torch.cuda.stream(self._stream):
@@ -146,9 +147,10 @@ class GraphedPass:
     def _compare(self, graph: _Graph, batch: Outputs, seed: int) -> None:
         results = []
         for run in (self._run, graph.replay):
-            with self._trial(seed):
+            with trial_pass(self._module):
+                torch.manual_seed(seed)
                 losses, gradients = run(batch)
-                buffers = [buffer for buffer in self._buffers if buffer.is_floating_point()]
+                buffers = [buffer for buffer in self._module.buffers() if buffer.is_floating_point()]
                 groups = {"loss": [losses["total"]], "gradients": gradients.values(), "buffers": buffers}
                 results.append({name: _flat(tensors) for name, tensors in groups.items() if tensors})
         eager, replayed = results
@@ -175,25 +177,13 @@ def _no_host_sync() -> Iterator[None]:
         torch.cuda.set_sync_debug_mode(mode)
 
 
-class Losses(Protocol):
-    """Loss function of an objective, with its teacher already bound."""
-
-    def __call__(self, student: Forward, batch: Outputs) -> Outputs:
-        """Return named scalar losses. ``total`` is minimized and the others are only logged."""
-        ...
+Losses: TypeAlias = Callable[[Forward, Outputs], Outputs]
+"""An objective's ``losses``, with its teacher already bound."""
 
 
 @dataclass(frozen=True)
 class Runtime:
-    """Execution environment of a training process.
-
-    Attributes:
-        device: This rank's device.
-        ranks: Distributed context.
-        compile: Whether to use ``torch.compile``.
-        cuda_graph: Whether to replay the passes from CUDA graphs.
-        request: Set when a stop signal is received.
-    """
+    """Execution environment of a training process."""
 
     device: torch.device
     ranks: DistContext
@@ -213,12 +203,6 @@ class Trainer:
     random numbers as an uninterrupted one, even with a different world size as long as the micro-batches stay the same.
 
     ``module`` must already be on its device. ``index`` is only used to name videos in error messages.
-
-    Attributes:
-        step: Number of completed steps.
-        schedule: Learning rate schedule, scaled to the global batch size.
-        average: EMA of the module, or None if disabled.
-        times: Seconds per phase on this rank.
     """
 
     def __init__(
@@ -238,6 +222,7 @@ class Trainer:
         self.recipe, self.seed, self.runtime = recipe, seed, runtime
         self.metrics, self.saving, self.validation = metrics, saving, validation
         self.step = 0
+        """Number of completed steps."""
         # A plug-in may initialize its model from a source of randomness that is not seeded.
         runtime.ranks.share(tensor.detach() for tensor in (*module.parameters(), *module.buffers()))
         self._model: Any = torch.compile(module) if runtime.compile else module
@@ -345,8 +330,8 @@ class Trainer:
         self.module.end_step(self.runtime.ranks)
         if self.average is not None:
             self.average.update_parameters(self.module)
-        self.metrics.add(means)
-        self.saving.add(means["total"])
+        self.metrics.losses.add(means)
+        self.saving.losses.add({"total": means["total"]})
 
     def _not_finite(self, videos: list[torch.Tensor]) -> UserError:
         ids = ", ".join(self.index.ids[row] for row in torch.cat(videos).tolist())
@@ -392,11 +377,7 @@ class Trainer:
         }
 
     def resume(self) -> None:
-        """Resume from the latest valid checkpoint, if there is one.
-
-        Raises:
-            UserError: If the ranks see different checkpoints.
-        """
+        """Resume from the latest valid checkpoint, if there is one."""
         checkpoint = self.saving.checkpoints.latest()
         step = 0 if checkpoint is None else checkpoint[0]
         main_step = self.runtime.ranks.broadcast_object(step)

@@ -64,18 +64,7 @@ class Score(NamedTuple):
 
 
 class Validation:
-    """Periodic evaluation during training. Does not affect the training state, including its RNG.
-
-    Args:
-        index: Validation videos.
-        recipe: Provides the interval, number of videos and clip size. Clips are centered and not flipped.
-        task: Defines the predictions and metrics, as in the ``evaluate`` stage.
-        modality: Input modality of the model.
-        seed: Selects the videos if ``recipe.validation_videos`` limits their number (see ``eval_rows``).
-        batch: Batch size.
-        ranks: Distributed context. Videos are sharded across ranks.
-        num_workers: Number of loader workers.
-    """
+    """Periodic evaluation with the task's own metrics, sharded across ranks. It leaves the training state alone."""
 
     def __init__(
         self,
@@ -105,11 +94,7 @@ class Validation:
 
     @torch.no_grad()
     def run(self, module: nn.Module, step: int, device: torch.device) -> dict[str, float]:
-        """Evaluate ``module.network``, which must be in eval mode, and update ``score``.
-
-        Returns:
-            ``validation_loss`` and the task's other metrics, averaged over the videos of all ranks.
-        """
+        """Evaluate a module in eval mode, update ``score``, and return the metrics' means over all ranks' videos."""
         with autocast(device, self.precision):
             forward = self.task.forward(module.network, self.modality)  # type: ignore[arg-type]
             sums = self.task.sums(self.index, video_outputs(self.clips, forward, device, self.num_workers))

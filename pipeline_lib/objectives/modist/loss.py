@@ -5,6 +5,7 @@ equations 1 to 3. Only the visual pathway is exported.
 """
 
 import copy
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
@@ -16,7 +17,7 @@ from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.objectives.modist.views import MotionViews
-from pipeline_lib.training.build_model import build_pathway
+from pipeline_lib.training.build_model import build_model
 from pipeline_lib.training.distributed import DistContext
 
 EMPTY = -1
@@ -27,17 +28,10 @@ NUM_NEIGHBORS, VOTE_TEMPERATURE = 20, 0.07
 
 
 def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, temperature: float) -> Tensor:
-    """Compute the InfoNCE loss (MoDist, equation 1), averaged over the batch.
+    """Compute the mean InfoNCE loss (MoDist, equation 1) of L2-normalized embeddings. The paper's τ is 0.1.
 
-    Args:
-        queries: L2-normalized embeddings (B, D). The only input that receives gradients.
-        keys: L2-normalized positives (B, D).
-        negatives: L2-normalized memory bank entries (N, D).
-        allowed: Boolean mask (B, N), False for negatives to exclude (same video or empty entry).
-        temperature: τ > 0. The paper uses 0.1.
-
-    Returns:
-        A scalar. Queries without any allowed negatives contribute zero.
+    Only ``queries`` (B, D) receive gradients, not their positive ``keys`` (B, D) or the ``negatives`` (N, D).
+    ``allowed`` (B, N) masks the negatives, and a query without any contributes zero.
     """
     positive = (queries * keys.detach()).sum(dim=1, keepdim=True)
     negative = (queries @ negatives.detach().T).masked_fill(~allowed, float("-inf"))
@@ -46,14 +40,10 @@ def info_nce(queries: Tensor, keys: Tensor, negatives: Tensor, allowed: Tensor, 
 
 
 class MemoryBank(nn.Module):
-    """FIFO queue of momentum embeddings and the index of each one's source video.
+    """FIFO queue of momentum embeddings (65,536 × 128 in the paper) and the index of each one's source video.
 
     Empty entries are masked, so early steps simply have fewer negatives. We do not wait for the queue to fill, because
     small datasets and debug runs may never fill it.
-
-    Args:
-        size: Number of entries (65,536 in the paper).
-        dimension: Embedding dimension D (128 in the paper).
     """
 
     embeddings: Tensor
@@ -63,8 +53,6 @@ class MemoryBank(nn.Module):
 
     def __init__(self, size: int, dimension: int) -> None:
         super().__init__()
-        if size < 1:
-            raise ValueError(f"a memory bank of {size} rows")
         self.register_buffer("embeddings", torch.zeros(size, dimension))
         self.register_buffer("video_index", torch.full((size,), EMPTY, dtype=torch.int64))
         self.register_buffer("labels", torch.full((size,), EMPTY, dtype=torch.int64))
@@ -94,17 +82,9 @@ class MemoryBank(nn.Module):
 
 @torch.no_grad()
 def vote(bank: MemoryBank, queries: Tensor, video_index: Tensor) -> Tensor:
-    """Predict labels by weighted k-NN over the memory bank, to monitor self-supervised training.
+    """Predict int64 (B,) labels of L2-normalized (B, D) queries by k-NN over the bank, to monitor the training.
 
-    The ``NUM_NEIGHBORS`` nearest entries from other videos vote with weight exp(cosine / 0.07).
-
-    Args:
-        bank: Memory bank with labels.
-        queries: L2-normalized embeddings (B, D).
-        video_index: Source video of each query, int64 (B,).
-
-    Returns:
-        Labels as int64 (B,), ``EMPTY`` for queries without valid neighbors.
+    The nearest entries from other videos vote with weight exp(cosine / 0.07). A query without any gets ``EMPTY``.
     """
     similarity = (queries.detach() @ bank.embeddings.T).masked_fill(~bank.allowed(video_index), float("-inf"))
     nearest = similarity.topk(min(NUM_NEIGHBORS, similarity.shape[1]), dim=1)
@@ -153,41 +133,33 @@ class MoDistModule(TrainModule):
     def __init__(self, network: VideoNetwork, settings: MotionDistillation, motion: VideoNetwork | None) -> None:
         super().__init__(network)
         self.settings = settings
-        backbones: dict[str, VideoNetwork] = {VISUAL: network}
-        if motion is not None:
-            backbones[MOTION] = motion
         self.motion = motion
+        backbones = {VISUAL: network} if motion is None else {VISUAL: network, MOTION: motion}
         self.projections = nn.ModuleDict()
+        self.momentum: Any = nn.ModuleDict()
         for name, backbone in backbones.items():
             backbone.remove_classifier()
             channels = backbone.endpoint_shapes([LOGITS])[LOGITS][0]
             self.projections[name] = ProjectionHead(
-                channels,
-                settings.dimension,
-                settings.num_hidden,
-                settings.hidden_width,
-                settings.projection_norm,
+                channels, settings.dimension, settings.num_hidden, settings.hidden_width, settings.projection_norm
             )
-        self.momentum = nn.ModuleDict(
-            {
-                name: nn.ModuleDict(
-                    {"trunk": copy.deepcopy(backbone), "projection": copy.deepcopy(self.projections[name])}
-                ).requires_grad_(False)
-                for name, backbone in backbones.items()
-            }
+            encoder = {"trunk": copy.deepcopy(backbone), "projection": copy.deepcopy(self.projections[name])}
+            self.momentum[name] = nn.ModuleDict(encoder).requires_grad_(False)
+        self.banks: Any = nn.ModuleDict(
+            {name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones}
         )
-        self.banks = nn.ModuleDict({name: MemoryBank(settings.bank_size, settings.dimension) for name in backbones})
         self._pending: list[dict[str, Tensor]] = []
 
+    def _backbone(self, name: str) -> nn.Module:
+        return self.network if name == VISUAL else cast(nn.Module, self.motion)
+
     def _online(self, name: str, clips: Tensor) -> Tensor:
-        backbone = self.network if name == VISUAL else self.motion
-        assert backbone is not None
-        return embed(self.projections[name](backbone(clips)))
+        return embed(self.projections[name](self._backbone(name)(clips)))
 
     @torch.no_grad()
     def _keys(self, name: str, clips: Tensor) -> Tensor:
         encoder = self.momentum[name]
-        return embed(encoder["projection"](encoder["trunk"](clips)))  # type: ignore[index]
+        return embed(encoder["projection"](encoder["trunk"](clips)))
 
     def forward(self, batch: Tensor | Outputs, names: tuple[str, ...] = ()) -> Outputs:
         """Compute the losses of a ``PairedClips`` batch, whose ``rgb`` and ``flow`` hold B queries, then B keys.
@@ -208,9 +180,7 @@ class MoDistModule(TrainModule):
             sample_info = {name: batch[name] for name in ("samples", "videos", "labels")}
             self._remember({**sample_info, **keys})
         with torch.autocast(videos.device.type, enabled=False):
-            bank = self.banks[VISUAL]
-            assert isinstance(bank, MemoryBank)
-            correct = (vote(bank, queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
+            correct = (vote(self.banks[VISUAL], queries[VISUAL], videos) == batch["labels"]) & (batch["labels"] >= 0)
             return {**self._losses(queries, keys, videos), "knn_top1": correct.float().mean()}
 
     # torch.compile would recompile for every list length, i.e. for every gradient accumulation step.
@@ -222,7 +192,6 @@ class MoDistModule(TrainModule):
         def contrast(query: str, key: str) -> Tensor:
             # Equation 2: negatives come from the query's pathway, even if the key comes from the other one.
             bank = self.banks[query]
-            assert isinstance(bank, MemoryBank)
             allowed = bank.allowed(videos)
             return info_nce(queries[query], keys[key], bank.embeddings, allowed, self.settings.temperature)
 
@@ -240,12 +209,9 @@ class MoDistModule(TrainModule):
     def begin_step(self) -> None:
         """Update the momentum encoders, once per step and before its keys are computed."""
         self._pending.clear()
-        update_momentum(self.network, self.momentum[VISUAL]["trunk"], self.settings.momentum)  # type: ignore[index]
-        if self.motion is not None:
-            update_momentum(self.motion, self.momentum[MOTION]["trunk"], self.settings.momentum)  # type: ignore[index]
-        for name, projection in self.projections.items():
-            ema_head = self.momentum[name]["projection"]  # type: ignore[index]
-            update_momentum(projection, ema_head, self.settings.momentum)
+        for name, encoder in self.momentum.items():
+            update_momentum(self._backbone(name), encoder["trunk"], self.settings.momentum)
+            update_momentum(self.projections[name], encoder["projection"], self.settings.momentum)
 
     @torch.no_grad()
     def end_step(self, ranks: DistContext) -> None:
@@ -259,7 +225,6 @@ class MoDistModule(TrainModule):
         order = gathered.pop("samples").argsort()
         gathered = {name: rows[order] for name, rows in gathered.items()}
         for name, bank in self.banks.items():
-            assert isinstance(bank, MemoryBank)
             bank.enqueue(gathered[name], gathered["videos"], gathered["labels"])
         self._pending.clear()
 
@@ -271,11 +236,7 @@ class MotionDistillationObjective:
         self.settings, self.motion_kind = settings, motion_kind
         self.modalities: tuple[str, ...] = ("rgb", "flow") if settings.reads_motion else ("rgb",)
         self.views: MotionViews | None = MotionViews(
-            settings.motion_frames,
-            settings.motion_stride,
-            settings.threshold,
-            settings.jitter,
-            settings.threshold_of,
+            settings.motion_frames, settings.motion_stride, settings.threshold, settings.jitter, settings.threshold_of
         )
 
     def attach(self, network: nn.Module) -> TrainModule:
@@ -284,7 +245,9 @@ class MotionDistillationObjective:
         motion = None
         if self.settings.reads_motion:
             assert self.motion_kind is not None
-            motion = build_pathway(self.settings.motion_network, len(self.motion_kind.channels))
+            motion = build_model(
+                self.settings.motion_network, num_classes=1, in_channels=len(self.motion_kind.channels)
+            )
         return MoDistModule(network, self.settings, motion)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
@@ -294,7 +257,7 @@ class MotionDistillationObjective:
         return student(inputs, ())  # type: ignore[arg-type]
 
 
-def build(specification: TrainingSpec) -> MotionDistillationObjective:
+def build(spec: TrainingSpec) -> MotionDistillationObjective:
     """Build the objective from a training spec."""
-    assert isinstance(specification.objective, MotionDistillation)
-    return MotionDistillationObjective(specification.objective, specification.motion_kind)
+    assert isinstance(spec.objective, MotionDistillation)
+    return MotionDistillationObjective(spec.objective, spec.motion_kind)

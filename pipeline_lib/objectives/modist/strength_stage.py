@@ -28,19 +28,12 @@ def frame_strength(quantized: np.ndarray, quantization: Quantization) -> float:
 
 
 def measure_strength(motion: Path, output: Path) -> dict[str, Any]:
-    """Write a Parquet table with the columns ``id`` and ``strength`` (float32 per frame), in shard order.
-
-    Returns:
-        Video and frame counts, or an empty dict if the table is up to date.
-    """
+    """Write the columns ``id`` and ``strength`` (float32 per frame). Return counts, or nothing if it is up to date."""
     with Stage("motion_strength", STRENGTH, output) as stage:
         shard = Shard(motion)
         quantization = Quantization.from_record(shard.record)
         if stage.reuse(
-            {
-                "measure": "mean of |value| / bound over pixels and channels",
-                "quantization": quantization.attributes(),
-            },
+            {"measure": "mean of |value| / bound over pixels and channels", "quantization": quantization.attributes()},
             {motion: content_digest(motion)},
             distribution_versions(["numpy", "simplejpeg"]),
         ):

@@ -36,16 +36,9 @@ NUM_VIEWS = 2
 
 @dataclass(frozen=True)
 class MotionViews:
-    """Sampling options for motion clips.
+    """Sampling options for motion clips, from the settings of the same names in ``MotionDistillation``.
 
-    Attributes:
-        num_frames: Clip length (16 in MoDist).
-        stride: Stride in the same unit as for RGB clips: stored frames, or 1 / ``fps`` seconds. MoDist uses 4, which
-            spans as much as 8 RGB frames at stride 8.
-        threshold: Motion threshold γ. 0 allows any clip.
-        jitter: If False, align each RGB view with the opposite motion view (the pairs of equation 2), as in the paper's
-            ablation without temporal jitter.
-        threshold_of: Quantity compared with γ. See ``MotionDistillation.threshold_of``.
+    Without ``jitter``, each RGB view is aligned with the opposite motion view (the pairs of equation 2).
     """
 
     num_frames: int
@@ -56,14 +49,9 @@ class MotionViews:
 
 
 class StartCounts(NamedTuple):
-    """Statistics on the effect of the motion threshold γ.
+    """Effect of the motion threshold γ: how many of the possible starts it allows, in how many videos none or one.
 
-    Attributes:
-        videos: Number of videos.
-        none_allowed: Videos with no valid start, which fall back to their strongest clips.
-        one_allowed: Videos with one valid start, whose two motion views are identical.
-        starts: Total number of possible starts.
-        starts_allowed: Number of starts that pass γ.
+    Videos without a start fall back to their strongest clips, and those with one have two identical motion views.
     """
 
     videos: int
@@ -76,21 +64,11 @@ class StartCounts(NamedTuple):
 class PairedClips(Dataset[Batch]):
     """Dataset of two views per video. Each sample is a pure function of (seed, global sample index) and the index.
 
-    Args:
-        reader: Reader for ``rgb`` and optionally ``flow``.
-        sampling: Sampling options for RGB clips.
-        seed: Random seed.
-        horizontal_flip: Whether to flip RGB clips at random.
-        motion: Sampling options for motion clips, or None for RGB only.
+    ``sampling`` and ``horizontal_flip`` apply to the RGB clips. Without ``motion`` there are only those.
     """
 
     def __init__(
-        self,
-        reader: ClipReader,
-        sampling: SamplingConfig,
-        seed: int,
-        horizontal_flip: bool,
-        motion: MotionViews | None,
+        self, reader: ClipReader, sampling: SamplingConfig, seed: int, horizontal_flip: bool, motion: MotionViews | None
     ) -> None:
         self.reader, self.sampling, self.seed = reader, sampling, seed
         self.horizontal_flip, self.motion = horizontal_flip, motion

@@ -13,7 +13,7 @@ from pipeline_lib.config.registry import streams
 from pipeline_lib.config.training import Recipe, SamplingConfig
 from pipeline_lib.data.loading.batches import CHANNELS
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.training.build_model import build_network, build_pathway
+from pipeline_lib.training.build_model import build_model, build_network
 
 WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
 EXPERIMENTS = {
@@ -62,7 +62,7 @@ def test_the_network_takes_the_recipes_clips(name):
         outputs = network.forward_features(clip, (*names, "logits"))
         for pathway_model in objective.networks.values():
             with torch.device("meta"):
-                pathway = build_pathway(pathway_model, 1).eval()
+                pathway = build_model(pathway_model, 1, 1).eval()
                 motion = torch.empty(1, 1, objective.motion_frames, crop, crop)
             assert pathway(motion).shape == (1, 1)
     assert outputs["logits"].shape == (1, 7)
