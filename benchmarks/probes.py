@@ -26,7 +26,8 @@ from pipeline_lib.evaluation.evaluate import evaluate  # noqa: E402
 from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
 from pipeline_lib.orchestration.run import Run  # noqa: E402
 from pipeline_lib.tasks.files import read_metrics  # noqa: E402
-from pipeline_lib.tasks.flow_probe.metrics import error_difference, mean_error  # noqa: E402
+from pipeline_lib.tasks.flow_probe.metrics import mean_error  # noqa: E402
+from pipeline_lib.tasks.flow_probe.presentation import PRESENTATION  # noqa: E402
 from pipeline_lib.training.train import train  # noqa: E402
 
 
@@ -51,7 +52,7 @@ def compared(plan: Plan, target: str, finished: Sequence[Run]) -> list[dict[str,
             continue
         runs = [list(own) for own in zip(*pairs, strict=True)]
         paths = [[run.scores(run.entry.protocols[0]) for run in own] for own in runs]
-        difference = error_difference(paths[0], paths[1], paired=True)
+        difference = PRESENTATION.difference(paths[0], paths[1], (first, second), paired=True, groups={})
         objective = runs[0][0].trained.objective
         assert isinstance(objective, FlowRegression)
         metrics = [read_metrics(own[0].metrics[0])["metrics"] for own in runs]

@@ -18,7 +18,8 @@ from common import emit, say
 
 from pipeline_lib.tasks.classification.metrics import figures
 from pipeline_lib.tasks.classification.predictions import combine
-from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
+from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.results import load_presentation
 
 VIDEOS, CLASSES = 226_000, 487
@@ -30,11 +31,12 @@ def write(path: Path, num_videos: int, num_clips: int) -> None:
     random = np.random.default_rng(0)
     starts, crops = np.arange(num_clips) * 8, np.zeros(num_clips, np.int8)
     logits = random.standard_normal((num_clips + 64, CLASSES)).astype("f4")
-    with PartialScores(path, "origin", classes) as part:
+    with PartialPredictions(path, "origin") as part:
         for row in range(num_videos):
             part.add(f"v{row:07d}", starts, crops, logits[row % 64 : row % 64 + num_clips])
         videos = [LabeledVideo(f"v{row:07d}", "validation", (classes[row % CLASSES],)) for row in range(num_videos)]
-        part.write(videos, {"inputs": {}})
+        finish_scores(part, videos, classes, {"inputs": {}})
+        part.journal.remove()
 
 
 def work(name: str, folder: Path, num_videos: int, num_clips: int) -> None:

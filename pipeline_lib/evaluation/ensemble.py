@@ -1,14 +1,17 @@
 """Combine the stored predictions of several runs, without loading their models."""
 
+import importlib
 from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_record
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import EnsembleSpec
+from pipeline_lib.config.registry import task_package
 from pipeline_lib.config.stage_modules import ensemble_modules
-from pipeline_lib.tasks.files import combine, metrics_of, read_metrics, write_metrics
+from pipeline_lib.tasks.files import metrics_of, read_metrics
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
@@ -24,39 +27,21 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
         # The members evaluate the same list of one manifest.
         counted = read_metrics(members[specification.members[-1]].with_name(METRICS))
         named = read_record(members[specification.members[0]]) or {}
-        if stage.reuse(
-            {
-                "task": task,
-                "experiment": specification.experiment,
-                "split": specification.split,
-                "seed": specification.seed,
-                "members": specification.members,
-                "average": specification.average,
-                "protocol": specification.protocol.model_dump(),
-            },
-            # The counts in the metrics, and every comparison, depend on the manifest too.
-            {path: content_digest(path) for path in members.values()}
-            | {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")},
-            distribution_versions(["numpy", "h5py"]),
-        ):
+        identity = specification.model_dump(include={"task", "experiment", "split", "seed", "members", "average"})
+        # The counts in the metrics, and every comparison, depend on the manifest too.
+        inputs = {key: value for key, value in named.get("inputs", {}).items() if key.startswith("manifests/")}
+        inputs = {path: content_digest(path) for path in members.values()} | inputs
+        parameters = identity | {"protocol": specification.protocol.model_dump()}
+        if stage.reuse(parameters, inputs, distribution_versions(["numpy", "h5py"])):
             return read_metrics(metrics)
-        combine(task, members, scores, stage.record, specification.average)
+        combine = importlib.import_module(f"{task_package(task)}.predictions").combine
+        combine(members, scores, stage.record, specification.average)
         figures = metrics_of(task, scores)
         # Only videos that all members have are combined.
         counts = counted["counts"] | {"evaluated": figures["num_videos"]}
         counts["rejected_later"] = counts["accepted"] - counts["evaluated"]
-        record = {
-            "experiment": specification.experiment,
-            "split": specification.split,
-            "seed": specification.seed,
-            "protocol": specification.protocol_name,
-            "dataset": counted["dataset"],
-            "subset": counted["subset"],
-            "members": specification.members,
-            "average": specification.average,
-            "task": task,
-            "counts": counts,
-        } | figures
-        write_metrics(metrics, record)
+        record = identity | {"protocol": specification.protocol_name, "counts": counts}
+        record |= {"dataset": counted["dataset"], "subset": counted["subset"]} | figures
+        write_sealed_json(metrics, record)
         stage.finish()
     return record

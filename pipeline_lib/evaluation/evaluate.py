@@ -3,17 +3,19 @@
 Only the modalities that the model and the task need are read, so an RGB model needs no motion shards.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.layout import METRICS, PREDICTIONS, SCORES, Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_metadata, torch_versions
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.base import non_default
@@ -25,7 +27,7 @@ from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs, load_task, video_outputs
-from pipeline_lib.tasks.files import ExportOptions, metrics_of, read_metrics, write_metrics, write_text
+from pipeline_lib.tasks.files import ExportOptions, PartialPredictions, metrics_of, read_metrics, write_text
 from pipeline_lib.training.build_model import autocast, load_network, place
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.errors import UserError
@@ -107,15 +109,7 @@ def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:
 
 @dataclass(frozen=True)
 class Evaluator:
-    """A trained model with its evaluation settings, shared by evaluation and retrieval.
-
-    Attributes:
-        specification: The run and the protocol.
-        layout: Paths below the output root.
-        trained: The model.
-        task: The evaluation task.
-        num_workers: Number of data loader workers.
-    """
+    """A trained model with its evaluation settings, shared by evaluation, retrieval and feature extraction."""
 
     specification: EvaluationSpec
     layout: Layout
@@ -158,17 +152,22 @@ class Evaluator:
         """Path of the manifest's summary."""
         return self.layout.summary(self.specification.training.dataset)
 
-    def outputs(self, index: ClipIndex, forward: Forward, done: set[str] | None = None) -> Iterator[VideoOutputs]:
-        """Yield the outputs of ``forward`` on the protocol's clips, for each video not in ``done``."""
-        known, training = done or set(), self.specification.training
+    def predict(
+        self,
+        index: ClipIndex,
+        forward: Forward,
+        arrays: Callable[[VideoOutputs], Sequence[np.ndarray]],
+        part: PartialPredictions,
+        title: str,
+    ) -> None:
+        """Run ``forward`` on the protocol's clips, and store the ``arrays`` of each video that ``part`` lacks."""
+        done, training = part.done.intersection(index.ids), self.specification.training
         clips = self.task.clips(index, self.specification.protocol, training.recipe.sampling, self.modalities)
-        return video_outputs(
-            clips,
-            self.trained.computed(forward),
-            self.trained.device,
-            self.num_workers,
-            lambda row: index.ids[row] in known,
-        )
+        forward, device = self.trained.computed(forward), self.trained.device
+        with Progress(f"{title} {training.experiment}", len(index), "videos", initial=len(done)) as progress:
+            for video in video_outputs(clips, forward, device, self.num_workers, lambda row: index.ids[row] in done):
+                part.add(index.ids[video.row], *arrays(video))
+                progress.advance()
 
     def parameters(self, **indices: ClipIndex) -> dict[str, Any]:
         """Return the provenance parameters, including the digest of each index."""
@@ -196,14 +195,8 @@ class Evaluator:
 
     def names(self) -> dict[str, Any]:
         """Return the fields that identify the run in its metrics file."""
-        training = self.specification.training
-        return {
-            "experiment": training.experiment,
-            "split": training.split,
-            "seed": training.seed,
-            "protocol": self.specification.protocol_name,
-            "dataset": training.dataset,
-        }
+        names = self.specification.training.model_dump(include={"experiment", "split", "seed", "dataset"})
+        return names | {"protocol": self.specification.protocol_name}
 
 
 def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int | None) -> Evaluator:
@@ -215,12 +208,7 @@ def load_evaluator(specification: EvaluationSpec, root: Path, num_workers: int |
 
 
 def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_evaluated: int) -> dict[str, int]:
-    """Count a subset's videos for ``metrics.json``.
-
-    Returns:
-        The manifest's ``listed``, ``accepted``, ``rejected`` and ``missing``, plus ``evaluated`` and ``rejected_later``
-        (accepted, but unusable in a later stage).
-    """
+    """Count a subset's videos by status. ``rejected_later`` were accepted, but unusable in a later stage."""
     column = f"subset_{split}"
     table = read_table(layout.manifest(dataset), ["status", column]).to_pandas()
     status = table.loc[table[column] == subset, "status"].value_counts()
@@ -236,11 +224,7 @@ def subset_counts(layout: Layout, dataset: str, split: int, subset: str, num_eva
 def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_workers: int | None = None) -> dict[str, Any]:
     """Write a run's ``scores.h5`` and ``metrics.json``, and return the metrics. An interrupted call resumes.
 
-    Args:
-        specification: The run and the protocol.
-        root: The output root, with the manifest, shards and weights.
-        output: Folder for the two files.
-        num_workers: Data loader workers, chosen automatically if None. They do not affect the result.
+    ``root`` is the output root, and ``output`` the folder for both files. ``num_workers`` does not affect the result.
     """
     training, subset = specification.training, specification.protocol.subset
     scores, metrics = output / SCORES, output / METRICS
@@ -251,20 +235,17 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
         index = run.index(subset)
         if stage.reuse(run.parameters(clips=index), run.inputs(index), run.versions()):
             return read_metrics(metrics)
-        with run.task.open_partial(scores, stage.record["digest"], run.trained.classes) as part:
-            resumed = part.resumed
+        with PartialPredictions(scores, stage.record["digest"]) as part:
             forward = run.task.forward(run.trained.network, training.modality)
-            with Progress(f"evaluate {training.experiment}", len(index), "videos", initial=resumed) as progress:
-                for video_outputs in run.outputs(index, forward, part.done):
-                    part.append(index.ids[video_outputs.row], video_outputs)
-                    progress.advance()
-            part.finish(index, subset, stage.record)
+            run.predict(index, forward, run.task.arrays, part, "evaluate")
+            run.task.write(part, index, subset, run.trained.classes, stage.record)
+            part.journal.remove()
         if export:
             with atomic_path(output / PREDICTIONS) as temporary:
                 write_text(scores, temporary, export, ExportOptions(top=5))
         counts = subset_counts(run.layout, training.dataset, training.split, subset, len(index))
         record = run.names() | {"subset": subset}
         record |= {"task": run.task.name, "counts": counts} | metrics_of(run.task.name, scores)
-        write_metrics(metrics, record)
-        stage.finish({"videos": len(index), "resumed_videos": resumed})
+        write_sealed_json(metrics, record)
+        stage.finish({"videos": len(index), "resumed_videos": part.resumed})
     return record

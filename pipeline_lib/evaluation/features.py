@@ -28,19 +28,18 @@ from sklearn.decomposition import PCA
 from sklearn.manifold import TSNE
 from torch import nn
 
-from pipeline_lib.artifacts.journal import Journal
-from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, write_table
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
 from pipeline_lib.config.stage_modules import features_modules
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.evaluation.evaluate import Evaluator, load_evaluator
+from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.models.base import pooled
-from pipeline_lib.tasks.base import Forward
-from pipeline_lib.tasks.files import MAP, NUM_NEIGHBORS, read_metrics, write_metrics
+from pipeline_lib.tasks.base import Forward, VideoOutputs
+from pipeline_lib.tasks.files import MAP, NUM_NEIGHBORS, PartialPredictions, overflow_error, read_metrics
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
@@ -49,13 +48,7 @@ logger = logging.getLogger(__name__)
 def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()) -> Forward:
     """Return a function that maps a batch to its pooled features, a float64 CPU tensor of shape (B, C).
 
-    Args:
-        network: Model in eval mode.
-        seen: Input modality of the model.
-        endpoints: Layers whose features are concatenated. Defaults to the last layer before the logits.
-
-    Raises:
-        UserError: If a layer does not exist. The returned function raises it if a feature is not finite.
+    The features of ``endpoints`` are concatenated. The default is the last layer before the logits.
     """
     last: str = network.endpoints[-2]  # type: ignore[index, assignment]
     names: list[str] = network.check_names(list(dict.fromkeys(endpoints or [last])))  # type: ignore[operator]
@@ -64,10 +57,7 @@ def pooled_features(network: nn.Module, seen: str, endpoints: Sequence[str] = ()
         outputs: dict[str, torch.Tensor] = network.forward_features(input_clip(batch, seen), names)  # type: ignore[operator]
         rows = torch.cat([pooled(outputs[name].float()) for name in names], dim=1).cpu().double()
         if not rows.isfinite().all():
-            raise UserError(
-                "the network's features are not finite numbers: its activations overflow. Train it with a lower "
-                "recipe.schedule.lr, or evaluate other weights."
-            )
+            raise overflow_error("the features")
         return rows
 
     return features
@@ -78,27 +68,21 @@ VOTE_TEMPERATURE = 0.07
 QUERIES_AT_ONCE = 512
 
 
-def _add_features(run: Evaluator, index: ClipIndex, subset: str, journal: Journal) -> None:
-    """Append each unfinished video's L2-normalized mean clip feature, float32 (C,), to the journal."""
-    training = run.specification.training
-    forward = pooled_features(run.trained.network, training.modality)
-    done = {entry.item["id"] for entry in journal.entries if entry.item["subset"] == subset}
-    with Progress(f"{subset} features {training.experiment}", len(index), "videos", initial=len(done)) as progress:
-        for video_outputs in run.outputs(index, forward, done):
-            # The clips are added one by one, because the sum must not depend on how they are divided into batches.
-            unit = F.normalize(functools.reduce(torch.add, video_outputs.outputs), dim=0)
-            journal.append(
-                {"subset": subset, "id": index.ids[video_outputs.row]}, [unit.numpy().astype("<f4").tobytes()]
-            )
-            progress.advance()
+def _clip_sum(video: VideoOutputs) -> torch.Tensor:
+    """Add up the clips one by one, so that the sum does not depend on how they are divided into batches."""
+    total: torch.Tensor = functools.reduce(torch.add, video.outputs)
+    return total
 
 
-def _features(journal: Journal, index: ClipIndex, subset: str) -> np.ndarray:
-    """Return the features of all videos in index order, float32 (N, C)."""
-    places = {(entry.item["subset"], entry.item["id"]): place for place, entry in enumerate(journal.entries)}
-    stored = np.memmap(journal.blob, "<f4", "r").reshape(len(journal.entries), -1)
-    features: np.ndarray = stored[[places[subset, id] for id in index.ids]]
-    return features
+def _unit_feature(video: VideoOutputs) -> list[np.ndarray]:
+    return [F.normalize(_clip_sum(video), dim=0).float().numpy()]
+
+
+def _multi_hot(labels: Sequence[tuple[int, ...]], num_classes: int) -> np.ndarray:
+    targets = np.zeros((len(labels), num_classes), dtype=bool)
+    for row, classes in enumerate(labels):
+        targets[row, list(classes)] = True
+    return targets
 
 
 def neighbor_figures(
@@ -108,24 +92,11 @@ def neighbor_figures(
     gallery_labels: Sequence[tuple[int, ...]],
     num_classes: int,
 ) -> dict[str, float]:
-    """Compute retrieval and k-NN metrics. Ties go to the earlier gallery video.
+    """Compute ``recall_at_{1,5,10}`` and ``knn_top1``, in [0, 1], from L2-normalized features.
 
-    Args:
-        queries: L2-normalized float32 (Q, C).
-        query_labels: The classes of each query. Matching any one of them counts.
-        gallery: L2-normalized float32 (G, C), G ≥ 1.
-        gallery_labels: The classes of each gallery video.
-        num_classes: Number of classes.
-
-    Returns:
-        ``recall_at_1``, ``recall_at_5``, ``recall_at_10`` and ``knn_top1``, each in [0, 1].
+    They are float32 (Q, C) and (G, C). Matching any one label of a query counts. Ties go to the earlier gallery video.
     """
-    marks = np.zeros((len(gallery), num_classes), dtype=np.float64)
-    for row, labels in enumerate(gallery_labels):
-        marks[row, list(labels)] = 1.0
-    is_query_class = np.zeros((len(queries), num_classes), dtype=bool)
-    for row, labels in enumerate(query_labels):
-        is_query_class[row, list(labels)] = True
+    marks, is_query_class = _multi_hot(gallery_labels, num_classes), _multi_hot(query_labels, num_classes)
     num_hits = dict.fromkeys(RANKS, 0)
     right = 0
     depth = min(max(*RANKS, NUM_NEIGHBORS), len(gallery))
@@ -133,7 +104,7 @@ def neighbor_figures(
         chunk = slice(first, first + QUERIES_AT_ONCE)
         similarity = queries[chunk] @ gallery.T
         nearest = np.argsort(-similarity, axis=1, kind="stable")[:, :depth]
-        hits: np.ndarray = (marks[nearest] * is_query_class[chunk, None, :]).sum(axis=2) > 0.0
+        hits: np.ndarray = (marks[nearest] & is_query_class[chunk, None, :]).any(axis=2)
         for rank in RANKS:
             num_hits[rank] += int(hits[:, :rank].any(axis=1).sum())
         voters = nearest[:, :NUM_NEIGHBORS]
@@ -159,14 +130,13 @@ def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_worker
         parameters = run.parameters(gallery=gallery, queries=queries)
         if stage.reuse(parameters, run.inputs(gallery, queries), run.versions()):
             return read_metrics(output)
-        with Journal(output, stage.record["digest"]) as journal:
-            subsets = {"train": gallery, "validation": queries}
-            for subset, index in subsets.items():
-                _add_features(run, index, subset, journal)
-            known, asked = (_features(journal, index, subset) for subset, index in subsets.items())
+        with PartialPredictions(output, stage.record["digest"]) as part:
+            forward = pooled_features(run.trained.network, training.modality)
+            run.predict(gallery, forward, _unit_feature, part, "train features")
+            run.predict(queries, forward, _unit_feature, part, "validation features")
+            known, asked = (np.stack([row for (row,) in part.read(index.ids)]) for index in (gallery, queries))
             figures = neighbor_figures(asked, queries.labels, known, gallery.labels, len(gallery.classes))
-            resumed = journal.num_resumed
-            journal.remove()
+            part.journal.remove()
         record = run.names() | {
             "manifest": content_digest(run.summary),
             "num_queries": len(queries),
@@ -175,8 +145,8 @@ def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_worker
             "metrics": figures,
             "provenance": stage.record,
         }
-        write_metrics(output, record)
-        stage.finish({"videos": len(gallery) + len(queries), "resumed_videos": resumed})
+        write_sealed_json(output, record)
+        stage.finish({"videos": len(gallery) + len(queries), "resumed_videos": part.resumed})
     return record
 
 
@@ -214,34 +184,37 @@ def _vectors(values: np.ndarray) -> pa.Array:
     return pa.compute.if_else(pa.array(~missing), rows, pa.scalar(None, rows.type)) if missing.any() else rows
 
 
-class _Stored:
-    """Features in a journal, in the order in which their videos were finished."""
-
-    def __init__(self, journal: Journal, index: ClipIndex, widths: Mapping[str, int]) -> None:
-        places = {entry.item["id"]: place for place, entry in enumerate(journal.entries)}
-        self.places = np.array([places[id] for id in index.ids], dtype=np.int64)
-        self.widths, self.width = widths, sum(widths.values())
-        self._blob = np.memmap(journal.blob, "<f4", "r").reshape(-1, self.width)
-
-    def read(self, rows: np.ndarray) -> dict[str, np.ndarray]:
-        """Return float32 features (rows, C) by layer."""
-        ends = np.cumsum(list(self.widths.values()))[:-1]
-        return dict(zip(self.widths, np.split(self._blob[self.places[rows]], ends, axis=1), strict=True))
+def _read_layers(part: PartialPredictions, ids: Sequence[str], widths: Mapping[str, int]) -> dict[str, np.ndarray]:
+    """Return the float32 features (len(ids), C) of each layer."""
+    features = np.stack([row for (row,) in part.read(ids)])
+    return dict(zip(widths, np.split(features, np.cumsum(list(widths.values()))[:-1], axis=1), strict=True))
 
 
-def _rows(index: ClipIndex, stored: _Stored, maps: Mapping[str, np.ndarray]) -> Iterator[pa.Table]:
-    """Yield the table in chunks. ``maps`` has each layer's t-SNE coordinates, float32 (N, 2)."""
+def _tables(index: ClipIndex, part: PartialPredictions, widths: Mapping[str, int]) -> Iterator[pa.Table]:
+    """Compute each layer's t-SNE embedding and yield the table in chunks."""
+    sampled, maps = on_map(len(index)), {}
+    if len(sampled) < FEWEST_ON_MAP:
+        logger.warning(f"{len(index)} videos are too few for t-SNE")
+    else:
+        for name, values in _read_layers(part, [index.ids[row] for row in sampled], widths).items():
+            maps[name] = np.full((len(index), 2), np.nan, np.float32)
+            maps[name][sampled] = tsne(values)
     for first in range(0, len(index), ROWS_AT_A_TIME):
         rows = range(first, min(first + ROWS_AT_A_TIME, len(index)))
+        ids = [index.ids[row] for row in rows]
         labels = [[index.classes[label] for label in index.labels[row]] for row in rows]
         yield pa.table(
             {
-                "id": pa.array([index.ids[row] for row in rows], pa.string()),
+                "id": pa.array(ids, pa.string()),
                 "labels": pa.array(labels, pa.list_(pa.string())),
-                **{name: _vectors(values) for name, values in stored.read(np.array(rows)).items()},
+                **{name: _vectors(values) for name, values in _read_layers(part, ids, widths).items()},
                 **{f"{MAP}{name}": _vectors(places[rows.start : rows.stop]) for name, places in maps.items()},
             }
         )
+
+
+def _mean_feature(video: VideoOutputs) -> list[np.ndarray]:
+    return [(_clip_sum(video) / len(video.outputs)).float().numpy()]
 
 
 def store_features(
@@ -266,32 +239,9 @@ def store_features(
         versions = run.versions() | distribution_versions(["pyarrow", "scikit-learn", "scipy"])
         if stage.reuse(parameters, run.inputs(index), versions):
             return widths
-        with Journal(output, stage.record["digest"]) as journal:
-            done = {entry.item["id"] for entry in journal.entries}
-            name = f"features {training.experiment}"
-            with Progress(name, len(index), "videos", initial=journal.num_resumed) as progress:
-                for video_outputs in run.outputs(index, forward, done):
-                    # The clips are added one by one: the sum must not depend on how they are divided into batches.
-                    mean = functools.reduce(torch.add, video_outputs.outputs) / len(video_outputs.outputs)
-                    journal.append({"id": index.ids[video_outputs.row]}, [mean.numpy().astype("<f4").tobytes()])
-                    progress.advance()
-            stored = _Stored(journal, index, widths)
-            write_table(output, _rows(index, stored, _maps(stored, len(index))), stage.record)
-            resumed = journal.num_resumed
-            del stored
-            journal.remove()
-        stage.finish({"videos": len(index), "resumed_videos": resumed})
+        with PartialPredictions(output, stage.record["digest"]) as part:
+            run.predict(index, forward, _mean_feature, part, "features")
+            write_table(output, _tables(index, part, widths), stage.record)
+            part.journal.remove()
+        stage.finish({"videos": len(index), "resumed_videos": part.resumed})
     return widths
-
-
-def _maps(stored: _Stored, num_videos: int) -> dict[str, np.ndarray]:
-    """Return t-SNE coordinates by layer, NaN for unsampled videos; empty if there are too few videos."""
-    rows = on_map(num_videos)
-    if len(rows) < FEWEST_ON_MAP:
-        logger.warning(f"{num_videos} videos are too few for t-SNE")
-        return {}
-    maps = {}
-    for name, values in stored.read(rows).items():
-        maps[name] = np.full((num_videos, 2), np.nan, np.float32)
-        maps[name][rows] = tsne(values)
-    return maps

@@ -6,11 +6,11 @@ The trainer, the data loader, the `evaluate` stage and the report use only this 
 """
 
 import importlib
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
-from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -20,20 +20,14 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import ClipRequest
+from pipeline_lib.tasks.files import PartialPredictions
 
 Forward = Callable[[dict[str, torch.Tensor]], Any]
 """Maps a batch from ``to_model_input`` to a sequence or tensor with one output per clip, on the CPU."""
 
 
 class VideoOutputs(NamedTuple):
-    """Model outputs for the clips of one video.
-
-    Attributes:
-        row: row of the video in the index.
-        requests: its clips, with the crops of each start frame consecutive.
-        num_crops: crops per start frame.
-        outputs: one per clip, in the same order.
-    """
+    """One output per clip of the video at ``row`` of the index. The crops of each start frame are consecutive."""
 
     row: int
     requests: list[ClipRequest]
@@ -50,12 +44,7 @@ def video_outputs(
 ) -> Iterator[VideoOutputs]:
     """Run inference and yield each video as soon as its clips are done. Identical clips are computed once.
 
-    Args:
-        clips: the videos and their clips.
-        forward: computes one batch.
-        device: inference device.
-        num_workers: data loader workers. 0 decodes in the main process.
-        is_done: whether to skip the video at a row. It is still computed if it shares a forward pass with others.
+    Videos whose row ``is_done`` are skipped, but still computed if they share a forward pass with others.
     """
     pending: dict[int, dict[int, Any]] = {}
     for keys, loaded in clips.loader(num_workers, device, is_done):
@@ -73,62 +62,38 @@ def video_outputs(
                     )
 
 
-class PartialPredictions(AbstractContextManager["PartialPredictions"], Protocol):
-    """A partially written predictions file that can be resumed after an interruption.
-
-    Attributes:
-        done: ids of the videos stored so far.
-        resumed: number of videos recovered from an interrupted run.
-    """
-
-    done: set[str]
-    resumed: int
-
-    def append(self, id: str, found: VideoOutputs) -> None:
-        """Store one video's predictions. Once this returns, they survive a killed process."""
-        ...
-
-    def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
-        """Write the final file atomically, with ground truth from ``index``, and remove the partial file."""
-        ...
-
-
-class Task(Protocol):
-    """Interface that every task implements."""
+class Task(ABC):
+    """Base class of all tasks."""
 
     name: str
 
     def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
         """Build the evaluation dataset. Arguments are passed to ``ProtocolClips``."""
-        ...
+        return ProtocolClips(index, *arguments, **options)
 
+    def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:  # noqa: B027
+        """Raise a ``UserError`` about ``origin`` if a model with the classes ``known`` cannot evaluate ``index``."""
+
+    @abstractmethod
     def forward(self, network: nn.Module, seen: str) -> Forward:
-        """Return a function that maps a batch to one prediction per clip, on the CPU.
+        """Return the inference function of a model in eval mode whose input modality is ``seen``."""
 
-        ``network`` must be in eval mode, and ``seen`` is its input modality.
-        """
-        ...
+    @abstractmethod
+    def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
+        """Convert one video's outputs to the arrays that are stored until all videos are done."""
 
-    def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
-        """Raise ``UserError`` if the model cannot be evaluated on these videos.
+    @abstractmethod
+    def write(
+        self, part: PartialPredictions, index: ClipIndex, subset: str, classes: Sequence[str], record: Record
+    ) -> None:
+        """Write ``part.final`` from the stored arrays, the ground truth in ``index`` and the model's classes."""
 
-        Args:
-            known: classes the model was trained on.
-            index: videos to evaluate.
-            origin: description of the weights and dataset, for the error message.
-        """
-        ...
-
-    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialPredictions:
-        """Open or resume a partial predictions file. ``origin`` is the cache key of its inputs."""
-        ...
-
+    @abstractmethod
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Compute validation metrics, summed over videos, with the same code as the final evaluation.
 
         ``loss`` selects the best checkpoint. Tasks that may skip videos return the number evaluated as ``videos``.
         """
-        ...
 
 
 def load_task(name: str) -> Task:

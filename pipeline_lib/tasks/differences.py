@@ -197,23 +197,16 @@ def _welch_dof(known: Sequence[tuple[float, float]]) -> float:
     return total**2 / denominator if denominator else float(sum(degrees for _, degrees in known))
 
 
-def interval(draws: np.ndarray, confidence: float = 0.95) -> tuple[float, float]:
-    """Return the percentile interval of bootstrap resamples, ignoring NaNs."""
-    low, high = np.nanquantile(draws, [(1 - confidence) / 2, (1 + confidence) / 2])
+def interval(draws: np.ndarray | Sequence[float]) -> tuple[float, float]:
+    """Return the 95% percentile interval of bootstrap resamples, ignoring NaNs."""
+    low, high = np.nanquantile(draws, [(1 - 0.95) / 2, (1 + 0.95) / 2])
     return float(low), float(high)
 
 
 def difference_of_videos(
     first: np.ndarray, second: np.ndarray, paired: bool = True, resampled: ResampledGroups | None = None
 ) -> Difference:
-    """Compute mean(first) − mean(second) with its CI over videos and training runs.
-
-    Args:
-        first: (R1, N), the metric per run and video.
-        second: (R2, N), on the same videos.
-        paired: whether run k of both has the same seed.
-        resampled: bootstrap groups. None resamples single videos.
-    """
+    """Compute mean(first) − mean(second) from a metric per run and video, (R1, N) and (R2, N). See ``of_runs``."""
     values = first.mean(axis=0) - second.mean(axis=0)
     draws = _resampled_means(values, np.arange(len(values)) if resampled is None else resampled.of_videos)
     return Difference.of_runs(first.mean(axis=1), second.mean(axis=1), draws, len(values), paired, resampled)

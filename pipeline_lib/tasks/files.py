@@ -1,14 +1,21 @@
-"""Operations on predictions files and ``metrics.json`` that need no model."""
+"""Predictions files (``scores.h5``) and ``metrics.json``: what all tasks share, without any need for a model."""
 
 import importlib
-from collections.abc import Callable, Mapping
+import io
+import json
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+import h5py
+import numpy as np
+
+from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set
 from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, write_sealed_json
-from pipeline_lib.config.experiments import Averaged
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, unsealed
 from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
 
@@ -16,11 +23,110 @@ MAP = "tsne/"
 """Prefix of the ``features.parquet`` columns with t-SNE coordinates. The layer name follows."""
 NUM_NEIGHBORS = 20
 """Number of neighbors (k) in k-NN classification."""
+_HINT = "the rules evaluate_run and ensemble make it"
 
 
-def write_metrics(path: Path, record: Mapping[str, Any]) -> None:
-    """Write ``metrics.json`` atomically."""
-    write_sealed_json(path, record)
+def npy_bytes(arrays: Iterable[np.ndarray]) -> bytes:
+    """Serialize arrays one after the other in NumPy's ``.npy`` format."""
+    buffer = io.BytesIO()
+    for array in arrays:
+        np.save(buffer, np.ascontiguousarray(array), allow_pickle=False)
+    return buffer.getvalue()
+
+
+class PartialPredictions(Part):
+    """The arrays of each finished video, from which an interrupted job resumes."""
+
+    def add(self, id: str, *arrays: np.ndarray) -> None:
+        """Store one video's arrays. Once this returns, they survive a killed process."""
+        self.journal.append({"id": id, "rows": len(arrays[0]), "arrays": len(arrays)}, [npy_bytes(arrays)])
+
+    def counts(self, ids: Iterable[str]) -> np.ndarray:
+        """Return the length of each video's first array, or 0 if it was not stored, int64 (N,)."""
+        lengths = {entry.item["id"]: entry.item["rows"] for entry in self.journal.entries}
+        return np.array([lengths.get(id, 0) for id in ids], np.int64)
+
+    def read(self, ids: Iterable[str]) -> Iterator[list[np.ndarray]]:
+        """Yield each video's arrays, or an empty list if it was not stored."""
+        places = self.places()
+        with open(self.journal.blob, "rb") as blob:
+            for id in ids:
+                if id in places:
+                    offset, entry = places[id]
+                    blob.seek(offset)
+                    yield [np.load(blob) for _ in range(entry.item["arrays"])]
+                else:
+                    yield []
+
+
+def strings(values: Iterable[str]) -> np.ndarray:
+    """Convert strings to an array that HDF5 can store."""
+    return np.array(list(values), h5py.string_dtype())
+
+
+@contextmanager
+def new_predictions(path: Path, tables: Iterable[np.ndarray], texts: Any, num_bytes: int) -> Iterator[h5py.File]:
+    """Create a predictions file atomically, if the disk has space for ``tables``, JSON ``texts`` and ``num_bytes``."""
+    num_bytes += 2 * len(json.dumps(texts))
+    for table in tables:
+        num_bytes += sum(2 * len(text) + 64 for text in table) if table.dtype == object else table.nbytes
+    with atomic_path(path) as temporary, new_hdf5(temporary, num_bytes) as file:
+        yield file
+
+
+def write_tables(file: h5py.File, tables: Mapping[str, np.ndarray]) -> None:
+    """Write each array as a dataset."""
+    for name, table in tables.items():
+        file.create_dataset(name, data=table)
+
+
+class Predictions(Protocol):
+    """The predictions of one run: the sorted ``ids`` of its videos, and its provenance."""
+
+    ids: tuple[str, ...]
+    record: Record
+
+
+class PredictionsFile:
+    """Base class of each task's reader. Every file has ``videos/id`` and ``provenance``."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        with self.open() as file:
+            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
+            self.ids: tuple[str, ...] = tuple(file["videos/id"].asstr()[:])
+
+    @contextmanager
+    def open(self) -> Iterator[h5py.File]:
+        """Open the file, and convert read errors to a ``UserError`` that names it."""
+        with corruption_named(self.path, _HINT), h5py.File(self.path, "r", locking=False) as file:
+            yield file
+
+
+def common_ids(runs: Sequence[Predictions], names: Iterable[str]) -> list[str]:
+    """Return the sorted ids of the videos in all runs, since a stage may reject a video for only some of them.
+
+    Raise a ``UserError`` about ``names`` if there are none, or if the manifests differ.
+    """
+    subject = " and ".join(dict.fromkeys(names))
+    manifests = dict.fromkeys(manifest_hash(run.record)[:12] or "unknown" for run in runs)
+    if len(manifests) > 1:
+        raise UserError(
+            f"{subject} were evaluated on different manifests ({' and '.join(manifests)}). "
+            "If they are of one dataset, evaluate them again: snakemake does so when all are targets."
+        )
+    common = set.intersection(*(set(run.ids) for run in runs))
+    if not common:
+        raise UserError(f"{subject} have no video in common.")
+    return sorted(common)
+
+
+def overflow_error(what: str) -> UserError:
+    """Return the error for model outputs that are NaN or infinite."""
+    return UserError(
+        f"{what} are not finite numbers: the network's activations overflow. Train it with a lower "
+        "recipe.schedule.lr, or evaluate other weights."
+    )
 
 
 def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
@@ -42,7 +148,7 @@ def manifest_hash(record: Record) -> str:
 
 def task_of(predictions: Path) -> str:
     """Return the task of a predictions file. Raise ``UserError`` for any other file."""
-    with corruption_named(predictions, "the rules evaluate_run and ensemble make it"):
+    with corruption_named(predictions, _HINT):
         task = (require_record(predictions).get("parameters") or {}).get("task")
     if task not in TASKS:
         raise CorruptFileError(predictions, "it is not a file of predictions")
@@ -76,10 +182,5 @@ def check_predictions(predictions: Path) -> None:
 
 def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details."""
-    compute_metrics: Callable[[Path], dict[str, Any]] = importlib.import_module(f"{task_package(task)}.metrics").figures
-    return compute_metrics(predictions)
-
-
-def combine(task: str, members: Mapping[str, Path], output: Path, record: Record, average: Averaged) -> None:
-    """Write an ensemble's predictions from its members' files."""
-    importlib.import_module(f"{task_package(task)}.predictions").combine(members, output, record, average)
+    content: dict[str, Any] = importlib.import_module(f"{task_package(task)}.metrics").figures(predictions)
+    return content

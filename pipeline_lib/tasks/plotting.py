@@ -75,13 +75,7 @@ Source = TypeVar("Source")
 
 
 class RenderedPlot(NamedTuple):
-    """A rendered plot.
-
-    Attributes:
-        figure: created with ``STYLE``.
-        title: short description for screen readers.
-        caption: text shown below the plot.
-    """
+    """A figure created with ``STYLE``, its title for screen readers, and the text shown below it."""
 
     figure: Figure
     title: str

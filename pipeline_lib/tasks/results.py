@@ -2,11 +2,12 @@
 
 import importlib
 import math
+from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from markupsafe import Markup
@@ -16,6 +17,14 @@ from pipeline_lib.config.registry import task_package
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.plotting import Plot
 from pipeline_lib.utils.errors import UserError
+from pipeline_lib.utils.text import text_table
+
+Files = Sequence[Path]
+Names = tuple[str, str]
+Groups = Mapping[str, str]
+"""Video id → group. The bootstrap resamples the videos of a group together."""
+Row = dict[str, Any]
+MAX_CLASS_ROWS = 40
 
 
 @dataclass(frozen=True)
@@ -157,24 +166,39 @@ class Column:
 
 
 @dataclass(frozen=True)
+class ClassDifference:
+    """A metric of one class in two experiments, in [0, 1], and the 95% CI of the difference if it is known."""
+
+    name: str
+    count: int
+    first: float
+    second: float
+    interval: tuple[float, float] | None = None
+
+    @property
+    def difference(self) -> float:
+        """The first minus the second."""
+        return self.first - self.second
+
+
+@dataclass(frozen=True)
 class PredictionComparison:
-    """Comparison of two predictions files: JSON ``data``, and ``text(n)``, which lists up to n classes."""
+    """Comparison of two predictions files as JSON ``data``, and as ``lines`` of text with a table of classes."""
 
     data: dict[str, Any]
-    text: Callable[[int], str]
+    lines: list[str]
+    header: list[str]
+    rows: list[list[str]]
+
+    def text(self, num_classes: int) -> str:
+        """Format the comparison with the classes that differ most."""
+        rows = self.rows[:num_classes]
+        return "\n".join([*self.lines, text_table(self.header, rows)] if rows else self.lines)
 
 
 @dataclass(frozen=True)
 class Mistake:
-    """A misclassified video.
-
-    Attributes:
-        id: video id.
-        truth: ground-truth labels.
-        prediction: predicted class.
-        confidence: probability of the predicted class.
-        label_prob: highest probability of a ground-truth label.
-    """
+    """A misclassified video, with the probabilities of the predicted class and of its most probable label."""
 
     id: str
     truth: str
@@ -203,57 +227,51 @@ class Section:
 
 @dataclass(frozen=True)
 class TaskResults:
-    """Inputs of a task's plots.
-
-    Attributes:
-        results: the task's results, in report order.
-        pairs: compared results, each pair evaluated on the same videos.
-    """
+    """Inputs of a task's plots: its results in report order, and the pairs that are compared."""
 
     results: Sequence[Result]
     pairs: Sequence[tuple[Result, Result]]
 
 
-class Presentation(Protocol):
-    """Interface for presenting a task's results.
+class Presentation(ABC):
+    """Base class for presenting a task's results.
+
+    Methods that compare two experiments take one predictions file per run, and raise a ``UserError`` about ``names`` if
+    the files are not comparable. ``paired`` means that run k of both has the same seed.
 
     Attributes:
         columns: columns of the results table. The first is the primary metric, used for ranking and comparisons.
         plots: task-specific plots. The shared ones are in ``report/plots``.
+        counted: what ``ClassDifference.count`` counts.
     """
 
     columns: tuple[Column, ...]
-    plots: tuple[Plot[TaskResults], ...]
+    plots: tuple[Plot[TaskResults], ...] = ()
+    counted = "videos"
 
+    @abstractmethod
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the displayed columns in a few sentences."""
-        ...
 
+    @abstractmethod
     def describe(self, metrics: Mapping[str, Any]) -> str:
         """Format the metrics of one evaluation as a log line."""
-        ...
 
-    def difference(
-        self,
-        first: Sequence[Path],
-        second: Sequence[Path],
-        names: tuple[str, str],
-        paired: bool,
-        groups: Mapping[str, str],
-    ) -> Difference:
-        """Compute the difference in the primary metric between two experiments, given one predictions file per run.
+    @abstractmethod
+    def sections(self, results: Sequence[Result]) -> list[Section]:
+        """Render the task's additional report sections."""
 
-        ``paired`` means that run k of both has the same seed. ``groups`` maps video ids to bootstrap groups.
-        """
-        ...
+    @abstractmethod
+    def difference(self, first: Files, second: Files, names: Names, paired: bool, groups: Groups) -> Difference:
+        """Compute the difference in the primary metric on the common videos, averaged over runs."""
 
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """Return student-teacher distances by name, in column order. Raise ``UserError`` if not comparable."""
-        ...
+    def class_differences(self, first: Files, second: Files) -> list[ClassDifference]:  # noqa: ARG002
+        """Compare the primary metric per class, averaged over runs."""
+        return []
 
-    def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Compare two predictions files. Raise ``UserError`` if they do not cover the same videos."""
-        ...
+    def distance(self, student: Path, teacher: Path) -> dict[str, float]:  # noqa: ARG002
+        """Return student-teacher distances by name, in column order."""
+        raise UserError("only the errors are kept, not what was predicted")
 
     def mistakes(self, predictions: Path, count: int) -> Mistakes:  # noqa: ARG002
         """Return up to ``count`` of a run's most confident mistakes, if the task has one class per video."""
@@ -263,9 +281,79 @@ class Presentation(Protocol):
         """Return the ids that a run classifies correctly."""
         return set()
 
-    def sections(self, results: Sequence[Result]) -> list[Section]:
-        """Render the task's additional report sections."""
-        ...
+    def comparison(self, first: Path, second: Path) -> PredictionComparison:
+        """Compare two predictions files in the primary metric, overall and per class."""
+        column = self.columns[0]
+        delta = self.difference([first], [second], (str(first), str(second)), True, {})
+        summary = (
+            f"{column.label}, first − second: {column.signed(delta.mean)} {column.unit_of_difference}, 95 % interval "
+            f"{column.signed(delta.low)} … {column.signed(delta.high)} (paired bootstrap, {delta.num_videos} videos)"
+        )
+        classes = sorted(self.class_differences([first], [second]), key=lambda row: (-abs(row.difference), row.name))
+        header = ["class", self.counted, "first", "second", "difference"]
+        if any(row.interval for row in classes):
+            header.append("95 % interval")
+        entries, rows = [], []
+        for row in classes:
+            entry = {"name": row.name, f"num_{self.counted}": row.count, "first": row.first, "second": row.second}
+            cells = [row.name, str(row.count), *(column.shown(column.factor * x) for x in (row.first, row.second))]
+            cells.append(column.signed(row.difference))
+            if row.interval:
+                entry["low"], entry["high"] = low, high = row.interval
+                # A zero-width bootstrap CI (one video, or all videos agree) is degenerate, so hide it.
+                cells.append("–" if low == high else f"{column.signed(low)} … {column.signed(high)}")
+            entries.append(entry | {"difference": row.difference})
+            rows.append(cells)
+        data = {f"{column.name}_difference": delta.as_data(), "per_class": entries}
+        return PredictionComparison(data, [summary], header, rows)
+
+    def class_differences_over_splits(self, first: Result, second: Result, weighted: bool) -> list[ClassDifference]:
+        """Average ``class_differences`` over the common splits, from largest gain to largest loss.
+
+        If ``weighted``, each split counts by its number of examples of the class.
+        """
+        by_class: dict[str, list[ClassDifference]] = {}
+        for runs in runs_by_split(first, second):
+            first_files, second_files = ([run.predictions for run in group] for group in runs)
+            try:
+                for row in self.class_differences(first_files, second_files):
+                    by_class.setdefault(row.name, []).append(row)
+            except UserError:
+                # The differences table reports the reason.
+                return []
+        pooled = []
+        for name, rows in by_class.items():
+            counts = [row.count for row in rows]
+            means = np.average([(row.first, row.second) for row in rows], axis=0, weights=counts if weighted else None)
+            pooled.append(ClassDifference(name, sum(counts), *means.tolist()))
+        return sorted(pooled, key=lambda row: (-row.difference, row.name))
+
+
+def by_dataset_and_protocol(results: Iterable[Result]) -> dict[tuple[str, str], list[Result]]:
+    """Group results, keeping their order."""
+    groups: dict[tuple[str, str], list[Result]] = {}
+    for result in results:
+        groups.setdefault((result.experiment.dataset, result.protocol), []).append(result)
+    return groups
+
+
+def class_tables(results: Sequence[Result], rows_of: Callable[[list[Result]], list[Row]]) -> list[dict[str, Any]]:
+    """Build one per-class table per dataset and protocol, keeping the classes that differ most (or are worst).
+
+    ``rows_of`` returns a row per class, with its ``name`` and the ``scores`` of all results: in [0, 1], or None.
+    """
+
+    def spread(row: Row) -> float:
+        scores = [score for score in row["scores"] if score is not None]
+        return float((max(scores) if len(row["scores"]) > 1 else 1.0) - min(scores)) if scores else 0.0
+
+    tables = []
+    for (dataset, protocol), group in by_dataset_and_protocol(results).items():
+        rows = rows_of(group)
+        kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
+        table: Row = {"dataset": dataset, "protocol": protocol, "names": [result.name for result in group]}
+        tables.append(table | {"rows": [row for row in rows if row in kept], "omitted": len(rows) - len(kept)})
+    return tables
 
 
 def load_presentation(task: str) -> Presentation:

@@ -6,22 +6,14 @@ confusion matrix count such a video once per label.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from pipeline_lib.tasks.classification.scores import (
-    CLIPS_PER_CHUNK,
-    ScoreFile,
-    Scores,
-    label_indices,
-    pieces,
-    video_chunks,
-)
-from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.tasks.classification.scores import ScoreFile, Scores, label_indices, pieces, video_chunks
+from pipeline_lib.tasks.files import manifest_hash, overflow_error
 from pipeline_lib.utils.errors import UserError
 
 # 15 equal-width bins, as in Guo et al., On Calibration of Modern Neural Networks, ICML 2017, section 5.
@@ -44,24 +36,14 @@ def softmax(logits: np.ndarray) -> np.ndarray:
 def hits(probabilities: np.ndarray, labels: Sequence[Sequence[int]], k: int) -> np.ndarray:
     """Return whether any label of each row is in its top k, bool (N,).
 
-    Ties are broken by class index, so the result does not depend on a sorting algorithm.
-
-    Args:
-        probabilities: (N, num_classes) probabilities or logits.
-        labels: label indices of each row.
-        k: may exceed the number of classes.
+    ``probabilities`` (N, num_classes) may also be logits. Ties are broken by class index, so the result does not depend
+    on a sorting algorithm.
     """
     rows = np.repeat(np.arange(len(labels)), [len(row) for row in labels])
     indices = np.array([label for row in labels for label in row], dtype=np.int64)
-    columns = np.arange(probabilities.shape[1])
-    is_hit = np.zeros(len(labels), dtype=bool)
-    for first in range(0, len(rows), CLIPS_PER_CHUNK):
-        row, label = rows[first : first + CLIPS_PER_CHUNK], indices[first : first + CLIPS_PER_CHUNK]
-        scores = probabilities[row]
-        label_score = scores[np.arange(len(row)), label][:, None]
-        ahead = (scores > label_score) | ((scores == label_score) & (columns < label[:, None]))
-        is_hit[row[ahead.sum(axis=1) < k]] = True
-    return is_hit
+    scores, label_scores = probabilities[rows], probabilities[rows, indices][:, None]
+    ahead = (scores > label_scores) | ((scores == label_scores) & (np.arange(scores.shape[1]) < indices[:, None]))
+    return np.bincount(rows[ahead.sum(axis=1) < k], minlength=len(labels)) > 0
 
 
 def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
@@ -74,49 +56,18 @@ def wilson_interval(num_correct: int, num_trials: int) -> tuple[float, float]:
 
 
 def expected_calibration_error(confidence: np.ndarray, correct: np.ndarray, num_bins: int) -> float:
-    """Compute the expected calibration error (ECE), in [0, 1].
-
-    Args:
-        confidence: (N,) probability of the predicted class.
-        correct: bool (N,).
-        num_bins: number M of equal-width bins. Bin m covers ((m − 1)/M, m/M] (Guo et al. 2017, equation 3).
-    """
+    """Compute the ECE, in [0, 1], of N predictions. Bin m of M covers ((m − 1)/M, m/M] (Guo et al., equation 3)."""
     bins = np.clip(np.ceil(confidence * num_bins).astype(int) - 1, 0, num_bins - 1)
-    counts = np.bincount(bins, minlength=num_bins)
-    gaps = np.abs(
-        np.bincount(bins, weights=correct.astype(float), minlength=num_bins)
-        - np.bincount(bins, weights=confidence, minlength=num_bins)
-    )
-    return float(gaps.sum() / counts.sum())
-
-
-@dataclass(frozen=True)
-class ClassAccuracy:
-    """Number of videos of one class, and how many of them are classified correctly."""
-
-    name: str
-    num_videos: int
-    num_correct: int
-
-    @property
-    def accuracy(self) -> float | None:
-        """Accuracy in [0, 1], or None if the class has no videos."""
-        return self.num_correct / self.num_videos if self.num_videos else None
+    gaps = np.abs(np.bincount(bins, correct, num_bins) - np.bincount(bins, confidence, num_bins))
+    return float(gaps.sum() / len(bins))
 
 
 def mean_probabilities(scores: Scores) -> Iterator[tuple[slice, np.ndarray]]:
-    """Average the softmax over each video's clips and crops, in chunks of videos.
-
-    Yields:
-        A slice of video rows and their probabilities, float64 (N, num_classes).
-    """
+    """Yield chunks of video rows with their softmax averaged over clips and crops, float64 (N, num_classes)."""
     for rows, clips in video_chunks(scores):
         nonfinite = clips.video[~np.isfinite(clips.logits).all(axis=1)]
         if len(nonfinite):
-            raise UserError(
-                f"the scores of {scores.videos[nonfinite[0]].id} are not finite numbers: the network's activations "
-                "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
-            )
+            raise overflow_error(f"the scores of {scores.ids[nonfinite[0]]}")
         total = np.zeros((rows.stop - rows.start, len(scores.classes)))
         np.add.at(total, clips.video - rows.start, softmax(clips.logits))
         total /= scores.counts[rows, None]
@@ -148,7 +99,8 @@ class Evaluation:
         correct: bool (num_videos,), whether the top-1 class is one of the video's labels.
         top5_hits: bool (num_videos,), whether a label is in the top 5.
         confidence: float64 (num_videos,), probability of the top-1 class.
-        losses: float64 (num_videos,), negative log-likelihood of the most probable label, in nats.
+        label_probs: float64 (num_videos,), probability of the most probable label.
+        losses: float64 (num_videos,), its negative logarithm, in nats.
     """
 
     def __init__(self, scores: Scores) -> None:
@@ -161,15 +113,14 @@ class Evaluation:
         num_videos = len(scores.videos)
         self.predictions = np.zeros(num_videos, dtype=np.int64)
         self.correct, self.top5_hits = np.zeros((2, num_videos), dtype=bool)
-        self.confidence, self.losses = np.zeros((2, num_videos))
-        tiny = np.finfo(np.float64).tiny
+        self.confidence, self.label_probs = np.zeros((2, num_videos))
         for rows, probabilities in mean_probabilities(scores):
             targets = self.labels[rows]
             self.predictions[rows] = probabilities.argmax(axis=1)
             self.correct[rows], self.top5_hits[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
             self.confidence[rows] = np.minimum(probabilities.max(axis=1), 1.0)
-            best = [max(row[labels].max(), tiny) for row, labels in zip(probabilities, targets, strict=True)]
-            self.losses[rows] = -np.log(best)
+            self.label_probs[rows] = [row[labels].max() for row, labels in zip(probabilities, targets, strict=True)]
+        self.losses = -np.log(np.maximum(self.label_probs, np.finfo(np.float64).tiny))
 
     @property
     def clip_top1(self) -> float | None:
@@ -186,71 +137,35 @@ class Evaluation:
         """Video@1: top-1 accuracy after averaging over clips."""
         return float(self.correct.mean())
 
-    @property
-    def video_top5(self) -> float:
-        """Video@5: top-5 accuracy after averaging over clips."""
-        return float(self.top5_hits.mean())
-
-    @cached_property
-    def per_class(self) -> list[ClassAccuracy]:
-        """Per-class counts, in logit order."""
-        num_videos = np.zeros(len(self.scores.classes), dtype=int)
-        num_correct = np.zeros(len(self.scores.classes), dtype=int)
-        for labels, prediction in zip(self.labels, self.predictions, strict=True):
-            for label in labels:
-                num_videos[label] += 1
-                num_correct[label] += int(label == prediction)
-        rows = zip(self.scores.classes, num_videos.tolist(), num_correct.tolist(), strict=True)
-        return [ClassAccuracy(*row) for row in rows]
-
-    @property
-    def mean_class_accuracy(self) -> float:
-        """Mean per-class accuracy over the classes present (balanced accuracy)."""
-        return float(np.mean([entry.accuracy for entry in self.per_class if entry.accuracy is not None]))
-
     @cached_property
     def confusion(self) -> np.ndarray:
         """Confusion matrix, int64 (num_classes, num_classes). Rows are labels, columns are predictions."""
-        from sklearn.metrics import confusion_matrix
-
-        labels = np.concatenate(self.labels)
-        predictions = np.repeat(self.predictions, [len(row) for row in self.labels])
-        matrix: np.ndarray = confusion_matrix(labels, predictions, labels=range(len(self.scores.classes)))
+        matrix = np.zeros((len(self.scores.classes),) * 2, np.int64)
+        for labels, prediction in zip(self.labels, self.predictions, strict=True):
+            np.add.at(matrix[:, prediction], labels, 1)
         return matrix
-
-    @property
-    def calibration_error(self) -> float:
-        """Expected calibration error of the video-level top-1 predictions, in [0, 1]."""
-        return expected_calibration_error(self.confidence, self.correct, NUM_CALIBRATION_BINS)
-
-    @property
-    def log_likelihood(self) -> float:
-        """Mean negative log-likelihood in nats, using the most probable label of multi-label videos."""
-        return float(np.mean(self.losses))
 
     def summary(self) -> dict[str, Any]:
         """Return the metrics for ``metrics.json``, rounded to 6 decimals. Accuracies are in [0, 1]."""
         low, high = wilson_interval(int(self.correct.sum()), len(self.correct))
+        totals = self.confusion.sum(axis=1)
         metrics = {
             "clip_top1": self.clip_top1,
             "video_top1": self.video_top1,
             "video_top1_interval_low": low,
             "video_top1_interval_high": high,
-            "video_top5": self.video_top5,
-            "mean_class_accuracy": self.mean_class_accuracy,
-            "calibration_error": self.calibration_error,
-            "negative_log_likelihood": self.log_likelihood,
+            "video_top5": self.top5_hits.mean(),
+            "mean_class_accuracy": np.mean(self.confusion.diagonal()[totals > 0] / totals[totals > 0]),
+            "calibration_error": expected_calibration_error(self.confidence, self.correct, NUM_CALIBRATION_BINS),
+            "negative_log_likelihood": self.losses.mean(),
         }
-        return {name: round(value, 6) for name, value in metrics.items() if value is not None}
+        return {name: round(float(value), 6) for name, value in metrics.items() if value is not None}
 
     def class_table(self) -> list[dict[str, Any]]:
-        """Return per-class accuracy as JSON-serializable rows."""
-        return [
-            {
-                "class": entry.name,
-                "num_videos": entry.num_videos,
-                "num_correct": entry.num_correct,
-                "accuracy": None if entry.accuracy is None else round(entry.accuracy, 6),
-            }
-            for entry in self.per_class
-        ]
+        """Return per-class accuracy as JSON-serializable rows, in logit order."""
+        rows = []
+        for label, name in enumerate(self.scores.classes):
+            total, correct = int(self.confusion[label].sum()), int(self.confusion[label, label])
+            accuracy = round(correct / total, 6) if total else None
+            rows.append({"class": name, "num_videos": total, "num_correct": correct, "accuracy": accuracy})
+        return rows

@@ -40,41 +40,27 @@ def _average_logs(logs: Sequence[np.ndarray], average: Averaged) -> np.ndarray:
     return result
 
 
-def _check_members(members: Mapping[str, Scores]) -> None:
-    names = list(members)
-    if len(names) < 2:
-        raise UserError(f"an ensemble needs at least two members, not {len(names)} ({', '.join(names)}).")
-    first = members[names[0]]
-    for name in names[1:]:
-        other = members[name]
-        if set(other.classes) != set(first.classes):
-            missing = sorted(set(first.classes) ^ set(other.classes))
-            raise UserError(
-                f"the ensemble's members {names[0]} and {name} have different classes, for example {missing[0]!r}."
-            )
-
-
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
-    """Average the members' predictions, chunk by chunk, and write a score file.
-
-    ``files`` maps at least two member names to score files. A file listed under two names counts twice.
-    """
-    members: dict[str, Scores] = {name: ScoreFile(path) for name, path in files.items()}
-    _check_members(members)
-    members = dict(zip(members, on_common_videos(list(members.values()), list(members)), strict=True))
-    first, *others = members.values()
+    """Average the members' score files, chunk by chunk. A file listed under two names counts twice."""
+    members = on_common_videos([ScoreFile(path) for path in files.values()], files)
+    first, *others = members
+    for other in others:
+        if different := set(first.classes) ^ set(other.classes):
+            raise UserError(
+                f"the ensemble's members {' and '.join(files)} have different classes, for example {min(different)!r}."
+            )
     # Reorder each member's columns to match the first member's classes.
-    orders = [[scores.classes.index(label) for label in first.classes] for scores in members.values()]
+    orders = [[scores.classes.index(label) for label in first.classes] for scores in members]
 
     def of_clips() -> Iterator[Clips]:
-        for chunks in zip(*(pieces(scores) for scores in members.values()), strict=True):
+        for chunks in zip(*map(pieces, members), strict=True):
             log_probs = [log_softmax(chunk.logits)[:, order] for chunk, order in zip(chunks, orders, strict=True)]
             yield chunks[0]._replace(logits=_average_logs(log_probs, average))
 
     def of_videos() -> Iterator[Clips]:
         tiny = np.finfo(np.float64).tiny
         # The members share videos but not clips, so average per video.
-        for rows in zip(*(_each_video(scores) for scores in members.values()), strict=True):
+        for rows in zip(*map(_each_video, members), strict=True):
             log_probs = [
                 log_softmax(np.log(np.maximum(row, tiny)))[None, order] for row, order in zip(rows, orders, strict=True)
             ]
@@ -94,10 +80,9 @@ def _each_video(scores: Scores) -> Iterator[np.ndarray]:
 
 def predicted(scores: Scores, top: int) -> Iterator[tuple[LabeledVideo, list[tuple[str, float]]]]:
     """Yield each video with its ``top`` (class, probability) pairs. Ties are broken by class index."""
-    for rows, probabilities in mean_probabilities(scores):
-        for video, row in zip(scores.videos[rows], probabilities, strict=True):
-            order = np.argsort(-row, kind="stable")[:top]
-            yield video, [(scores.classes[label], float(row[label])) for label in order]
+    for video, row in zip(scores.videos, _each_video(scores), strict=True):
+        order = np.argsort(-row, kind="stable")[:top]
+        yield video, [(scores.classes[label], float(row[label])) for label in order]
 
 
 def write_csv(predictions: Path, path: Path, wanted: ExportOptions) -> int:

@@ -1,11 +1,11 @@
 """Report content for classification: accuracy, confusion, and per-class gains (D3D supplement, Figures 2 and 3)."""
 
-import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import replace
+from itertools import compress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import matplotlib as mpl
 import numpy as np
@@ -13,31 +13,33 @@ from markupsafe import Markup
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from pipeline_lib.tasks.classification.comparison import (
-    ClassDifference,
-    confident_mistakes,
-    paired_difference,
-    per_class_differences,
-    recognized,
-    student_teacher_distance,
-)
-from pipeline_lib.tasks.classification.metrics import Evaluation
-from pipeline_lib.tasks.classification.scores import ScoreFile
-from pipeline_lib.tasks.differences import Difference
+from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax
+from pipeline_lib.tasks.classification.scores import ScoreFile, Scores, on_common_videos, pieces, same_clips
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
 from pipeline_lib.tasks.plotting import COLORS, MIN_POINTS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (
+    ClassDifference,
     Column,
+    Files,
+    Groups,
+    Mistake,
     Mistakes,
+    Names,
     PredictionComparison,
+    Presentation,
     Result,
+    Row,
     Section,
     TaskResults,
-    runs_by_split,
-    signed,
+    class_tables,
 )
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.text import templates, text_table
+from pipeline_lib.utils.text import templates
 
+DATA_FILES = ("classes.html.j2", "confusion.html.j2")
+"""Report templates next to this module, included in the code fingerprint."""
+MAX_CONFUSION_CLASSES = 24
+NUM_CONFUSED_PAIRS = 15
 TOP_CLASSES = 25
 """Number of classes shown at each end of the ranking, as in the paper."""
 NAME_WIDTH = 44
@@ -75,32 +77,21 @@ def _panels(names: Sequence[str]) -> tuple[Figure, list[tuple[Axes, slice]]]:
     num_rows = len(names)
     first, last = slice(0, min(num_rows, TOP_CLASSES)), slice(max(num_rows - TOP_CLASSES, TOP_CLASSES), num_rows)
     spans = [span for span in (first, last) if span.start < span.stop]
-    num_lines = max((len(_lines(name)) for span in spans for name in names[span]), default=1)
+    num_lines = max((len(textwrap.wrap(name, NAME_WIDTH)) for span in spans for name in names[span]), default=1)
     height = 1.0 + (0.12 + 0.15 * num_lines) * (first.stop - first.start)
     figure = Figure(figsize=(7.8 if len(spans) == 1 else 11.6, height), layout="constrained")
     return figure, list(zip(figure.subplots(1, len(spans), squeeze=False)[0], spans, strict=True))
 
 
-def _lines(name: str) -> list[str]:
-    return textwrap.wrap(name, NAME_WIDTH)
-
-
 def _name_classes(axes: Axes, names: Sequence[str]) -> None:
     """Label the class axis (first class on top) and the accuracy axis."""
     axes.grid(axis="x")
-    axes.set_yticks(range(len(names)), ["\n".join(_lines(name)) for name in names])
+    axes.set_yticks(range(len(names)), [textwrap.fill(name, NAME_WIDTH) for name in names])
     # Invert the y axis to put the first class on top.
     axes.set_ylim(max(len(names), 1) - 0.5, -0.5)
     axes.tick_params(axis="y", length=0)
     axes.set_xlim(0, 100)
     axes.set_xlabel("per-class accuracy, %")
-
-
-def _ends(num_rows: int, what: tuple[str, str]) -> str:
-    """Return the caption sentence about omitted classes, or "" if all are shown."""
-    if num_rows <= 2 * TOP_CLASSES:
-        return ""
-    return f" Of {num_rows} classes the {TOP_CLASSES} that {what[0]} most, and the {TOP_CLASSES} that {what[1]} most."
 
 
 def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
@@ -122,41 +113,9 @@ def class_accuracy(shown: TaskResults) -> list[RenderedPlot]:
                 _name_classes(axes, names[span])
         truncated = len(rows) > 2 * TOP_CLASSES
         note = f", the {TOP_CLASSES} best and the {TOP_CLASSES} worst of {len(rows)}" if truncated else ""
-        plots.append(
-            RenderedPlot(
-                figure,
-                f"Accuracy per class: {result.name}",
-                f"{result.name}, accuracy per class{note} (number of videos in parentheses).",
-            )
-        )
+        caption = f"{result.name}, accuracy per class{note} (number of videos in parentheses)."
+        plots.append(RenderedPlot(figure, f"Accuracy per class: {result.name}", caption))
     return plots
-
-
-def _differences(first: Result, second: Result) -> list[ClassDifference]:
-    """Compare per-class accuracy over the common splits. Empty if the results are not comparable."""
-    by_class: dict[str, list[ClassDifference]] = {}
-    for runs in runs_by_split(first, second):
-        first_scores, second_scores = ([ScoreFile(run.predictions) for run in group] for group in runs)
-        try:
-            paired = [run.seed for run in runs[0]] == [run.seed for run in runs[1]]
-            for row in per_class_differences(first_scores, second_scores, paired):
-                by_class.setdefault(row.name, []).append(row)
-        except UserError:
-            # The differences table reports the reason.
-            return []
-    return sorted(map(_pool_splits, by_class.values()), key=lambda row: (-row.difference, row.name))
-
-
-def _pool_splits(rows: Sequence[ClassDifference]) -> ClassDifference:
-    """Pool one class over splits. The CI, which is not plotted, is NaN for several splits."""
-    if len(rows) == 1:
-        return rows[0]
-    num_videos = sum(row.num_videos for row in rows)
-    first, second = (
-        sum(accuracy * row.num_videos for accuracy, row in zip(values, rows, strict=True)) / num_videos
-        for values in zip(*((row.first, row.second) for row in rows), strict=True)
-    )
-    return ClassDifference(rows[0].name, num_videos, first, second, math.nan, math.nan)
 
 
 def class_differences(shown: TaskResults) -> list[RenderedPlot]:
@@ -166,10 +125,10 @@ def class_differences(shown: TaskResults) -> list[RenderedPlot]:
         # Plot only the first protocol of each pair.
         if (first.name, second.name) in plots:
             continue
-        rows = _differences(first, second)
+        rows = PRESENTATION.class_differences_over_splits(first, second, weighted=True)
         if len(rows) < MIN_POINTS or not any(row.difference for row in rows):
             continue
-        names = [f"{row.name} ({row.num_videos})" for row in rows]
+        names = [f"{row.name} ({row.count})" for row in rows]
         with mpl.rc_context(STYLE):
             figure, panels = _panels(names)
             for axes, span in panels:
@@ -177,12 +136,13 @@ def class_differences(shown: TaskResults) -> list[RenderedPlot]:
                 _name_classes(axes, names[span])
             figure.legend(*panels[0][0].get_legend_handles_labels(), loc="outside upper left", ncols=2)
         better, equal, worse = counts(rows)
+        ends = f" Of {len(rows)} classes the {TOP_CLASSES} that gain most, and the {TOP_CLASSES} that lose most."
         multi_run = max(len(first.runs), len(second.runs)) > 1
         plots[first.name, second.name] = RenderedPlot(
             figure,
             f"Accuracy per class: {first.name} − {second.name}",
             f"{first.name} − {second.name}: {better} classes better, {equal} equal (±{100 * EQUAL:.1f} points), "
-            f"{worse} worse.{_ends(len(rows), ('gain', 'lose'))} In parentheses: videos per "
+            f"{worse} worse.{ends if len(rows) > 2 * TOP_CLASSES else ''} In parentheses: videos per "
             f"class{'; accuracies are means over training runs' if multi_run else ''}.",
         )
     return list(plots.values())
@@ -198,26 +158,41 @@ def _plot_differences(axes: Axes, rows: Sequence[ClassDifference], first: str, s
     axes.plot([100 * row.first for row in rows], ys, "o", color=COLORS[0], label=first, markersize=6, clip_on=False)
 
 
-PLOTS = (
-    Plot("class-accuracy", "classes", "an evaluation on at least three classes", class_accuracy),
-    Plot(
-        "class-differences",
-        "classes",
-        "two experiments that were evaluated on the same videos and do not recognize the same ones",
-        class_differences,
-    ),
-)
+class Distance(NamedTuple):
+    """Distance between student and teacher outputs, as in big_vision's ``evaluators/proj/distill/distance.py``.
+
+    Attributes:
+        mse: mean squared error of the logits over clips and classes (D3D, equation 2 as a mean).
+        kl: mean KL(teacher ‖ student) of the softmax outputs, in nats.
+        agreement: fraction of clips with the same top-1 class.
+    """
+
+    mse: float
+    kl: float
+    agreement: float
+    num_clips: int
 
 
-DATA_FILES = ("classes.html.j2", "confusion.html.j2")
-"""Report templates next to this module, included in the code fingerprint."""
+def student_teacher_distance(student: Scores, teacher: Scores) -> Distance:
+    """Compute the distance between two score files with the same clips and classes."""
+    student, teacher = on_common_videos([student, teacher], ("the student", "the teacher"))
+    if student.classes != teacher.classes:
+        raise UserError("the student and the teacher have different classes.")
+    if not same_clips(student, teacher):
+        raise UserError("the student and the teacher were evaluated on different clips: use one protocol for both.")
+    squared_error = divergence = 0.0
+    num_agree, num_clips = 0, int(student.counts.sum())
+    for chunks in zip(pieces(student), pieces(teacher), strict=True):
+        student_logits, teacher_logits = (chunk.logits.astype(np.float64) for chunk in chunks)
+        log_p_student, log_p_teacher = log_softmax(student_logits), log_softmax(teacher_logits)
+        squared_error += float(((student_logits - teacher_logits) ** 2).sum())
+        divergence += float((np.exp(log_p_teacher) * (log_p_teacher - log_p_student)).sum())
+        num_agree += int((student_logits.argmax(axis=1) == teacher_logits.argmax(axis=1)).sum())
+    mse = squared_error / (num_clips * len(student.classes))
+    return Distance(mse, divergence / num_clips, num_agree / num_clips, num_clips)
 
-MAX_CONFUSION_CLASSES = 24
-NUM_CONFUSED_PAIRS = 15
-MAX_CLASS_ROWS = 40
 
-
-class ClassificationPresentation:
+class ClassificationPresentation(Presentation):
     """``Presentation`` for classification."""
 
     columns = (
@@ -227,7 +202,15 @@ class ClassificationPresentation:
         Column("mean_class_accuracy", "Mean class"),
         Column("calibration_error", "Calib. error", reported=False),
     )
-    plots = PLOTS
+    plots = (
+        Plot("class-accuracy", "classes", "an evaluation on at least three classes", class_accuracy),
+        Plot(
+            "class-differences",
+            "classes",
+            "two experiments that were evaluated on the same videos and do not recognize the same ones",
+            class_differences,
+        ),
+    )
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
@@ -241,24 +224,38 @@ class ClassificationPresentation:
 
     def describe(self, metrics: Mapping[str, Any]) -> str:
         """Format the metrics of one evaluation as a log line."""
-        reported = [column for column in self.columns if column.reported and column.is_informative(metrics)]
-        available = [column for column in reported if column.name in metrics["metrics"]]
+        available = [column for column in self.columns if column.reported and column.is_informative(metrics)]
         if not available:
             return f"{metrics['num_videos']} videos, {metrics['num_clips']} clips, without labels"
         summary = ", ".join(f"{column.label} {100 * metrics['metrics'][column.name]:.2f} %" for column in available)
         return f"{summary} ({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
 
-    def difference(
-        self,
-        first: Sequence[Path],
-        second: Sequence[Path],
-        names: tuple[str, str],
-        paired: bool,
-        groups: Mapping[str, str],
-    ) -> Difference:
+    def difference(self, first: Files, second: Files, names: Names, paired: bool, groups: Groups) -> Difference:
         """Compute the Video@1 difference."""
-        first_scores, second_scores = [ScoreFile(path) for path in first], [ScoreFile(path) for path in second]
-        return paired_difference(first_scores, second_scores, names, paired, groups)
+        runs = on_common_videos([ScoreFile(path) for path in (*first, *second)], names)
+        correct = np.stack([Evaluation(run).correct.astype(float) for run in runs])
+        resampled = ResampledGroups.of(runs[0].ids, groups)
+        difference = difference_of_videos(correct[: len(first)], correct[len(first) :], paired, resampled)
+        if difference.mean == difference.below == difference.above == 0:
+            # The bootstrap has no width if the models never disagree. They still may on up to this fraction of videos.
+            bound = 1 - 0.05 ** (1 / difference.num_videos)
+            return replace(difference, below=bound, above=bound)
+        return difference
+
+    def class_differences(self, first: Files, second: Files) -> list[ClassDifference]:
+        """Compare per-class accuracy, with a CI over the videos of the class."""
+        runs = on_common_videos([ScoreFile(path) for path in (*first, *second)], ("the first", "the second"))
+        # Compare class names, because the two models may index classes differently.
+        predicted = np.stack([np.array(run.classes, dtype=object)[Evaluation(run).predictions] for run in runs])
+        entries = []
+        for name in runs[0].classes:
+            rows = [row for row, video in enumerate(runs[0].videos) if name in video.labels]
+            if rows and name in runs[-1].classes:
+                hits = np.split((predicted[:, rows] == name).astype(float), [len(first)])
+                delta = difference_of_videos(hits[0], hits[1], paired=False)
+                first_mean, second_mean = (float(side.mean()) for side in hits)
+                entries.append(ClassDifference(name, len(rows), first_mean, second_mean, (delta.low, delta.high)))
+        return entries
 
     def distance(self, student: Path, teacher: Path) -> dict[str, float]:
         """Compute the distance between the logits on the same clips."""
@@ -271,91 +268,59 @@ class ClassificationPresentation:
         }
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Compare Video@1, per-class accuracy and logits."""
-        first_scores, second_scores = ScoreFile(first), ScoreFile(second)
-        difference = paired_difference([first_scores], [second_scores], (str(first), str(second)))
-        classes = sorted(
-            per_class_differences([first_scores], [second_scores]), key=lambda row: (-abs(row.difference), row.name)
-        )
-        mean, low, high = (signed(100 * value) for value in (difference.mean, difference.low, difference.high))
-        lines = [
-            f"Video@1, first − second: {mean} points, 95 % interval {low} … {high} "
-            f"(paired bootstrap, {difference.num_videos} videos)"
-        ]
+        """Also compare the logits."""
+        comparison = super().comparison(first, second)
         try:
-            distance = student_teacher_distance(first_scores, second_scores)
-            lines.append(
+            distance = student_teacher_distance(ScoreFile(first), ScoreFile(second))
+            comparison.data["distance"] = distance._asdict()
+            comparison.lines.append(
                 f"logits: mean squared difference {distance.mse:.4f}, KL(second ‖ first) {distance.kl:.4f} nats, "
                 f"same top-1 in {100 * distance.agreement:.1f} % of {distance.num_clips} clips"
             )
         except UserError as error:
-            distance = None
-            lines.append(f"the logits cannot be compared: {error}")
-        data = {
-            "video_top1_difference": difference.as_data(),
-            "per_class": [asdict(row) | {"difference": row.difference} for row in classes],
-            "distance": distance.as_data() if distance else None,
-        }
-        return PredictionComparison(data, lambda count: "\n".join([*lines, *_class_lines(classes[:count])]))
+            comparison.data["distance"] = None
+            comparison.lines.append(f"the logits cannot be compared: {error}")
+        return comparison
 
     def mistakes(self, predictions: Path, count: int) -> Mistakes:
-        """See ``confident_mistakes``."""
-        return confident_mistakes(ScoreFile(predictions), count)
+        """Return the videos whose top-1 class is none of their labels, by descending confidence and then by id."""
+        scores = ScoreFile(predictions)
+        evaluation = Evaluation(scores)
+        wrong = np.flatnonzero(~evaluation.correct)
+        mistakes = [
+            Mistake(
+                id=scores.ids[row],
+                truth=", ".join(scores.videos[row].labels),
+                prediction=scores.classes[evaluation.predictions[row]],
+                confidence=float(evaluation.confidence[row]),
+                label_prob=float(evaluation.label_probs[row]),
+            )
+            for row in wrong[np.argsort(-evaluation.confidence[wrong], kind="stable")][:count]
+        ]
+        return Mistakes(mistakes, len(wrong), len(scores.ids))
 
     def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
         """Return the ids that the run classifies correctly."""
-        return recognized(ScoreFile(predictions), ids)
+        scores = ScoreFile(predictions)
+        return set(compress(scores.ids, Evaluation(scores).correct)) & set(ids)
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the per-class accuracy and confusion sections."""
         environment = templates(__package__, DATA_FILES)
-        classes = environment.get_template("classes.html.j2").render(class_tables=_class_tables(results))
+        classes = environment.get_template("classes.html.j2").render(class_tables=class_tables(results, class_rows))
         confusion = environment.get_template("confusion.html.j2").render(
             confusions=[_confusion(result) for result in results]
         )
         return [Section("classes", "Classes", Markup(classes)), Section("confusion", "Confusion", Markup(confusion))]
 
 
-def _class_lines(rows: Sequence[ClassDifference]) -> list[str]:
-    cells = [
-        [
-            row.name,
-            str(row.num_videos),
-            f"{100 * row.first:.1f}",
-            f"{100 * row.second:.1f}",
-            signed(100 * row.difference),
-            # A zero-width bootstrap CI (one video, or all videos agree) is degenerate, so hide it.
-            "–" if row.low == row.high else f"{signed(100 * row.low)} … {signed(100 * row.high)}",
-        ]
-        for row in rows
+def class_rows(results: Sequence[Result]) -> list[Row]:
+    """Return each class's accuracies, for ``class_tables``."""
+    by_class = [accuracies(result) for result in results]
+    return [
+        {"name": name, "num_videos": count, "scores": [other.get(name, (None,))[0] for other in by_class]}
+        for name, (_, count) in by_class[0].items()
     ]
-    header = ["class", "videos", "first", "second", "difference", "95 % interval"]
-    return [text_table(header, cells)] if cells else []
-
-
-def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Build one per-class table per dataset and protocol, keeping the classes that differ most (or are worst)."""
-    tables = []
-    keys = dict.fromkeys((result.experiment.dataset, result.protocol) for result in results)
-    for dataset, protocol in keys:
-        group = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
-        by_class = [accuracies(result) for result in group]
-        rows = [
-            {"name": name, "num_videos": count, "shares": [other.get(name, (None,))[0] for other in by_class]}
-            for name, (_, count) in by_class[0].items()
-        ]
-        omitted = max(0, len(rows) - MAX_CLASS_ROWS)
-        if omitted:
-
-            def spread(row: dict[str, Any]) -> float:
-                values = [value for value in row["shares"] if value is not None]
-                return float((max(values) if len(row["shares"]) > 1 else 1.0) - min(values))
-
-            kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
-            rows = sorted(kept, key=lambda row: str(row["name"]))
-        names = [result.name for result in group]
-        tables.append({"dataset": dataset, "protocol": protocol, "names": names, "rows": rows, "omitted": omitted})
-    return tables
 
 
 def _confusion(result: Result) -> dict[str, Any]:
@@ -382,14 +347,8 @@ def _confusion(result: Result) -> dict[str, Any]:
     order = np.argsort(-errors, axis=None, kind="stable")[:NUM_CONFUSED_PAIRS]
     for label, prediction in zip(*np.unravel_index(order, errors.shape), strict=True):
         if errors[label, prediction]:
-            content["pairs"].append(
-                {
-                    "label": classes[label],
-                    "prediction": classes[prediction],
-                    "count": int(errors[label, prediction]),
-                    "total": int(totals[label]),
-                }
-            )
+            pair: Row = {"label": classes[label], "prediction": classes[prediction]}
+            content["pairs"].append(pair | {"count": int(errors[label, prediction]), "total": int(totals[label])})
     return content
 
 

@@ -9,34 +9,31 @@ rest, so readers verify only what they read. Logits are processed in chunks, bec
 × 100 clips) take 44 GB.
 """
 
-import json
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass
+from itertools import compress, pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
-import h5py
 import numpy as np
 
-from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import (
-    CorruptFileError,
-    canonical_json,
-    checksum,
-    corruption_named,
-    digest,
-    sealed,
-    unsealed,
+from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, checksum, digest, sealed
+from pipeline_lib.tasks.files import (
+    PartialPredictions,
+    Predictions,
+    PredictionsFile,
+    common_ids,
+    new_predictions,
+    strings,
+    write_tables,
 )
-from pipeline_lib.tasks.files import manifest_hash
 from pipeline_lib.utils.errors import UserError
 
 CLIPS_PER_CHUNK = 1 << 14
 CLIPS_PER_CHECKSUM = 1 << 8
-_MAKER = "the rules evaluate_run and ensemble make it"
-_COLUMNS = (("start", "<i8"), ("crop", "i1"), ("logits", "<f4"))
+_COLUMNS = {"clips/start": "<i8", "clips/crop": "i1", "clips/logits": "<f4"}
 
 
 @dataclass(frozen=True)
@@ -63,21 +60,27 @@ class Clips(NamedTuple):
     crops: np.ndarray
     logits: np.ndarray
 
+    def take(self, rows: slice | np.ndarray) -> "Clips":
+        """Select clips by position."""
+        return Clips(*(column[rows] for column in self))
 
-class Scores(Protocol):
+    def to_bytes(self) -> list[bytes]:
+        """Serialize the starts, crops and logits in their on-disk dtypes."""
+        return [np.asarray(column, dtype).tobytes() for column, dtype in zip(self[1:], _COLUMNS.values(), strict=True)]
+
+
+class Scores(Predictions, Protocol):
     """Per-clip logits of a set of videos, in memory or on disk.
 
     Attributes:
         videos: evaluated videos, sorted by id.
         classes: class names in logit order.
         counts: int64 (num_videos,), number of clips per video.
-        record: provenance (see ``artifacts.records``).
     """
 
     videos: tuple[LabeledVideo, ...]
     classes: tuple[str, ...]
     counts: np.ndarray
-    record: Record
 
     def read(self, first: int, last: int) -> Clips:
         """Read clips ``[first, last)``."""
@@ -115,9 +118,7 @@ def label_indices(scores: Scores) -> list[list[int]]:
 
 def same_clips(first: Scores, second: Scores) -> bool:
     """Return whether both hold the same clips (video, start and crop) in the same order."""
-    if [video.id for video in first.videos] != [video.id for video in second.videos]:
-        return False
-    if not np.array_equal(first.counts, second.counts):
+    if first.ids != second.ids or not np.array_equal(first.counts, second.counts):
         return False
     return all(
         np.array_equal(a.starts, b.starts) and np.array_equal(a.crops, b.crops)
@@ -126,165 +127,102 @@ def same_clips(first: Scores, second: Scores) -> bool:
 
 
 class MemoryScores:
-    """In-memory ``Scores``, used for validation during training. ``videos`` must be sorted by id."""
+    """In-memory ``Scores``, used for validation during training. Videos and clips must be in file order."""
 
     def __init__(self, videos: Iterable[LabeledVideo], classes: Sequence[str], clips: Clips, record: Record) -> None:
-        self.videos, self.classes, self.record = tuple(videos), tuple(classes), record
-        num_clips, num_classes = clips.logits.shape
-        if num_classes != len(self.classes) or not len(clips.video) == len(clips.starts) == num_clips:
-            raise ValueError(
-                f"logits {clips.logits.shape} for {len(self.classes)} classes and {len(clips.video)} clips"
-            )
-        # Avoid copying the logits if they are already sorted, which is the usual case.
-        order: Any = np.lexsort((clips.crops, clips.starts, clips.video))
-        order = slice(None) if np.array_equal(order, np.arange(num_clips)) else order
-        self._clips = Clips(*(column[order] for column in clips))
-        self.counts = np.bincount(clips.video, minlength=len(self.videos)).astype(np.int64)
-        if len(self.counts) != len(self.videos) or not self.counts.all():
-            raise ValueError("every video of a score file has at least one clip")
+        self.videos, self.classes, self.record, self._clips = tuple(videos), tuple(classes), record, clips
+        self.ids = tuple(video.id for video in self.videos)
+        self.counts = np.bincount(clips.video, minlength=len(self.videos))
 
     def read(self, first: int, last: int) -> Clips:
         """Read clips ``[first, last)``."""
-        return Clips(*(column[first:last] for column in self._clips))
+        return self._clips.take(slice(first, last))
 
 
-class ScoreFile:
+class ScoreFile(PredictionsFile):
     """``Scores`` read lazily from a file."""
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
-            table = file["videos"]
+        super().__init__(path)
+        with self.open() as file:
             self.classes = tuple(read_json_set(file, "classes"))
-            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
-            offsets, indices = table["label_offsets"][:].tolist(), table["label_indices"][:].tolist()
+            labels = [self.classes[label] for label in file["videos/label_indices"][:].tolist()]
+            spans = pairwise(file["videos/label_offsets"][:].tolist())
             self.videos = tuple(
-                LabeledVideo(id, subset, tuple(self.classes[label] for label in indices[first:last]))
-                for id, subset, first, last in zip(
-                    table["id"].asstr()[:], table["subset"].asstr()[:], offsets[:-1], offsets[1:], strict=True
-                )
+                LabeledVideo(id, subset, tuple(labels[first:last]))
+                for id, subset, (first, last) in zip(self.ids, file["videos/subset"].asstr()[:], spans, strict=True)
             )
             rows = file["clips/video"][:]
-            self.counts = np.bincount(rows, minlength=len(self.videos)).astype(np.int64)
-            self._checksums = file["clips/checksums"][:].tolist()
-        if np.any(np.diff(rows) < 0) or self.record.get("tables") != _tables_digest(
-            self.videos, self.classes, self.counts.tolist(), self._checksums
-        ):
+            self.counts = np.bincount(rows, minlength=len(self.videos))
+            self._checksums = file["clips/checksums"][:]
+        tables = _tables_digest(self.videos, self.classes, self.counts, self._checksums)
+        if np.any(np.diff(rows) < 0) or self.record.get("tables") != tables:
             raise CorruptFileError(path, "its tables do not match their digest")
 
     def read(self, first: int, last: int) -> Clips:
         """Read clips ``[first, last)``. Raise ``CorruptFileError`` on a checksum mismatch."""
         begin = first - first % CLIPS_PER_CHECKSUM
         end = min(-(-last // CLIPS_PER_CHECKSUM) * CLIPS_PER_CHECKSUM, int(self.counts.sum()))
-        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
-            clips = file["clips"]
-            video, starts, crops, logits = (clips[name][begin:end] for name in ("video", "start", "crop", "logits"))
+        with self.open() as file:
+            clips = Clips(*(file[name][begin:end] for name in ("clips/video", *_COLUMNS)))
         for position in range(begin, end, CLIPS_PER_CHECKSUM):
-            rows = slice(position - begin, position - begin + CLIPS_PER_CHECKSUM)
-            actual = _clips_checksum(starts[rows], crops[rows], logits[rows])
-            if actual != self._checksums[position // CLIPS_PER_CHECKSUM]:
+            block = clips.take(slice(position - begin, position - begin + CLIPS_PER_CHECKSUM))
+            if checksum(block.to_bytes()) != self._checksums[position // CLIPS_PER_CHECKSUM]:
                 raise CorruptFileError(self.path, f"the clips from {position} on do not match their checksum")
-        span = slice(first - begin, last - begin)
-        return Clips(video[span], starts[span], crops[span], logits[span])
+        return clips.take(slice(first - begin, last - begin))
 
 
 def check(path: Path) -> None:
-    """Verify all checksums of a score file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
+    """Verify all checksums of a score file."""
     for _ in pieces(ScoreFile(path)):
         pass
 
 
-def _clips_checksum(starts: np.ndarray, crops: np.ndarray, logits: np.ndarray) -> int:
-    columns = zip((starts, crops, logits), _COLUMNS, strict=True)
-    return checksum(np.ascontiguousarray(column, dtype).tobytes() for column, (_, dtype) in columns)
+def _described(videos: Sequence[LabeledVideo]) -> list[object]:
+    return [[video.id, video.subset, video.labels] for video in videos]
 
 
-def _tables_digest(
-    videos: Sequence[LabeledVideo], classes: Sequence[str], counts: Sequence[int], checksums: Sequence[int]
-) -> str:
-    """Hash the file's metadata and clip checksums."""
-    rows = [[video.id, video.subset, list(video.labels)] for video in videos]
-    return digest([rows, list(classes), counts, checksums])
+def _tables_digest(videos: Sequence[LabeledVideo], classes: Sequence[str], counts: np.ndarray, crcs: np.ndarray) -> str:
+    return digest([_described(videos), classes, counts.tolist(), crcs.tolist()])
 
 
 class ScoreSubset:
     """A lazy view of ``scores`` restricted to the videos in ``ids``."""
 
-    def __init__(self, scores: Scores, ids: Collection[str]) -> None:
-        kept_ids = frozenset(ids)
-        self._scores = scores
-        self._kept = np.array([video.id in kept_ids for video in scores.videos])
-        self._ends = np.cumsum(scores.counts)
-        self.videos = tuple(video for video in scores.videos if video.id in kept_ids)
-        self.classes, self.record = scores.classes, scores.record
-        self.counts = scores.counts[self._kept]
-        self._rows = np.flatnonzero(self._kept)
-        self._own_ends = np.cumsum(self.counts)
+    def __init__(self, scores: Scores, ids: Set[str]) -> None:
+        is_kept = np.array([id in ids for id in scores.ids])
+        self.videos, self.ids = tuple(compress(scores.videos, is_kept)), tuple(compress(scores.ids, is_kept))
+        self.classes, self.record, self.counts = scores.classes, scores.record, scores.counts[is_kept]
+        self._scores, self._rows = scores, np.cumsum(is_kept, dtype=np.int32) - 1
+        self._positions = np.flatnonzero(np.repeat(is_kept, scores.counts))
 
     def read(self, first: int, last: int) -> Clips:
         """Read clips ``[first, last)``, indexed within the view."""
         if last <= first:
             return self._scores.read(0, 0)
-        low, high = np.searchsorted(self._own_ends, [first, last - 1], side="right")
-        rows = slice(self._rows[low], self._rows[high] + 1)
-        counts = self._scores.counts[rows]
-        clips = self._scores.read(int(self._ends[rows.start] - counts[0]), int(self._ends[rows.stop - 1]))
-        mask = np.repeat(self._kept[rows], counts)
-        begin = int(self._own_ends[low] - self.counts[low])
-        span = slice(first - begin, last - begin)
-        clips = Clips(*(column[mask][span] for column in clips))
-        video_rows = np.repeat(np.arange(low, high + 1, dtype=np.int32), self.counts[low : high + 1])
-        return clips._replace(video=video_rows[span])
+        positions = self._positions[first:last]
+        clips = self._scores.read(int(positions[0]), int(positions[-1]) + 1).take(positions - positions[0])
+        return clips._replace(video=self._rows[clips.video])
 
 
-def on_common_videos(scores: Sequence[Scores], names: Sequence[str]) -> list[Scores]:
-    """Restrict all scores to their common videos, since a stage may reject a video for only some runs.
-
-    ``names`` label the scores in error messages.
-    """
-    first, *others = (manifest_hash(run.record) for run in scores)
-    for name, manifest in zip(names[1:], others, strict=True):
-        if manifest != first:
-            raise UserError(
-                f"{names[0]} and {name} were evaluated on different manifests "
-                f"({first[:12] or 'unknown'} and {manifest[:12] or 'unknown'}). "
-                "If both are of one dataset, evaluate them again: snakemake does so when both are targets."
-            )
-    common = set.intersection(*({video.id for video in run.videos} for run in scores))
-    if not common:
-        raise UserError(f"{' and '.join(dict.fromkeys(names))} have no video in common.")
+def on_common_videos(scores: Sequence[Scores], names: Iterable[str]) -> list[Scores]:
+    """Restrict all scores to their common videos. See ``common_ids``."""
+    common = set(common_ids(scores, names))
     return [run if len(run.videos) == len(common) else ScoreSubset(run, common) for run in scores]
 
 
-def _noted(clips: Iterable[Clips], content: ContentDigest) -> Iterator[Clips]:
-    """Pass the clips through while adding them to the content digest."""
-    for chunk in clips:
-        for column, (_, dtype) in zip(chunk[1:], _COLUMNS, strict=True):
-            content.add("", np.ascontiguousarray(column, dtype).tobytes())
-        yield chunk
-
-
-def _rechunk(clips: Iterable[Clips]) -> Iterator[Clips]:
-    """Rechunk the clips to ``CLIPS_PER_CHECKSUM``. The last chunk may be shorter."""
-    pending: list[Clips] = []
-    count = 0
-    for chunk in clips:
-        position, size = 0, len(chunk.starts)
-        while position < size:
-            end = min(position + CLIPS_PER_CHECKSUM - count, size)
-            # Copy, because a view would keep the whole source chunk alive.
-            pending.append(Clips(*(column[position:end].copy() for column in chunk)))
-            count += end - position
-            position = end
-            if count == CLIPS_PER_CHECKSUM:
-                yield _joined(pending)
-                pending, count = [], 0
-    if count:
-        yield _joined(pending)
-
-
-def _joined(clips: Sequence[Clips]) -> Clips:
-    return Clips(*(np.concatenate(columns) for columns in zip(*clips, strict=True)))
+def _blocks(chunks: Iterable[Clips], content: ContentDigest) -> Iterator[Clips]:
+    """Add the chunks to the digest, and yield their clips in blocks of ``CLIPS_PER_CHECKSUM`` and a remainder."""
+    rest = None
+    for chunk in chunks:
+        for column in chunk.to_bytes():
+            content.add("", column)
+        rest = chunk if rest is None else Clips(*map(np.concatenate, zip(rest, chunk, strict=True)))
+        while len(rest.starts) >= CLIPS_PER_CHECKSUM:
+            yield rest.take(slice(CLIPS_PER_CHECKSUM))
+            rest = rest.take(slice(CLIPS_PER_CHECKSUM, None))
+    if rest is not None and len(rest.starts):
+        yield rest
 
 
 def write_scores(
@@ -295,96 +233,45 @@ def write_scores(
     clips: Iterable[Clips],
     record: Record,
 ) -> None:
-    """Write a score file atomically.
+    """Write a score file atomically. The arguments are as in ``Scores``.
 
-    Args:
-        path: output file.
-        videos: unique and sorted by id.
-        classes: class names in logit order.
-        counts: (num_videos,), number of clips per video, each at least 1.
-        clips: all clips in order, in chunks of any size. Their ``video`` field is ignored in favor of ``counts``.
-        record: provenance, stored together with the content digest.
+    ``clips`` may come in chunks of any size. Their ``video`` field is ignored in favor of ``counts``.
     """
-    ids = [video.id for video in videos]
-    if ids != sorted(set(ids)):
-        raise ValueError("the videos of a score file are unique and sorted by id")
-    if len(counts) != len(ids) or not np.all(counts):
-        raise ValueError("every video of a score file has at least one clip")
-    num_clips, string_dtype = int(counts.sum()), h5py.string_dtype()
-    index = {name: position for position, name in enumerate(classes)}
-    labels = [[index[label] for label in video.labels] for video in videos]
-    offsets = np.concatenate([[0], np.cumsum([len(row) for row in labels], dtype=np.int64)]).astype(np.int64)
+    assert np.all(counts), "every video of a score file has at least one clip"
+    num_clips, index = int(counts.sum()), {name: position for position, name in enumerate(classes)}
+    tables = {
+        "videos/id": strings(video.id for video in videos),
+        "videos/subset": strings(video.subset for video in videos),
+        "videos/label_offsets": np.cumsum([0, *(len(video.labels) for video in videos)]),
+        "videos/label_indices": np.array([index[label] for video in videos for label in video.labels], np.int32),
+    }
     content = ContentDigest()
-    content.add("videos", canonical_json([[video.id, video.subset, video.labels] for video in videos]).encode())
-    content.add("classes", canonical_json(list(classes)).encode())
-    # Strings count double to cover their offsets and lengths. A clip stores logits, video, start and crop.
-    string_bytes = sum(len(video.id) + len(video.subset) + 64 for video in videos) + sum(
-        len(name) + 8 for name in classes
+    content.add("videos", canonical_json(_described(videos)).encode())
+    content.add("classes", canonical_json(classes).encode())
+    with new_predictions(path, tables.values(), [classes, record], num_clips * (4 * len(classes) + 14)) as file:
+        write_tables(file, {"clips/video": np.repeat(np.arange(len(videos), dtype=np.int32), counts)})
+        starts = file.create_dataset("clips/start", (num_clips,), np.int64)
+        crops = file.create_dataset("clips/crop", (num_clips,), np.int8)
+        logits = file.create_dataset("clips/logits", (num_clips, len(classes)), np.float32)
+        crcs = np.zeros(-(-num_clips // CLIPS_PER_CHECKSUM), np.uint32)
+        for number, block in zip(range(len(crcs)), _blocks(clips, content), strict=True):
+            rows = slice(number * CLIPS_PER_CHECKSUM, (number + 1) * CLIPS_PER_CHECKSUM)
+            starts[rows], crops[rows], logits[rows] = block.starts, block.crops, block.logits
+            crcs[number] = checksum(block.to_bytes())
+        write_tables(file, {"clips/checksums": crcs, **tables})
+        digests = {"content": content.hexdigest(), "tables": _tables_digest(videos, classes, counts, crcs)}
+        sizes = {"videos": len(videos), "clips": num_clips, "classes": len(classes)}
+        write_json_sets(file, {"classes": classes, "provenance": sealed({**record, **digests, "counts": sizes})})
+
+
+def finish_scores(
+    part: PartialPredictions, videos: Iterable[LabeledVideo], classes: Sequence[str], record: Record
+) -> None:
+    """Write a score file from each video's stored starts, crops and logits."""
+    videos = sorted(videos, key=lambda video: video.id)
+    ids = [video.id for video in videos]
+    clips = (
+        Clips(np.zeros(len(starts), np.int32), starts, crops, logits).take(np.lexsort((crops, starts)))
+        for starts, crops, logits in part.read(ids)
     )
-    num_bytes = (
-        num_clips * (4 * len(classes) + 13) + 2 * string_bytes + 4 * int(offsets[-1]) + 2 * len(json.dumps(record))
-    )
-    with atomic_path(path) as temporary:
-        with new_hdf5(temporary, num_bytes) as file:
-            group = file.create_group("clips")
-            group.create_dataset("video", data=np.repeat(np.arange(len(ids), dtype=np.int32), counts))
-            starts = group.create_dataset("start", (num_clips,), np.int64)
-            crops = group.create_dataset("crop", (num_clips,), np.int8)
-            logits = group.create_dataset("logits", (num_clips, len(classes)), np.float32)
-            position, checksums = 0, []
-            for chunk in _rechunk(_noted(clips, content)):
-                rows = slice(position, position + len(chunk.starts))
-                starts[rows], crops[rows], logits[rows] = chunk.starts, chunk.crops, chunk.logits
-                checksums.append(_clips_checksum(chunk.starts, chunk.crops, chunk.logits))
-                position = rows.stop
-            group.create_dataset("checksums", data=np.array(checksums, np.uint32))
-            if position != num_clips:
-                raise ValueError(f"{position} clips came for {num_clips}")
-            group = file.create_group("videos")
-            group.create_dataset("id", data=np.array(ids, dtype=object), dtype=string_dtype)
-            subsets = np.array([video.subset for video in videos], dtype=object)
-            group.create_dataset("subset", data=subsets, dtype=string_dtype)
-            group.create_dataset("label_offsets", data=offsets)
-            group.create_dataset("label_indices", data=np.array([label for row in labels for label in row], np.int32))
-            sizes = {"videos": len(ids), "clips": num_clips, "classes": len(classes)}
-            tables = _tables_digest(videos, classes, counts.tolist(), checksums)
-            provenance = sealed({**record, "content": content.hexdigest(), "tables": tables, "counts": sizes})
-            write_json_sets(file, {"classes": list(classes), "provenance": provenance})
-
-
-class PartialScores(Part):
-    """A partially written score file. See ``Part``; ``classes`` are in logit order."""
-
-    def __init__(self, final: Path, origin: str, classes: Sequence[str]) -> None:
-        super().__init__(final, origin)
-        self.classes = tuple(classes)
-
-    def add(self, id: str, starts: np.ndarray, crops: np.ndarray, logits: np.ndarray) -> None:
-        """Store one video's clips, with logits (num_clips, num_classes). They survive a killed process."""
-        if logits.shape != (len(starts), len(self.classes)):
-            raise ValueError(f"{id}: logits {logits.shape} for {len(starts)} clips")
-        columns = zip((starts, crops, logits), _COLUMNS, strict=True)
-        data = [np.ascontiguousarray(column, dtype).tobytes() for column, (_, dtype) in columns]
-        self.journal.append({"id": id, "clips": len(starts)}, data)
-
-    def _read(self, ids: Sequence[str]) -> Iterator[Clips]:
-        """Yield the clips of each video in ``ids``."""
-        locations = self.places()
-        with open(self.journal.blob, "rb") as blob:
-            for id in ids:
-                position, entry = locations[id]
-                count = entry.item["clips"]
-                blob.seek(position)
-                starts = np.frombuffer(blob.read(8 * count), "<i8")
-                crops = np.frombuffer(blob.read(count), "i1")
-                logits = np.frombuffer(blob.read(4 * count * len(self.classes)), "<f4").reshape(count, -1)
-                order = np.lexsort((crops, starts))
-                yield Clips(np.zeros(count, np.int32), starts[order], crops[order], logits[order])
-
-    def write(self, videos: Iterable[LabeledVideo], record: Record) -> None:
-        """Write the final file atomically and remove the partial one. All ``videos`` must have been added."""
-        ordered = sorted(videos, key=lambda video: video.id)
-        clips = {entry.item["id"]: entry.item["clips"] for entry in self.journal.entries}
-        counts = np.array([clips[video.id] for video in ordered], dtype=np.int64)
-        write_scores(self.final, ordered, self.classes, counts, self._read([video.id for video in ordered]), record)
-        self.journal.remove()
+    write_scores(part.final, videos, classes, part.counts(ids), clips, record)

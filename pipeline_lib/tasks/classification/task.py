@@ -2,8 +2,6 @@
 
 import math
 from collections.abc import Iterable, Sequence
-from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
@@ -11,51 +9,22 @@ from torch import nn
 
 from pipeline_lib.artifacts.records import Record
 from pipeline_lib.data.loading.batches import input_clip
-from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
-from pipeline_lib.tasks.base import Forward, VideoOutputs
+from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
 from pipeline_lib.tasks.classification.metrics import Evaluation
-from pipeline_lib.tasks.classification.scores import (
-    Clips,
-    LabeledVideo,
-    MemoryScores,
-    PartialScores,
-)
+from pipeline_lib.tasks.classification.scores import Clips, LabeledVideo, MemoryScores, finish_scores
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.utils.errors import UserError
-
-
-def _columns(found: VideoOutputs) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Return the start frames, crop indices and logits of a video's clips."""
-    starts = np.array([request.start for request in found.requests], dtype=np.int64)
-    # Crops of the same start frame are consecutive.
-    crops = np.arange(len(starts)) % found.num_crops
-    return starts, crops.astype(np.int8), torch.stack(list(found.outputs)).numpy()
 
 
 def _labeled(index: ClipIndex, row: int, subset: str) -> LabeledVideo:
     return LabeledVideo(index.ids[row], subset, tuple(index.classes[label] for label in index.labels[row]))
 
 
-class PartialClassification(PartialScores):
-    """``PartialPredictions`` for score files."""
-
-    def append(self, id: str, found: VideoOutputs) -> None:
-        """Store the logits of one video's clips."""
-        self.add(id, *_columns(found))
-
-    def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
-        """Write the final score file."""
-        self.write([_labeled(index, row, subset) for row in range(len(index))], record)
-
-
-class Classification:
+class Classification(Task):
     """``Task`` for classification."""
 
     name = "classification"
-
-    def clips(self, index: ClipIndex, *arguments: Any, **options: Any) -> ProtocolClips:
-        """Build the dataset of evaluation clips."""
-        return ProtocolClips(index, *arguments, **options)
 
     def forward(self, network: nn.Module, seen: str) -> Forward:
         """Return a function that computes float32 logits (B, num_classes) on the CPU."""
@@ -75,9 +44,17 @@ class Classification:
                 "such), which it does not know. The manifest has changed since then: train it again."
             )
 
-    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialClassification:
-        """Open or resume a partial score file."""
-        return PartialClassification(final, origin, classes)
+    def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
+        """Return the start frames, crop indices and logits of a video's clips."""
+        starts = np.array([request.start for request in video.requests], dtype=np.int64)
+        crops = np.arange(len(starts)) % video.num_crops
+        return starts, crops.astype(np.int8), torch.stack(video.outputs).numpy()
+
+    def write(
+        self, part: PartialPredictions, index: ClipIndex, subset: str, classes: Sequence[str], record: Record
+    ) -> None:
+        """Write the score file."""
+        finish_scores(part, (_labeled(index, row, subset) for row in range(len(index))), classes, record)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (cross-entropy of the most probable label, in nats) and ``top1`` over videos.
@@ -87,7 +64,7 @@ class Classification:
         rows, columns = [], []
         for outputs in sorted(found, key=lambda outputs: index.ids[outputs.row]):
             rows.append(outputs.row)
-            columns.append(_columns(outputs))
+            columns.append(self.arrays(outputs))
         if not rows:
             return {"loss": 0.0, "top1": 0.0}
         starts, crops, logits = (np.concatenate(parts) for parts in zip(*columns, strict=True))

@@ -5,6 +5,7 @@ and integrate the precision-recall curve. Their differences (see :class:`Variant
 results of different variants are not comparable.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
@@ -12,8 +13,21 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.config.registry import EXCLUDED, UNNAMED
-from pipeline_lib.tasks.detection.boxes import Boxes, Doubles, Positions, firsts, overlap, pairs, serve, sorting
+from pipeline_lib.tasks.detection.boxes import (
+    MIN_IOU,
+    Boxes,
+    Doubles,
+    Positions,
+    firsts,
+    overlap,
+    pairs,
+    serve,
+    sorting,
+)
+from pipeline_lib.tasks.differences import interval
 
+NUM_BOOTSTRAP = 200
+"""Fewer bootstrap resamples than for accuracy, because each one recomputes AP over all detections."""
 _BLOCK = 1 << 20
 """Number of detections whose IoUs are computed at once, to bound memory."""
 
@@ -91,30 +105,27 @@ class MatchedDetections:
             result[label] = _area(self.true[rows], count, num_truth[label], self.area)
         return result
 
-    def interval(
-        self, video: npt.NDArray[np.integer], share: float = 0.95, draws: int = 200, seed: int = 0
-    ) -> tuple[float, float]:
-        """Compute a confidence interval of mAP by bootstrapping over videos.
+    def interval(self, video: npt.NDArray[np.integer], draws: int = NUM_BOOTSTRAP) -> tuple[float, float]:
+        """Compute the 95% CI of mAP by bootstrapping over videos, given the video index (K,) of each keyframe.
 
         Whole videos are resampled because their keyframes are correlated. We use the basic (reverse percentile)
         interval, which corrects for bias: resamples have fewer distinct videos and overestimate mAP by about as much as
         the sample overestimates the population value.
-
-        Args:
-            video: int (K,), zero-based video index of each keyframe.
-            share: confidence level.
-            draws: number of bootstrap resamples.
-            seed: random seed.
         """
-        generator = np.random.default_rng(seed)
-        num_videos = int(video.max()) + 1 if len(video) else 0
-        means = []
-        for _ in range(draws):
-            counts = np.bincount(generator.integers(num_videos, size=num_videos), minlength=num_videos)
-            means.append(mean_average_precision(self.average_precisions(counts[video])))
-        low, high = np.nanquantile(means, [(1 - share) / 2, (1 + share) / 2])
-        estimate = mean_average_precision(self.average_precisions())
-        return max(0.0, 2 * estimate - float(high)), min(1.0, 2 * estimate - float(low))
+        low, high = interval([self.mean(counts[video]) for counts in resamples(int(video.max()) + 1, draws)])
+        estimate = self.mean()
+        return max(0.0, 2 * estimate - high), min(1.0, 2 * estimate - low)
+
+    def mean(self, weights: npt.NDArray[np.integer] | None = None) -> float:
+        """Compute mAP, optionally with integer keyframe ``weights`` (K,)."""
+        return mean_average_precision(self.average_precisions(weights))
+
+
+def resamples(count: int, draws: int = NUM_BOOTSTRAP) -> Iterator[np.ndarray]:
+    """Yield the multiplicity of each of ``count`` items in each bootstrap resample, with a fixed seed."""
+    generator = np.random.default_rng(0)
+    for _ in range(draws):
+        yield np.bincount(generator.integers(count, size=count), minlength=count)
 
 
 def mean_average_precision(average_precisions: Doubles) -> float:
@@ -139,12 +150,7 @@ def _area(true: npt.NDArray[np.bool_], count: npt.NDArray[np.integer] | float, n
 
 
 def match_detections(
-    truth: Boxes,
-    detections: Boxes,
-    num_classes: int,
-    status: npt.NDArray[np.str_],
-    variant: str = "pascal",
-    threshold: float = 0.5,
+    truth: Boxes, detections: Boxes, num_classes: int, status: npt.NDArray[np.str_], variant: str = "pascal"
 ) -> MatchedDetections:
     """Match detections to ground-truth boxes.
 
@@ -154,14 +160,13 @@ def match_detections(
         num_classes: C. Labels are in [0, C).
         status: (K,), each ``labeled``, ``empty``, ``unnamed`` or ``excluded``.
         variant: a key of :data:`VARIANTS`.
-        threshold: minimum IoU of a true positive.
     """
     rules = VARIANTS[variant]
     evaluated = status != EXCLUDED if rules.unnamed_count else (status != EXCLUDED) & (status != UNNAMED)
     truth = truth.take(evaluated[truth.keyframe])
     kept = _counted(detections, evaluated, rules)
     true = np.zeros(len(kept), np.bool_)
-    true[_matched(truth, detections, kept, num_classes, len(status), threshold, rules.second_choice)] = True
+    true[_matched(truth, detections, kept, num_classes, len(status), rules.second_choice)] = True
     # Rank within each class. The sort is stable, so row order breaks score ties.
     direction = slice(None, None, -1) if rules.later_first else slice(None)
     kept, true = kept[direction], true[direction]
@@ -169,13 +174,7 @@ def match_detections(
     ranking = ranking[sorting(detections.label[kept[ranking]])]
     kept, true = kept[ranking], true[ranking]
     return MatchedDetections(
-        detections.keyframe[kept],
-        detections.label[kept],
-        true,
-        truth.keyframe,
-        truth.label,
-        num_classes,
-        rules.area,
+        detections.keyframe[kept], detections.label[kept], true, truth.keyframe, truth.label, num_classes, rules.area
     )
 
 
@@ -213,13 +212,7 @@ def _falling(scores: Doubles, counts: npt.NDArray[np.integer]) -> Positions:
 
 
 def _matched(
-    truth: Boxes,
-    detections: Boxes,
-    kept: Positions,
-    num_classes: int,
-    num_keyframes: int,
-    threshold: float,
-    second_choice: bool,
+    truth: Boxes, detections: Boxes, kept: Positions, num_classes: int, num_keyframes: int, second_choice: bool
 ) -> Positions:
     """Return the positions in ``kept`` of the true positives."""
     truth_keys = truth.keyframe.astype(np.int64) * num_classes + truth.label
@@ -231,7 +224,7 @@ def _matched(
         keys = detections.keyframe[rows].astype(np.int64) * num_classes + detections.label[rows]
         detection, box = pairs(keys, truth_keys, num_keyframes * num_classes)
         ious = overlap(detections.corners[rows[detection]], corners[box])
-        candidates = np.flatnonzero(ious >= threshold)
+        candidates = np.flatnonzero(ious >= MIN_IOU)
         candidates = candidates[np.lexsort((-ious[candidates], detection[candidates]))]
         detection_chunks.append(detection[candidates] + start)
         box_chunks.append(box[candidates])
@@ -243,38 +236,23 @@ def _matched(
     return matched
 
 
-def covered_fraction(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_], threshold: float = 0.5) -> float:
+def covered_fraction(people: Boxes, boxes: Boxes, status: npt.NDArray[np.str_]) -> float:
     """Compute proposal recall, the fraction of people covered by any box. Return 0 if there are no people.
 
-    Matching is not one-to-one: a box may cover two people who stand close together.
-
-    Args:
-        people: one box per person, on K keyframes.
-        boxes: proposals on the same keyframes.
-        status: (K,) keyframe statuses. Excluded keyframes are ignored.
-        threshold: minimum IoU.
+    Matching is not one-to-one: a box may cover two people who stand close together. Excluded keyframes are ignored.
     """
     people = people.take(status[people.keyframe] != EXCLUDED)
     boxes = boxes.take(sorting(boxes.keyframe))
     person, box = pairs(people.keyframe, boxes.keyframe, len(status))
-    covered = overlap(people.corners[person], boxes.corners[box]) >= threshold
+    covered = overlap(people.corners[person], boxes.corners[box]) >= MIN_IOU
     return len(np.unique(person[covered])) / max(1, len(people))
 
 
-def false_positives_on_empty(
-    people: Boxes, detections: Boxes, status: npt.NDArray[np.str_], score: float = 0.5
-) -> tuple[int, int]:
-    """Count detections on keyframes without people, which barely affect mAP.
+def false_positives_on_empty(people: Boxes, detections: Boxes, status: npt.NDArray[np.str_]) -> tuple[int, int]:
+    """Return the number of detections with a score ≥ 0.5 on keyframes without people, and that of such keyframes.
 
-    Args:
-        people: all person boxes on K keyframes, regardless of action.
-        detections: scored boxes on the same keyframes.
-        status: (K,) keyframe statuses. Excluded keyframes are ignored.
-        score: minimum score of a counted detection.
-
-    Returns:
-        The number of such detections and the number of empty keyframes.
+    These barely affect mAP. Excluded keyframes are ignored.
     """
     empty = status != EXCLUDED
     empty[people.keyframe] = False
-    return int((empty[detections.keyframe] & (detections.score >= score)).sum()), int(empty.sum())
+    return int((empty[detections.keyframe] & (detections.score >= 0.5)).sum()), int(empty.sum())

@@ -33,71 +33,70 @@ from pipeline_lib.utils.safe_pickle import ArraysUnpickler
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
 # The classes of UCF101's detection task, sorted by name to match the label indices in pyannot.pkl.
 _UCF101_24 = (
-    *(
-        "Basketball",
-        "BasketballDunk",
-        "Biking",
-        "CliffDiving",
-        "CricketBowling",
-        "Diving",
-        "Fencing",
-        "FloorGymnastics",
-    ),
-    *("GolfSwing", "HorseRiding", "IceDancing", "LongJump", "PoleVault", "RopeClimbing", "SalsaSpin", "SkateBoarding"),
-    *("Skiing", "Skijet", "SoccerJuggling", "Surfing", "TennisSwing", "TrampolineJumping", "VolleyballSpiking"),
-    "WalkingWithDog",
+    "Basketball BasketballDunk Biking CliffDiving CricketBowling Diving Fencing FloorGymnastics GolfSwing HorseRiding "
+    "IceDancing LongJump PoleVault RopeClimbing SalsaSpin SkateBoarding Skiing Skijet SoccerJuggling Surfing "
+    "TennisSwing TrampolineJumping VolleyballSpiking WalkingWithDog"
 )
 _UCF101_SIZE = (240, 320)
 # UCF101-24's 6 MB file takes 300 MB to load. A malicious 60-byte pickle can request terabytes.
-_TUBE_MEMORY_BYTES = 4 << 30
-_TUBE_SECONDS = 600.0
+_MEMORY_BYTES = {"tubes": 4 << 30, "boxes": 8 << 30}
+_SECONDS = 600.0
 
 
-def load_tubes(path: Path) -> dict[str, Any]:
-    """Load a tube pickle with a restricted unpickler, in a subprocess with memory and time limits.
-
-    Returns:
-        A dict with ``labels`` (class names), ``gttubes`` (video → class index → tubes, each with rows of frame, x1, y1,
-            x2, y2), ``nframes`` (video → frame count), ``train_videos`` and ``test_videos`` (names per split), and
-            ``resolution`` (video → height, width).
-    """
-    script = "import sys; from pipeline_lib.tasks.detection.box_files import print_tubes; print_tubes(sys.argv[1])"
+def _load_pickle(path: Path, kind: str) -> dict[str, Any]:
+    """Load ``tubes`` or ``boxes`` with a restricted unpickler, in a subprocess with memory and time limits."""
+    script = "import sys; from pipeline_lib.tasks.detection.box_files import print_pickle; print_pickle(*sys.argv[1:])"
     try:
-        process = run_in_subprocess(script, [os.fspath(path)], _TUBE_SECONDS)
-    except subprocess.TimeoutExpired:
-        raise UserError(f"{path} cannot be read as ground-truth tubes: not done in {_SECONDS:g} s.") from None
-    try:
+        process = run_in_subprocess(script, [os.fspath(path), kind], _SECONDS)
         content: dict[str, Any] = json.loads(process.stdout)
+    except subprocess.TimeoutExpired:
+        content = {"problem": f"not done in {_SECONDS:g} s"}
     except ValueError:
         cause = f"signal {-process.returncode}" if process.returncode < 0 else f"exit status {process.returncode}"
         content = {"problem": f"reading it crashed ({cause})"}
     if "problem" in content:
-        raise UserError(f"{path} cannot be read as ground-truth tubes ({content['problem']}); see {DOCUMENT}.")
-    if content["missing"]:
+        raise UserError(f"{path} cannot be read as {kind} ({content['problem']}); see {DOCUMENT}.")
+    if content.get("missing"):
         raise UserError(f"{path} lacks {', '.join(content['missing'])}; see {DOCUMENT}.")
+    return content
+
+
+def load_tubes(path: Path) -> dict[str, Any]:
+    """Load a pickle of ground-truth tubes in ACT's format (see the module's docstring), with lists for arrays."""
+    content = _load_pickle(path, "tubes")
     content["gttubes"] = {video: dict(classes) for video, classes in content["gttubes"].items()}
     return content
 
 
-def print_tubes(path: str) -> None:
-    """Print a tube pickle, or a ``problem``, as JSON. This is the subprocess entry point of ``load_tubes``."""
-    limit_resources(_TUBE_MEMORY_BYTES)
+def print_pickle(path: str, kind: str) -> None:
+    """Print a pickle's content, or a ``problem``, as JSON. This is the subprocess entry point of ``_load_pickle``."""
+    limit_resources(_MEMORY_BYTES[kind])
     try:
         with open(path, "rb") as file:
-            # These are Python 2 pickles, which need latin1 to load strings and arrays.
-            text = json.dumps(_plain(ArraysUnpickler(file, encoding="latin1").load()))
+            # Some are Python 2 pickles, which need latin1 to load strings and arrays.
+            content = ArraysUnpickler(file, encoding="latin1").load()
+        if not isinstance(content, dict):
+            raise TypeError(f"it holds a {type(content).__name__}, not a dictionary")
+        text = json.dumps(_plain_tubes(content) if kind == "tubes" or "gttubes" in content else _plain_boxes(content))
     except MemoryError:
-        text = json.dumps({"problem": f"it asks for more than {_MEMORY_BYTES >> 30} GiB of memory"})
+        text = json.dumps({"problem": f"it asks for more than {_MEMORY_BYTES[kind] >> 30} GiB of memory"})
     # A corrupt pickle can raise any exception, with an arbitrarily long message.
     except Exception as error:
         text = json.dumps({"problem": f"{type(error).__name__}: {error}"[:200]})
     print(text)
 
 
-def _plain(content: Any) -> dict[str, Any]:
+def _plain_boxes(content: dict[str, Any]) -> dict[str, Any]:
+    """Convert MMAction2's proposals to JSON types."""
+    boxes = []
+    for key, rows in content.items():
+        id, _, time = key.rpartition(",")
+        boxes.append([id, float(time), np.asarray(rows, np.float64).reshape(-1, 5).tolist()])
+    return {"boxes": boxes}
+
+
+def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     """Convert the fields that are used to JSON types, raising ``TypeError`` for unexpected content."""
-    if not isinstance(content, dict):
-        raise TypeError(f"it holds a {type(content).__name__}, not a dictionary")
     if content and all(isinstance(entry, dict) and "annotations" in entry for entry in content.values()):
         content = _corrected(content)
     missing = [key for key in _KEYS if key not in content]
@@ -129,7 +128,7 @@ def _corrected(content: dict[str, Any]) -> dict[str, Any]:
             inclusive = np.stack([frames, x - 1, y - 1, x + width - 2, y + height - 2], axis=1)
             by_class.setdefault(int(tube["label"]), []).append(inclusive)
     return {
-        "labels": list(_UCF101_24),
+        "labels": _UCF101_24.split(),
         "gttubes": tubes,
         "nframes": {video: entry["numf"] for video, entry in content.items()},
         "resolution": dict.fromkeys(content, _UCF101_SIZE),
@@ -270,10 +269,6 @@ def mask_extents(path: Path) -> list[tuple[float, float, float, float] | None]:
     return extents
 
 
-_MEMORY_BYTES = 8 << 30
-_SECONDS = 600.0
-
-
 class DetectedBox(NamedTuple):
     """A detected box at a video timestamp, with corners normalized to [0, 1]."""
 
@@ -328,46 +323,13 @@ def _from_csv(path: Path, wanted: frozenset[str]) -> Iterator[DetectedBox]:
 
 
 def _from_pickle(path: Path, wanted: frozenset[str]) -> Iterator[DetectedBox]:
-    script = "import sys; from pipeline_lib.tasks.detection.box_files import print_boxes; print_boxes(sys.argv[1])"
-    try:
-        process = run_in_subprocess(script, [os.fspath(path)], _SECONDS)
-        content: dict[str, Any] = json.loads(process.stdout)
-    except (subprocess.TimeoutExpired, ValueError) as error:
-        raise UserError(f"{path} cannot be read as boxes ({type(error).__name__}); see {DOCUMENT}.") from error
-    if "problem" in content:
-        raise UserError(f"{path} cannot be read as boxes ({content['problem']}); see {DOCUMENT}.")
-    if content["tubes"]:
-        return _from_tubes(path, wanted)
-    return (DetectedBox(id, time, *row) for id, time, rows in content["boxes"] if id in wanted for row in rows)
-
-
-def print_boxes(path: str) -> None:
-    """Print an MMAction2 pickle's boxes, or a ``problem``, as JSON. ``read_boxes`` runs this in a subprocess."""
-    limit_resources(_MEMORY_BYTES)
-    try:
-        with open(path, "rb") as file:
-            content = ArraysUnpickler(file, encoding="latin1").load()
-        if not isinstance(content, dict):
-            raise TypeError(f"it holds a {type(content).__name__}, not a dictionary")
-        boxes = []
-        if "gttubes" not in content:
-            for key, rows in content.items():
-                id, _, time = key.rpartition(",")
-                boxes.append([id, float(time), np.asarray(rows, np.float64).reshape(-1, 5).tolist()])
-        text = json.dumps({"tubes": "gttubes" in content, "boxes": boxes})
-    except MemoryError:
-        text = json.dumps({"problem": f"it asks for more than {_MEMORY_BYTES >> 30} GiB of memory"})
-    # A corrupt pickle can raise any exception, with a message of any length.
-    except Exception as error:
-        text = json.dumps({"problem": f"{type(error).__name__}: {error}"[:200]})
-    print(text)
-
-
-def _from_tubes(path: Path, wanted: frozenset[str]) -> Iterator[DetectedBox]:
-    content = load_tubes(path)
+    content = _load_pickle(path, "boxes")
+    if "boxes" in content:
+        yield from (DetectedBox(id, time, *row) for id, time, rows in content["boxes"] if id in wanted for row in rows)
+        return
     for id in sorted(wanted & content["gttubes"].keys()):
         height, width = content["resolution"][id]
-        for tubes in content["gttubes"][id].values():
+        for _, tubes in content["gttubes"][id]:
             for frame, x1, y1, x2, y2 in (row for tube in tubes for row in tube):
                 # Frame numbers are 1-based and corners are inclusive.
                 yield DetectedBox(id, frame - 1, x1 / width, y1 / height, (x2 + 1) / width, (y2 + 1) / height, 1.0)

@@ -7,6 +7,10 @@ import numpy as np
 import numpy.typing as npt
 
 Positions = npt.NDArray[np.intp]
+Doubles = npt.NDArray[np.float64]
+
+MIN_IOU = 0.5
+"""IoU threshold for matching a box to a person."""
 
 
 def firsts(values: npt.NDArray[np.integer]) -> npt.NDArray[np.bool_]:
@@ -28,15 +32,9 @@ def sorting(values: npt.NDArray[np.integer]) -> Positions:
 def pairs(
     places: npt.NDArray[np.integer], others: npt.NDArray[np.integer], num_keys: int
 ) -> tuple[Positions, Positions]:
-    """Join two arrays of integer keys, returning all index pairs with equal keys.
+    """Join two arrays of keys in [0, num_keys), of which ``others`` must be sorted.
 
-    Args:
-        places: int (N,), keys in any order.
-        others: int (M,), keys in ascending order.
-        num_keys: keys are in [0, num_keys).
-
-    Returns:
-        Indices into ``places`` (ascending) and the corresponding indices into ``others``.
+    Return all pairs of equal keys, as ascending indices into ``places`` and the corresponding ones into ``others``.
     """
     ends = np.cumsum(np.bincount(others, minlength=num_keys))
     starts = np.where(places > 0, ends[places - 1], 0)
@@ -72,9 +70,6 @@ def serve(choosers: Positions, wishes: Positions, num_items: int) -> npt.NDArray
         remaining = remaining[possible]
 
 
-Doubles = npt.NDArray[np.float64]
-
-
 @dataclass(frozen=True)
 class Boxes:
     """N boxes on K keyframes.
@@ -106,29 +101,27 @@ class Boxes:
         return Boxes(self.keyframe[rows], self.corners[rows], self.label[rows], self.score[rows])
 
     @staticmethod
+    def unlabeled(keyframe: np.ndarray, corners: Doubles) -> "Boxes":
+        """Create boxes with label 0 and score 1."""
+        return Boxes(keyframe.astype(np.int32), corners, np.zeros(len(corners), np.int32), np.ones(len(corners)))
+
+    @staticmethod
     def concatenate(parts: Sequence["Boxes"]) -> "Boxes":
         """Concatenate sets of boxes that index the same keyframes."""
         if not parts:
-            empty = np.zeros(0, np.int32)
-            return Boxes(empty, np.zeros((0, 4)), empty, np.zeros(0))
+            return Boxes.unlabeled(np.zeros(0), np.zeros((0, 4)))
         columns = zip(*((part.keyframe, part.corners, part.label, part.score) for part in parts), strict=True)
         return Boxes(*(np.concatenate(column) for column in columns))
 
 
-def overlap(first: Doubles, second: Doubles, pixel: float | Doubles = 0.0) -> Doubles:
-    """Compute the element-wise intersection over union (IoU) of boxes.
+def overlap(first: Doubles, second: Doubles) -> Doubles:
+    """Compute the element-wise IoU of broadcastable corners (…, 4), which is 0 where a box has no area.
 
-    Args:
-        first: (…, 4) corners x1, y1, x2, y2.
-        second: (…, 4), broadcastable with ``first``. Use ``a[:, None], b[None]`` for all pairs.
-        pixel: added to every width and height, for inclusive corners.
-
-    Returns:
-        float64 (…) in [0, 1], 0 where a box has no area.
+    Use ``a[:, None], b[None]`` for all pairs.
     """
-    extent = np.minimum(first[..., 2:], second[..., 2:]) - np.maximum(first[..., :2], second[..., :2]) + pixel
+    extent = np.minimum(first[..., 2:], second[..., 2:]) - np.maximum(first[..., :2], second[..., :2])
     intersection = np.maximum(extent, 0.0).prod(axis=-1)
-    areas = [np.maximum(corners[..., 2:] - corners[..., :2] + pixel, 0.0).prod(axis=-1) for corners in (first, second)]
+    areas = [np.maximum(corners[..., 2:] - corners[..., :2], 0.0).prod(axis=-1) for corners in (first, second)]
     union = areas[0] + areas[1] - intersection
     iou: Doubles = np.divide(intersection, union, out=np.zeros_like(intersection), where=union > 0)
     return iou

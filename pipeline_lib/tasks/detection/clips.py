@@ -2,8 +2,6 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import lru_cache
-from typing import Any
 
 import numpy as np
 import torch
@@ -35,13 +33,7 @@ MIN_BOX_SIZE = 1.0
 
 
 def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width: int) -> tuple[np.ndarray, np.ndarray]:
-    """Transform boxes from frame to clip coordinates.
-
-    Args:
-        corners: float64 (N, 4) boxes as (x1, y1, x2, y2), normalized to [0, 1].
-        request: The clip.
-        height: Stored frame height in pixels.
-        width: Stored frame width in pixels.
+    """Transform normalized corners (N, 4) in a stored frame of ``height`` × ``width`` pixels to clip coordinates.
 
     Returns:
         float64 (N, 4) boxes in pixels, clamped to the clip, and a bool (N,) mask of those still visible.
@@ -59,13 +51,7 @@ def boxes_in_clip(corners: np.ndarray, request: ClipRequest, height: int, width:
 
 
 def jittered(corners: np.ndarray, jitter: BoxJitter, random: np.random.Generator) -> np.ndarray:
-    """Randomly shift each side of each box, as in AlphAction's ``BoxList.random_aug``.
-
-    Args:
-        corners: float64 (P, 4) normalized boxes as (x1, y1, x2, y2).
-        jitter: Maximum shifts as fractions of the box size.
-        random: RNG, from which 4P values are consumed.
-    """
+    """Randomly shift each side of normalized boxes (P, 4), as in AlphAction's ``BoxList.random_aug``."""
     outwards, inwards = np.tile(jitter.outwards, 2), np.tile(jitter.inwards, 2)
     sizes = np.tile(corners[:, 2:] - corners[:, :2], 2)
     shifts = random.uniform(-inwards, outwards, corners.shape) * sizes
@@ -75,18 +61,10 @@ def jittered(corners: np.ndarray, jitter: BoxJitter, random: np.random.Generator
 
 
 def proposal_targets(people: People, proposed: np.ndarray, overlap: float) -> np.ndarray:
-    """Assign each proposal the labels of its best-matching ground-truth box.
+    """Return float32 (P, classes) multi-hot targets: each proposal has those of its best match with IoU ≥ ``overlap``.
 
     Matches PySlowFast's training boxes (``ava_detection_train_boxes_and_labels_include_negative_v2.2.csv`` in
     ``person_box_67091280_iou90``).
-
-    Args:
-        people: Ground truth of the keyframe.
-        proposed: float64 (P, 4) proposal boxes.
-        overlap: Minimum IoU for a match. Unmatched proposals are negatives.
-
-    Returns:
-        float32 (P, classes) multi-hot targets.
     """
     targets = np.zeros((len(proposed), people.targets.shape[1]), np.float32)
     if len(people.corners) and len(proposed):
@@ -118,15 +96,8 @@ def around(frame: int, request: ClipRequest, video: StoredVideo, sampling: Sampl
 class TrainingKeyframes(TrainingClips):
     """Detection variant of ``TrainingClips`` in which each sample is a keyframe with at least one box.
 
-    Args:
-        reader: Reader for the training subset, with keyframes.
-        sampling: Temporal and spatial sampling options.
-        seed: Random seed.
-        horizontal_flip: Whether to flip clips at random.
-        no_flip_labels: Labels whose clips are never flipped.
-        global_batch_size: Global batch size.
-        boxes: Which boxes to train on. The index must contain the proposals it names.
-        whole_frames: Use the full frame resized to ``sampling.resize`` instead of a square crop.
+    The index must contain the proposals that ``boxes`` names. ``whole_frames`` uses the full frame, resized to
+    ``sampling.resize``, instead of a square crop.
     """
 
     def __init__(
@@ -151,7 +122,7 @@ class TrainingKeyframes(TrainingClips):
         if not len(self._trained):
             raise UserError("no keyframe in the training subset has a box, so there is nothing to learn")
         self.orders = EpochOrders(seed, len(self._trained))
-        self._people_of_step = lru_cache(maxsize=4)(self._count_people)
+        self._counted = (-1, 0)
 
     def _has_proposal(self, keyframes: Keyframes, first: int, last: int) -> np.ndarray:
         """Return a mask of the non-excluded keyframes that have a proposal at or above the score threshold."""
@@ -165,14 +136,6 @@ class TrainingKeyframes(TrainingClips):
                 "hold the boxes of the training videos too; or set training_boxes.proposals to null."
             )
         return mask
-
-    def __getstate__(self) -> dict[str, Any]:
-        # The cache cannot be pickled.
-        return {name: value for name, value in self.__dict__.items() if name != "_people_of_step"}
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__.update(state)
-        self._people_of_step = lru_cache(maxsize=4)(self._count_people)
 
     def keyframe(self, sample: int) -> int:
         """Return the keyframe for a global sample index."""
@@ -211,8 +174,11 @@ class TrainingKeyframes(TrainingClips):
         return People(boxes[keep], people.targets[keep])
 
     def _count_people(self, step: int) -> int:
-        samples = range(step * self.global_batch_size, (step + 1) * self.global_batch_size)
-        return sum(len(self.people(sample).corners) for sample in samples)
+        # The micro-batches of a step are consecutive, so cache one step.
+        if self._counted[0] != step:
+            samples = range(step * self.global_batch_size, (step + 1) * self.global_batch_size)
+            self._counted = step, sum(len(self.people(sample).corners) for sample in samples)
+        return self._counted[1]
 
     def __getitems__(self, samples: Sequence[int]) -> Batch:
         """Load a micro-batch.
@@ -225,7 +191,7 @@ class TrainingKeyframes(TrainingClips):
             - ``boxes_per_clip``: float64 scalar, averaged over the global batch so that all boxes get equal weight.
         """
         people = [self.people(sample) for sample in samples]
-        num_boxes = self._people_of_step(samples[0] // self.global_batch_size)
+        num_boxes = self._count_people(samples[0] // self.global_batch_size)
         return super().__getitems__(samples) | {
             "boxes": _roi_boxes([clip_people.corners for clip_people in people]),
             "targets": torch.from_numpy(np.concatenate([clip_people.targets for clip_people in people])),
@@ -238,15 +204,7 @@ class KeyframeClips(ProtocolClips):
 
     A request's ``sample`` is the keyframe index. Keyframes without proposals are skipped. Each batch comes from one
     video, so its clips have the same size and shared frames are decoded once.
-
-    Args:
-        index: Video index with keyframes.
-        protocol: Sets the number of uniformly spaced keyframes per video (``num_clips``) and the proposal score
-            threshold (``min_score``).
-        sampling: Sampling options of the training recipe.
-        modalities: Modalities to read.
-        rows: Videos to evaluate. Defaults to all.
-        clips_per_pass: Maximum clips per forward pass, in addition to the pixel limit.
+    The protocol's ``num_clips`` is the number of uniformly spaced keyframes per video.
     """
 
     # Boxes carry batch indices, so a read cannot be split across forward passes.

@@ -17,13 +17,7 @@ from pipeline_lib.utils.errors import UserError
 
 
 class TorchvisionModel:
-    """A torchvision detector restricted to the configured COCO categories.
-
-    ``device`` is ``auto``, ``cpu`` or ``cuda``.
-
-    Attributes:
-        digest: SHA-256 of the weights file.
-    """
+    """A torchvision detector restricted to the configured COCO categories. ``digest`` is the SHA-256 of its weights."""
 
     def __init__(self, settings: TorchvisionDetector, device: str) -> None:
         self.settings, self.device = settings, choose_device(device)
@@ -46,11 +40,7 @@ class TorchvisionModel:
 
     @torch.inference_mode()
     def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
-        """Detect objects in uint8 (H, W, 3) RGB frames.
-
-        Returns:
-            Per frame, normalized corners, float64 (N, 4), and scores, float64 (N,).
-        """
+        """See ``proposals.Detector``."""
         images = [torch.from_numpy(frame).to(self.device).permute(2, 0, 1).float() / 255 for frame in frames]
         detections = []
         for frame, output in zip(frames, self.network(images), strict=True):
@@ -62,13 +52,7 @@ class TorchvisionModel:
 
 
 class HubModel:
-    """A Hugging Face object detector restricted to the configured categories.
-
-    ``device`` is ``auto``, ``cpu`` or ``cuda``.
-
-    Attributes:
-        digest: SHA-256 of the weights file.
-    """
+    """A Hugging Face detector restricted to the configured categories. ``digest`` is the SHA-256 of its weights."""
 
     def __init__(self, settings: HubDetector, device: str) -> None:
         self.settings, self.device = settings, choose_device(device)
@@ -112,11 +96,7 @@ class HubModel:
 
     @torch.inference_mode()
     def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
-        """Detect objects in uint8 (H, W, 3) RGB frames of the same size.
-
-        Returns:
-            Per frame, normalized corners, float64 (N, 4), and scores, float64 (N,).
-        """
+        """See ``proposals.Detector``."""
         inputs = self.processor(
             images=list(frames), return_tensors="pt", input_data_format="channels_last", **self.size
         )

@@ -4,7 +4,8 @@ The primary metric is frame-mAP at IoU 0.5. Published evaluators differ by whole
 the results of all of them are stored as well.
 """
 
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from pipeline_lib.config.experiments import EvalConfig
+from pipeline_lib.config.registry import KEYFRAME_STATUSES
 from pipeline_lib.tasks.detection.average_precision import (
     VARIANTS,
     MatchedDetections,
@@ -21,30 +23,23 @@ from pipeline_lib.tasks.detection.average_precision import (
     mean_average_precision,
 )
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.scores import DetectionFile, status_names
+from pipeline_lib.tasks.detection.scores import DetectionFile, Scored, all_truth, first_keyframes
 from pipeline_lib.tasks.detection.tubes import link, true_tubes, video_average_precisions
-from pipeline_lib.tasks.files import manifest_hash
+from pipeline_lib.tasks.files import manifest_hash, overflow_error
 from pipeline_lib.utils.errors import UserError
 
 
 @dataclass(frozen=True)
 class Evaluation:
-    """A detection file prepared for evaluation.
-
-    Attributes:
-        file: the detections.
-        protocol: evaluation protocol, which selects the classes and the evaluator.
-    """
+    """A detection file with the protocol that selects its classes and its evaluator."""
 
     file: DetectionFile
     protocol: EvalConfig
 
     @classmethod
     def of(cls, path: Path) -> "Evaluation":
-        """Load a detection file with its stored protocol. Raise ``UserError`` if it is unreadable or empty."""
+        """Load a detection file with its stored protocol."""
         file = DetectionFile(path)
-        if not file.videos:
-            raise UserError(f"{path}: cannot compute metrics, because no video of the subset was usable.")
         return cls(file, EvalConfig.model_validate(file.record["parameters"]["protocol"], strict=False))
 
     @cached_property
@@ -65,12 +60,13 @@ class Evaluation:
     @cached_property
     def statuses(self) -> np.ndarray:
         """Annotation status of each keyframe, str (K,)."""
-        return status_names(self.file.videos)
+        names: np.ndarray = np.array(KEYFRAME_STATUSES)[np.concatenate([video.statuses for video in self.file.videos])]
+        return names
 
     @cached_property
     def video_of_keyframe(self) -> np.ndarray:
         """Video index of each keyframe, int64 (K,)."""
-        return np.repeat(np.arange(len(self.file.videos)), np.diff(self.file.first_keyframes))
+        return np.repeat(np.arange(len(self.file.videos)), np.diff(first_keyframes(self.file.videos)))
 
     @cached_property
     def _place(self) -> np.ndarray:
@@ -82,64 +78,35 @@ class Evaluation:
     @cached_property
     def truth(self) -> Boxes:
         """Ground-truth boxes of all keyframes. Labels index ``eval_classes``."""
-        offsets = self.file.first_keyframes
-        truth = Boxes.concatenate(
-            [
-                Boxes((boxes.keyframe + offset).astype(np.int32), boxes.corners, boxes.label, boxes.score)
-                for boxes, offset in zip((video.truth for video in self.file.videos), offsets, strict=False)
-            ]
-        )
+        truth = all_truth(self.file.videos)
         label = self._place[truth.label]
-        return Boxes(truth.keyframe, truth.corners, label, truth.score).take(label >= 0)
+        return replace(truth, label=label).take(label >= 0)
 
     @cached_property
     def people(self) -> Boxes:
         """Unique ground-truth person boxes of all keyframes, with label 0."""
-        offsets = self.file.first_keyframes
-        rows = [
-            np.column_stack([video.truth.keyframe + offset, video.truth.corners])
-            for video, offset in zip(self.file.videos, offsets, strict=False)
-        ]
-        unique = np.unique(np.concatenate(rows), axis=0)
-        return Boxes(
-            unique[:, 0].astype(np.int32), unique[:, 1:], np.zeros(len(unique), np.int32), np.ones(len(unique))
-        )
+        truth = all_truth(self.file.videos)
+        unique = np.unique(np.column_stack([truth.keyframe, truth.corners]), axis=0)
+        return Boxes.unlabeled(unique[:, 0], unique[:, 1:])
 
-    @cached_property
-    def proposals(self) -> Boxes:
-        """Evaluated boxes with the person detector's scores and label 0."""
-        parts = []
-        for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
+    def _scored(self) -> Iterator[Scored]:
+        """Yield each video's boxes, with ``keyframe`` indexed over all videos."""
+        for row, offset in enumerate(first_keyframes(self.file.videos)[:-1].tolist()):
             boxes = self.file.read(row)
-            parts.append(
-                Boxes(
-                    boxes.keyframe + np.int32(offset),
-                    boxes.corners,
-                    np.zeros(len(boxes.keyframe), np.int32),
-                    boxes.proposal,
-                )
-            )
-        return Boxes.concatenate(parts)
+            if not np.isfinite(boxes.scores).all():
+                raise overflow_error(f"the scores of {self.file.ids[row]}")
+            yield boxes._replace(keyframe=boxes.keyframe + offset)
 
     @cached_property
     def detections(self) -> Boxes:
         """One detection per box and evaluated class. A score of 0 marks a suppressed duplicate, which is dropped."""
         parts = []
-        num_classes = len(self.eval_classes)
-        for row, offset in enumerate(self.file.first_keyframes[:-1].tolist()):
-            boxes = self.file.read(row)
-            if not np.isfinite(boxes.scores).all():
-                raise UserError(
-                    f"the scores of {self.file.videos[row].id} are not finite numbers: the network's activations "
-                    "overflow. Train it with a lower recipe.schedule.lr, or evaluate other weights."
-                )
-            candidates = Boxes(
-                np.repeat(boxes.keyframe + np.int32(offset), num_classes),
-                np.repeat(boxes.corners, num_classes, axis=0),
-                np.tile(np.arange(num_classes, dtype=np.int32), len(boxes.keyframe)),
-                boxes.scores[:, self.eval_classes].astype(np.float64).reshape(-1),
+        for boxes in self._scored():
+            scores = boxes.scores[:, self.eval_classes].astype(np.float64)
+            rows, labels = np.nonzero(scores > 0.0)
+            parts.append(
+                Boxes(boxes.keyframe[rows], boxes.corners[rows], labels.astype(np.int32), scores[rows, labels])
             )
-            parts.append(candidates.take(candidates.score > 0.0))
         return Boxes.concatenate(parts)
 
     def match(self, variant: str | None = None) -> MatchedDetections:
@@ -159,7 +126,7 @@ class Evaluation:
             return {}
         frames = np.concatenate([video.frames for video in videos])
         person_ids = np.concatenate([video.persons for video in videos])
-        is_evaluated = self._place[np.concatenate([video.truth.label for video in videos])] >= 0
+        is_evaluated = self._place[all_truth(videos).label] >= 0
         location = (self.video_of_keyframe, frames)
         truth = true_tubes(self.truth, person_ids[is_evaluated], *location)
         tubes = link(self.detections, len(self.eval_classes), *location)
@@ -168,7 +135,8 @@ class Evaluation:
     @property
     def recall(self) -> float:
         """Fraction of ground-truth people covered by a proposal with IoU ≥ 0.5."""
-        return covered_fraction(self.people, self.proposals, self.statuses)
+        proposals = Boxes.concatenate([Boxes.unlabeled(boxes.keyframe, boxes.corners) for boxes in self._scored()])
+        return covered_fraction(self.people, proposals, self.statuses)
 
     @property
     def class_priors(self) -> np.ndarray:
@@ -209,8 +177,7 @@ def figures(predictions: Path) -> dict[str, Any]:
         "metrics": {name: round(value, 6) for name, value in metrics.items()} if len(evaluation.truth) else {},
         # Without ground truth mAP is NaN, which JSON cannot represent.
         "evaluators": {
-            name: round(mean_average_precision(evaluation.match(name).average_precisions()), 6)
-            for name in (VARIANTS if len(evaluation.truth) else ())
+            name: round(evaluation.match(name).mean(), 6) for name in (VARIANTS if len(evaluation.truth) else ())
         },
         "video_maps": {name: round(mean_average_precision(values), 6) for name, values in tubes.items()},
         "empty_keyframes": {"keyframes": num_empty, "detections": false_positives},

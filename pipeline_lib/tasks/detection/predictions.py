@@ -13,34 +13,23 @@ from pipeline_lib.artifacts.records import Record
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.detection.box_tables import read_action_list
 from pipeline_lib.tasks.detection.scores import DetectionFile, Scored, write_detections
-from pipeline_lib.tasks.files import ExportOptions
+from pipeline_lib.tasks.files import ExportOptions, common_ids
 from pipeline_lib.utils.errors import UserError
 
 
-def common_videos(files: Mapping[str, DetectionFile]) -> list[str]:
-    """Return the sorted ids of the videos in all files. Raise ``UserError`` if none, or if the classes differ."""
-    (name, first), *others = files.items()
-    for other, file in others:
-        if first.classes != file.classes:
-            raise UserError(f"{name} and {other} have different classes.")
-    common = set.intersection(*({video.id for video in file.videos} for file in files.values()))
-    if not common:
-        raise UserError(f"{' and '.join(files)} have no video in common.")
-    return sorted(common)
-
-
 def paired_boxes(files: Mapping[str, DetectionFile]) -> Iterator[list[Scored]]:
-    """Yield each common video's boxes from all files. Raise ``UserError`` if the boxes differ."""
-    name = next(iter(files))
-    rows = [{video.id: row for row, video in enumerate(file.videos)} for file in files.values()]
-    for id in common_videos(files):
-        boxes = [file.read(row_of[id]) for file, row_of in zip(files.values(), rows, strict=True)]
-        for other, member in zip(files, boxes, strict=True):
-            if not (
-                np.array_equal(member.keyframe, boxes[0].keyframe) and np.array_equal(member.corners, boxes[0].corners)
-            ):
-                raise UserError(f"{name} and {other} are evaluated on different boxes of {id}: use the same proposals.")
-        yield boxes
+    """Yield each common video's boxes from all files. Raise ``UserError`` if the classes or boxes differ."""
+    if len({file.classes for file in files.values()}) > 1:
+        raise UserError(f"{' and '.join(files)} have different classes.")
+    rows = [{id: row for row, id in enumerate(file.ids)} for file in files.values()]
+    for id in common_ids(list(files.values()), files):
+        first, *others = (file.read(row_of[id]) for file, row_of in zip(files.values(), rows, strict=True))
+        for other in others:
+            if not (np.array_equal(other.keyframe, first.keyframe) and np.array_equal(other.corners, first.corners)):
+                raise UserError(
+                    f"{' and '.join(files)} are evaluated on different boxes of {id}: use the same proposals."
+                )
+        yield [first, *others]
 
 
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
@@ -57,12 +46,9 @@ def combine(files: Mapping[str, Path], output: Path, record: Record, average: Av
             scores = np.mean([member.scores.astype(np.float64) for member in scored], axis=0).astype(np.float32)
             yield scored[0]._replace(scores=scores)
 
-    common = set(common_videos(members))
-    kept = [
-        (video, count) for video, count in zip(first.videos, first.counts.tolist(), strict=True) if video.id in common
-    ]
-    videos, counts = zip(*kept, strict=True)
-    write_detections(output, videos, first.classes, counts, boxes(), record)
+    common = set(common_ids(list(members.values()), members))
+    rows = [row for row, id in enumerate(first.ids) if id in common]
+    write_detections(output, [first.videos[row] for row in rows], first.classes, first.counts[rows], boxes(), record)
 
 
 def detected(file: DetectionFile, top: int) -> Iterator[tuple[str, float, list[float], int, float]]:

@@ -3,79 +3,54 @@
 import base64
 from collections.abc import Mapping, Sequence
 from contextlib import closing
-from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, NamedTuple
 
+import matplotlib as mpl
 import numpy as np
 import simplejpeg
 from markupsafe import Markup
+from matplotlib.figure import Figure
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.data.video.shards import Shard
-from pipeline_lib.tasks.detection.boxes import overlap
-from pipeline_lib.tasks.detection.comparison import PLOTS, class_differences, difference
+from pipeline_lib.tasks.detection.average_precision import resamples
+from pipeline_lib.tasks.detection.boxes import MIN_IOU, overlap
+from pipeline_lib.tasks.detection.metrics import Evaluation
 from pipeline_lib.tasks.detection.predictions import paired_boxes
 from pipeline_lib.tasks.detection.scores import DetectionFile
-from pipeline_lib.tasks.results import Column, PredictionComparison, Presentation, Result, Section, signed
+from pipeline_lib.tasks.differences import Difference, ResampledGroups
+from pipeline_lib.tasks.files import common_ids
+from pipeline_lib.tasks.plotting import COLORS, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.results import (
+    ClassDifference,
+    Column,
+    Files,
+    Groups,
+    Names,
+    Presentation,
+    Result,
+    Row,
+    Section,
+    TaskResults,
+    class_tables,
+)
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.text import templates, text_table
+from pipeline_lib.utils.text import templates
 
+MAX_BARS = 30
 NUM_IMAGES = 6
 """Number of keyframes in each of the best and worst galleries."""
 NUM_CLASSES = 3
 """Number of classes listed per box."""
-MIN_IOU = 0.5
-
-
-class Person(NamedTuple):
-    """A predicted box: corners in percent, and its top classes as (name, score, is correct)."""
-
-    corners: tuple[float, float, float, float]
-    classes: list[tuple[str, float, bool]]
-
-
-@dataclass(frozen=True)
-class Shown:
-    """A keyframe in the report.
-
-    Attributes:
-        id: video id.
-        time: keyframe timestamp, as in the annotations.
-        image: base64-encoded JPEG.
-        width: image width in pixels.
-        height: image height in pixels.
-        truth: corners in percent and class names of each annotated person.
-        people: highest-scoring predicted boxes.
-        score: mean score of the matched boxes for the ground-truth labels, in [0, 1].
-    """
-
-    id: str
-    time: float
-    image: str
-    width: int
-    height: int
-    truth: list[tuple[tuple[float, float, float, float], str]]
-    people: list[Person]
-    score: float
-
-    @property
-    def rectangles(self) -> list[tuple[tuple[float, float, float, float], str]]:
-        """All boxes with their type, in rendering order."""
-        predicted = [(person.corners, "found") for person in self.people]
-        return predicted + [(corners, "true") for corners, _ in self.truth]
 
 
 class _Rated(NamedTuple):
     score: float
     row: int
     keyframe: int
-
-
-def _percent(corners: np.ndarray) -> tuple[float, float, float, float]:
-    x1, y1, x2, y2 = (round(100 * float(value), 2) for value in corners)
-    return x1, y1, x2, y2
 
 
 def rated_keyframes(file: DetectionFile) -> list[_Rated]:
@@ -115,16 +90,37 @@ def chosen_keyframes(file: DetectionFile, count: int = NUM_IMAGES) -> tuple[list
     return distinct(rated), distinct(rated[::-1])
 
 
-def shown_keyframes(predictions: Path, dataset: str, frame_format: str, chosen: Sequence[_Rated]) -> list[Shown]:
-    """Load the selected keyframes with their images, skipping those whose frames are unavailable."""
-    file, layout = DetectionFile(predictions), Layout.above(predictions)
+def _percent(corners: np.ndarray) -> list[float]:
+    return [round(100 * float(value), 2) for value in corners]
+
+
+def _annotations(file: DetectionFile, item: _Rated) -> dict[str, Any]:
+    """Return a keyframe's annotated people (``truth``) and its highest-scoring boxes (``people``), in percent."""
+    video, scored = file.videos[item.row], file.read(item.row)
+    truth = video.truth.take((video.truth.keyframe == item.keyframe) & (video.truth.label >= 0))
+    annotated, people = [], []
+    for corners in np.unique(truth.corners, axis=0):
+        labels = truth.label[(truth.corners == corners).all(axis=1)]
+        annotated.append((_percent(corners), ", ".join(file.classes[label] for label in labels)))
+    boxes = np.flatnonzero(scored.keyframe == item.keyframe)
+    for box in boxes[np.argsort(-scored.scores[boxes].max(axis=1), kind="stable")][: max(3, len(annotated))]:
+        true_labels = truth.label[overlap(truth.corners, scored.corners[box][None]) >= MIN_IOU]
+        order = np.argsort(-scored.scores[box], kind="stable")[:NUM_CLASSES]
+        classes = [(file.classes[label], float(scored.scores[box, label]), label in true_labels) for label in order]
+        people.append((_percent(scored.corners[box]), classes))
+    rectangles = [(corners, "found") for corners, _ in people] + [(corners, "true") for corners, _ in annotated]
+    return {"truth": annotated, "people": people, "rectangles": rectangles}
+
+
+def _shown_keyframes(file: DetectionFile, dataset: str, frame_format: str, chosen: Sequence[_Rated]) -> list[Row]:
+    """Load the selected keyframes with their JPEG images, skipping those whose frames are unavailable."""
+    layout = Layout.above(file.path)
     if layout is None or not chosen:
         return []
-    shards = frames_shards(layout, dataset, frame_format, [file.videos[item.row].id for item in chosen])
+    shards = frames_shards(layout, dataset, frame_format, [file.ids[item.row] for item in chosen])
     keyframes = []
     for item in chosen:
-        video, scored = file.videos[item.row], file.read(item.row)
-        time = float(video.times[item.keyframe])
+        video = file.videos[item.row]
         try:
             with closing(Shard(shards[video.id])) as shard:
                 frame = int(video.frames[item.keyframe])
@@ -132,41 +128,62 @@ def shown_keyframes(predictions: Path, dataset: str, frame_format: str, chosen: 
         except (UserError, KeyError):
             continue
         height, width, _, _ = simplejpeg.decode_jpeg_header(jpeg)
-        truth = video.truth.take((video.truth.keyframe == item.keyframe) & (video.truth.label >= 0))
-        corners = np.unique(truth.corners, axis=0)
-        people = []
-        boxes = np.flatnonzero(scored.keyframe == item.keyframe)
-        for box in boxes[np.argsort(-scored.scores[boxes].max(axis=1), kind="stable")][: max(3, len(corners))].tolist():
-            ious = overlap(truth.corners, scored.corners[box][None])
-            true_labels = set(truth.label[ious >= MIN_IOU].tolist())
-            order = np.argsort(-scored.scores[box], kind="stable")[:NUM_CLASSES].tolist()
-            top_classes = [
-                (file.classes[label], float(scored.scores[box, label]), label in true_labels) for label in order
-            ]
-            people.append(Person(_percent(scored.corners[box]), top_classes))
-        labels = [
-            ", ".join(file.classes[label] for label in truth.label[(truth.corners == box_corners).all(axis=1)])
-            for box_corners in corners
-        ]
-        keyframes.append(
-            Shown(
-                video.id,
-                time,
-                base64.b64encode(jpeg).decode(),
-                width,
-                height,
-                list(zip(map(_percent, corners), labels, strict=True)),
-                people,
-                item.score,
-            )
-        )
+        image = {"image": base64.b64encode(jpeg).decode(), "width": width, "height": height}
+        keyframes.append({"id": video.id, "time": video.times[item.keyframe], **image, **_annotations(file, item)})
     return keyframes
+
+
+def _compared(paths: Files, names: Names) -> tuple[list[Evaluation], list[str], list[np.ndarray]]:
+    """Load comparable evaluations.
+
+    Returns:
+        The evaluations, their common video ids, and for each the index into these ids of every keyframe, or −1.
+    """
+    runs = [Evaluation.of(path) for path in paths]
+    ids, pair = common_ids([run.file for run in runs], names), " and ".join(names)
+    if any(run.names != runs[0].names for run in runs):
+        raise UserError(f"{pair} are evaluated on different classes.")
+    evaluators = dict.fromkeys(f"`{run.protocol.evaluator}`" for run in runs)
+    if len(evaluators) > 1:
+        raise UserError(
+            f"{pair} use different evaluators, {' and '.join(evaluators)}, which alone can change frame-mAP by "
+            "several points: use one protocol."
+        )
+    times = [{video.id: video.times.tolist() for video in run.file.videos} for run in runs]
+    if any(run_times[id] != times[0][id] for run_times in times for id in ids):
+        raise UserError(f"{pair} are evaluated on different keyframes: use one protocol.")
+    index = {id: row for row, id in enumerate(ids)}
+    return runs, ids, [np.array([index.get(id, -1) for id in run.file.ids])[run.video_of_keyframe] for run in runs]
+
+
+def action_differences(shown: TaskResults) -> Sequence[RenderedPlot]:
+    """Plot per-class AP differences as bars, limited to the largest gains and losses."""
+    plots = []
+    for first, second in shown.pairs:
+        rows = PRESENTATION.class_differences_over_splits(first, second, weighted=False)
+        if not any(row.difference for row in rows):
+            continue
+        half = MAX_BARS // 2
+        rows = rows if len(rows) <= MAX_BARS else rows[:half] + rows[-half:]
+        values = [100 * row.difference for row in rows]
+        with mpl.rc_context(STYLE):
+            figure = Figure(figsize=(7.8, 0.8 + 0.27 * len(rows)), layout="constrained")
+            axes = figure.subplots()
+            axes.grid(axis="x")
+            axes.set_axisbelow(True)
+            axes.barh(range(len(rows)), values, color=[COLORS[2] if value > 0 else COLORS[5] for value in values])
+            axes.set_yticks(range(len(rows)), [f"{row.name} ({row.count})" for row in rows])
+            axes.set_ylim(len(rows) - 0.5, -0.5)
+            axes.tick_params(axis="y", length=0)
+            axes.set_xlabel("difference in average precision, points")
+        label = f"{first.name} − {second.name}"
+        caption = f"{label}, average precision per class (number of boxes in parentheses)."
+        plots.append(RenderedPlot(figure, f"Average precision per class: {label}", caption))
+    return plots
 
 
 DATA_FILES = ("classes.html.j2", "keyframes.html.j2")
 """Report templates next to this module, included in the code fingerprint."""
-
-MAX_CLASS_ROWS = 40
 
 
 class DetectionPresentation(Presentation):
@@ -178,8 +195,10 @@ class DetectionPresentation(Presentation):
         Column("proposal_recall", "Recall of boxes", reported=False),
         Column("class_fraction", "Guess", reported=False),
     )
-    plots = PLOTS
-    difference = staticmethod(difference)
+    plots = (
+        Plot("action-differences", "actions", "two detectors evaluated on the same keyframes", action_differences),
+    )
+    counted = "boxes"
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
@@ -215,31 +234,30 @@ class DetectionPresentation(Presentation):
             "Boxes": count,
         }
 
-    def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Compare frame-mAP and per-class AP."""
-        names = str(first), str(second)
-        delta = difference([first], [second], names, paired=True)
-        classes = sorted(class_differences([first], [second], names), key=lambda row: (-abs(row.difference), row.name))
-        mean, low, high = (signed(100 * value) for value in (delta.mean, delta.low, delta.high))
-        line = (
-            f"Frame-mAP, first − second: {mean} points, 95 % interval {low} … {high} "
-            f"(bootstrap over {delta.num_videos} videos)"
-        )
-        data = {
-            "frame_map_difference": delta.as_data(),
-            "per_class": [asdict(row) | {"difference": row.difference} for row in classes],
-        }
+    def difference(self, first: Files, second: Files, names: Names, paired: bool, groups: Groups) -> Difference:
+        """Compute the frame-mAP difference. It is not a mean over videos, so every resample recomputes it."""
+        runs, ids, videos = _compared([*first, *second], names)
+        resampled, matches = ResampledGroups.of(ids, groups), [run.match() for run in runs]
 
-        def text(count: int) -> str:
-            rows = [
-                [row.name, str(row.num_boxes), *(f"{100 * value:.1f}" for value in (row.first, row.second))]
-                + [signed(100 * row.difference)]
-                for row in classes[:count]
-            ]
-            table = [text_table(["class", "boxes", "first", "second", "difference"], rows)] if rows else []
-            return "\n".join([line, *table])
+        def maps(counts: np.ndarray) -> list[np.ndarray]:
+            # Index −1 selects the appended weight 0.
+            values = [match.mean(np.append(counts, 0)[video]) for match, video in zip(matches, videos, strict=True)]
+            return np.split(np.array(values), [len(first)])
 
-        return PredictionComparison(data, text)
+        resampled_maps = (maps(counts[resampled.of_videos]) for counts in resamples(len(resampled.names)))
+        draws = np.array([ours.mean() - theirs.mean() for ours, theirs in resampled_maps])
+        first_maps, second_maps = maps(np.ones(len(ids), np.int64))
+        return Difference.of_runs(first_maps, second_maps, draws, len(ids), paired, resampled)
+
+    def class_differences(self, first: Files, second: Files) -> list[ClassDifference]:
+        """Compare the AP of each class that has ground truth in the common videos."""
+        runs, _, videos = _compared([*first, *second], ("the first", "the second"))
+        weights = [(video >= 0).astype(np.int64) for video in videos]
+        aps = np.array([run.match().average_precisions(weight) for run, weight in zip(runs, weights, strict=True)])
+        first_aps, second_aps = (side.mean(axis=0).tolist() for side in np.split(aps, [len(first)]))
+        names, truth = runs[0].names, runs[0].truth
+        counts = np.bincount(truth.label[videos[0][truth.keyframe] >= 0], minlength=len(names)).tolist()
+        return [ClassDifference(*row) for row in zip(names, counts, first_aps, second_aps, strict=True) if row[1]]
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the per-class AP and keyframe sections."""
@@ -249,12 +267,10 @@ class DetectionPresentation(Presentation):
             for result in results
             if result.runs[0].metrics["empty_keyframes"]["keyframes"] and _predicts_boxes(result)
         ]
-        classes = environment.get_template("classes.html.j2").render(tables=_class_tables(results), empties=empties)
+        tables = class_tables(results, class_rows)
+        classes = environment.get_template("classes.html.j2").render(tables=tables, empties=empties)
         keyframes = environment.get_template("keyframes.html.j2").render(galleries=_galleries(results))
-        return [
-            Section("actions", "Actions", Markup(classes)),
-            Section("keyframes", "Keyframes", Markup(keyframes)),
-        ]
+        return [Section("actions", "Actions", Markup(classes)), Section("keyframes", "Keyframes", Markup(keyframes))]
 
 
 def _predicts_boxes(result: Result) -> bool:
@@ -263,44 +279,22 @@ def _predicts_boxes(result: Result) -> bool:
     return protocol["proposals"] is not None or (objective is not None and objective.proposes_boxes)
 
 
-def _class_tables(results: Sequence[Result]) -> list[dict[str, Any]]:
-    """Build one per-class AP table per dataset and protocol, keeping the classes that differ most (or are worst)."""
-    tables = []
-    for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in results):
-        group = [r for r in results if (r.experiment.dataset, r.protocol) == (dataset, protocol)]
-        rows = []
-        # Splits have different ground truth, and some may lack a class.
-        by_split = {run.split: run.metrics["per_class"] for run in group[0].runs}
-        for label, entry in enumerate(group[0].runs[0].metrics["per_class"]):
-            entries = [classes[label] for classes in by_split.values() if classes[label]["num_boxes"]]
-            if not entries:
-                continue
-            precisions = []
-            for result in group:
-                aps = [run.metrics["per_class"][label]["average_precision"] for run in result.runs]
-                aps = [value for value in aps if value is not None]
-                precisions.append(float(np.mean(aps)) if aps else None)
-            num_boxes, prior = (
-                sum(item["num_boxes"] for item in entries),
-                float(np.mean([item["share"] for item in entries])),
-            )
-            rows.append({"name": entry["class"], "num_boxes": num_boxes, "share": prior, "precisions": precisions})
-
-        def spread(row: dict[str, Any]) -> float:
-            aps = [value for value in row["precisions"] if value is not None]
-            return (max(aps) if len(row["precisions"]) > 1 else 1.0) - min(aps) if aps else 0.0
-
-        kept = sorted(rows, key=lambda row: (-spread(row), row["name"]))[:MAX_CLASS_ROWS]
-        tables.append(
-            {
-                "dataset": dataset,
-                "protocol": protocol,
-                "names": [result.name for result in group],
-                "rows": [row for row in rows if row in kept],
-                "omitted": len(rows) - len(kept),
-            }
-        )
-    return tables
+def class_rows(results: Sequence[Result]) -> list[Row]:
+    """Return each class's APs, averaged over runs, for ``class_tables``."""
+    rows = []
+    # Splits have different ground truth, and some may lack a class.
+    for label, entries in enumerate(zip(*(run.metrics["per_class"] for run in results[0].of_splits), strict=True)):
+        present = [entry for entry in entries if entry["num_boxes"]]
+        if not present:
+            continue
+        scores = []
+        for result in results:
+            aps = [run.metrics["per_class"][label]["average_precision"] for run in result.runs]
+            aps = [value for value in aps if value is not None]
+            scores.append(fmean(aps) if aps else None)
+        num_boxes, prior = sum(entry["num_boxes"] for entry in present), fmean(entry["share"] for entry in present)
+        rows.append({"name": present[0]["class"], "num_boxes": num_boxes, "share": prior, "scores": scores})
+    return rows
 
 
 def _galleries(results: Sequence[Result]) -> list[dict[str, Any]]:
@@ -312,10 +306,10 @@ def _galleries(results: Sequence[Result]) -> list[dict[str, Any]]:
         frame_format = next((r.experiment.frame_format for r in [best, *candidates] if r.experiment.frame_format), None)
         if frame_format is None:
             continue
-        predictions = best.runs[0].predictions
-        groups = chosen_keyframes(DetectionFile(predictions))
+        file = DetectionFile(best.runs[0].predictions)
+        groups = chosen_keyframes(file)
         for title, selected in zip(("the highest scores for what is true", "the lowest"), groups, strict=True):
-            keyframes = shown_keyframes(predictions, dataset, frame_format, selected)
+            keyframes = _shown_keyframes(file, dataset, frame_format, selected)
             if keyframes:
                 galleries.append({"title": f"{best.name} on {dataset}: {title}", "shown": keyframes})
     return galleries

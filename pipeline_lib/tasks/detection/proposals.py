@@ -4,7 +4,7 @@ import importlib
 import logging
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import pandas as pd
@@ -36,23 +36,16 @@ _FRAMES_AT_A_TIME = 4
 
 
 class Detector(Protocol):
-    """Interface of the detectors in ``torchvision_detector`` and ``hub_detector``."""
+    """Interface of the detectors in ``detectors.py``."""
 
     digest: str
 
     def boxes(self, frames: Sequence[np.ndarray]) -> list[tuple[Doubles, Doubles]]:
-        """Return the normalized corners and scores of the detections in each frame."""
+        """Return normalized corners (N, 4) and scores (N,) for each uint8 (H, W, 3) RGB frame of one size."""
 
 
-class Annotated(NamedTuple):
-    """Keyframes (``id``, ``time``, ``status``, ``seconds``) and their unique person boxes."""
-
-    keyframes: pd.DataFrame
-    people: pd.DataFrame
-
-
-def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
-    """Read the keyframes and person boxes of ``ids`` from a manifest. Raise ``UserError`` if it has no boxes."""
+def read_annotated(manifest: Path, ids: Sequence[str]) -> tuple[pd.DataFrame, pd.DataFrame]:
+    """Read the keyframes and the unique person boxes of ``ids`` from a manifest."""
     if not (manifest / KEYFRAMES).is_file():
         raise UserError(f"{manifest} has no keyframes: proposals are for datasets with boxes (docs/detection.md).")
     id_set = pa.array(ids, pa.string())
@@ -64,7 +57,7 @@ def read_annotated(manifest: Path, ids: Sequence[str]) -> Annotated:
 
     keyframes = rows(KEYFRAMES, ["id", "time", "status", "seconds"])
     people = rows(BOXES, ["id", "time", *_CORNERS]).drop_duplicates(ignore_index=True)
-    return Annotated(keyframes, people)
+    return keyframes, people
 
 
 def jittered(people: pd.DataFrame, shift: float, seed: int) -> pd.DataFrame:
@@ -131,16 +124,8 @@ def _frame(shard: Shard, position: int, frame: int) -> np.ndarray:
 def propose(specification: ProposalsSpec, frames: Path, manifest: Path, output: Path) -> dict[str, Any]:
     """Write a shard's proposals as a table of ``id``, ``time``, ``x1``, ``y1``, ``x2``, ``y2`` and ``score``.
 
-    Rows are sorted by video, time and descending score. Corners are normalized to [0, 1].
-
-    Args:
-        specification: the proposal source.
-        frames: frame shard, which determines the videos.
-        manifest: folder of the dataset's manifest.
-        output: path of the table.
-
-    Returns:
-        Counts and recall, or an empty dict if the table was up to date.
+    Rows are sorted by video, time and descending score. Corners are normalized to [0, 1]. The shard ``frames``
+    determines the videos, and ``manifest`` is a folder. Return counts and recall, or nothing if it is up to date.
     """
     settings = specification.proposals
     with Stage("propose", proposal_modules(settings), output) as stage:
@@ -191,9 +176,7 @@ def _figures(keyframes: pd.DataFrame, people: pd.DataFrame, found: pd.DataFrame)
 
     def boxes(table: pd.DataFrame) -> Boxes:
         rows = table.merge(keyframe_index, on=["id", "time"])
-        corners: Doubles = rows[_CORNERS].to_numpy(np.float64)
-        scores = rows["score"].to_numpy(np.float64) if "score" in rows else np.ones(len(rows))
-        return Boxes(rows["keyframe"].to_numpy(np.int32), corners, np.zeros(len(rows), np.int32), scores)
+        return Boxes.unlabeled(rows["keyframe"].to_numpy(), rows[_CORNERS].to_numpy(np.float64))
 
     truth = boxes(people)
     return {

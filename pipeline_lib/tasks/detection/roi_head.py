@@ -82,7 +82,7 @@ class RoIHead(nn.Module):
         return logits
 
     def detect(self, features_BCTHW: Tensor, clip_BCTHW: Tensor, boxes_N5: Tensor) -> list[Tensor]:
-        """Return class probabilities (N, C) for each clip's boxes. See ``region_proposals.detect``."""
+        """Return class probabilities (N, C) for each clip's boxes. See ``rcnn_head.detect``."""
         scores = box_scores(self(features_BCTHW, boxes_N5), self.settings, self.num_classes)
         return list(torch.split(scores, boxes_per_clip(boxes_N5, len(clip_BCTHW))))
 

@@ -9,32 +9,21 @@ Layout of ``scores.h5``: ``videos/id``, ``videos/subset``, ``videos/keyframes`` 
 The provenance holds a digest of everything but the boxes, which are read one video at a time to bound memory.
 """
 
-import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-import h5py
 import numpy as np
 
-from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.journal import new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import (
-    CorruptFileError,
-    canonical_json,
-    checksum,
-    corruption_named,
-    digest,
-    sealed,
-    unsealed,
-)
-from pipeline_lib.config.registry import KEYFRAME_STATUSES
+from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, checksum, digest, sealed
 from pipeline_lib.tasks.detection.boxes import Boxes
+from pipeline_lib.tasks.files import PredictionsFile, new_predictions, strings, write_tables
 
-_MAKER = "the rules evaluate_run and ensemble make it"
-_COLUMNS = (("keyframe", "<i4", ()), ("corners", "<f8", (4,)), ("proposal", "<f8", ()))
+_COLUMNS = {"boxes/keyframe": "<i4", "boxes/corners": "<f8", "boxes/proposal": "<f8", "boxes/scores": "<f4"}
 
 
 class Scored(NamedTuple):
@@ -54,8 +43,7 @@ class Scored(NamedTuple):
 
     def to_bytes(self) -> list[bytes]:
         """Serialize each column in its on-disk dtype."""
-        dtypes = [*(dtype for _, dtype, _ in _COLUMNS), "<f4"]
-        return [np.ascontiguousarray(column, dtype).tobytes() for column, dtype in zip(self, dtypes, strict=True)]
+        return [np.asarray(column, dtype).tobytes() for column, dtype in zip(self, _COLUMNS.values(), strict=True)]
 
 
 @dataclass(frozen=True)
@@ -85,79 +73,64 @@ class EvalVideo:
         return [self.id, self.subset, *(column.tolist() for column in columns), truth]
 
 
-class DetectionFile:
+def first_keyframes(videos: Sequence[EvalVideo]) -> np.ndarray:
+    """Return the keyframe offset of each video, followed by the total, int64 (num_videos + 1,)."""
+    return np.cumsum([0, *(len(video.times) for video in videos)])
+
+
+def all_truth(videos: Sequence[EvalVideo]) -> Boxes:
+    """Concatenate the ground truth, with ``keyframe`` indexed over all videos."""
+    offsets = first_keyframes(videos)[:-1].tolist()
+    shifted = zip((video.truth for video in videos), offsets, strict=True)
+    return Boxes.concatenate([replace(truth, keyframe=truth.keyframe + offset) for truth, offset in shifted])
+
+
+class DetectionFile(PredictionsFile):
     """A detection file whose boxes are read lazily.
 
     Attributes:
         videos: evaluated videos, sorted by id.
         classes: class names in score order.
         counts: int64 (num_videos,), number of boxes per video.
-        record: provenance.
     """
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
+        super().__init__(path)
+        with self.open() as file:
             self.classes: tuple[str, ...] = tuple(read_json_set(file, "classes"))
-            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
-            videos, keyframes, truth = file["videos"], file["keyframes"], file["truth"]
-            ids, subsets = videos["id"].asstr()[:], videos["subset"].asstr()[:]
-            self.counts: np.ndarray = videos["boxes"][:]
-            self._checksums = videos["checksums"][:].tolist()
-            ends = np.concatenate([[0], np.cumsum(videos["keyframes"][:])])
-            times, frames, statuses = (keyframes[name][:] for name in ("time", "frame", "status"))
-            box_keyframe, corners, label, person = (
-                truth[name][:] for name in ("keyframe", "corners", "label", "person")
+            self.counts: np.ndarray = file["videos/boxes"][:]
+            self._checksums = file["videos/checksums"][:]
+            keyframes = [file["keyframes"][name][:] for name in ("time", "frame", "status")]
+            keyframe, corners, label, person = (
+                file["truth"][name][:] for name in ("keyframe", "corners", "label", "person")
             )
-            bounds = np.searchsorted(box_keyframe, ends)
-            self.videos = tuple(
-                EvalVideo(
-                    str(id),
-                    str(subset),
-                    times[ends[row] : ends[row + 1]],
-                    frames[ends[row] : ends[row + 1]],
-                    statuses[ends[row] : ends[row + 1]],
-                    _true_boxes(
-                        box_keyframe[bounds[row] : bounds[row + 1]] - ends[row],
-                        corners[bounds[row] : bounds[row + 1]],
-                        label[bounds[row] : bounds[row + 1]],
-                    ),
-                    person[bounds[row] : bounds[row + 1]],
-                )
-                for row, (id, subset) in enumerate(zip(ids, subsets, strict=True))
-            )
+            truth = Boxes(keyframe.astype(np.int32), corners, label.astype(np.int32), np.ones(len(label)))
+            spans = pairwise([0, *np.cumsum(file["videos/keyframes"][:]).tolist()])
+            self.videos: list[EvalVideo] = []
+            for id, subset, (first, last) in zip(self.ids, file["videos/subset"].asstr()[:], spans, strict=True):
+                rows = np.arange(*np.searchsorted(keyframe, [first, last]))
+                boxes = replace(truth.take(rows), keyframe=truth.keyframe[rows] - first)
+                times, frames, statuses = (column[first:last] for column in keyframes)
+                self.videos.append(EvalVideo(id, subset, times, frames, statuses, boxes, person[rows]))
         if self.record.get("tables") != _tables_digest(self.videos, self.classes, self.counts, self._checksums):
             raise CorruptFileError(path, "its tables do not match their digest")
-
-    @property
-    def first_keyframes(self) -> np.ndarray:
-        """Keyframe offset of each video, followed by the total, int64 (num_videos + 1,)."""
-        return np.concatenate([[0], np.cumsum([len(video.times) for video in self.videos])]).astype(np.int64)
 
     def read(self, row: int) -> Scored:
         """Read one video's boxes. Raise ``CorruptFileError`` on a checksum mismatch."""
         first = int(self.counts[:row].sum())
-        span = slice(first, first + int(self.counts[row]))
-        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
-            boxes = Scored(*(file["boxes"][name][span] for name in (*(name for name, _, _ in _COLUMNS), "scores")))
+        with self.open() as file:
+            boxes = Scored(*(file[name][first : first + int(self.counts[row])] for name in _COLUMNS))
         if checksum(boxes.to_bytes()) != self._checksums[row]:
-            raise CorruptFileError(self.path, f"the boxes of {self.videos[row].id} do not match their checksum")
+            raise CorruptFileError(self.path, f"the boxes of {self.ids[row]} do not match their checksum")
         return boxes
 
 
-def _true_boxes(keyframe: np.ndarray, corners: np.ndarray, label: np.ndarray) -> Boxes:
-    return Boxes(keyframe.astype(np.int32), corners.astype(np.float64), label.astype(np.int32), np.ones(len(label)))
-
-
-def _tables_digest(
-    videos: Sequence[EvalVideo], classes: Sequence[str], counts: np.ndarray, checksums: Sequence[int]
-) -> str:
-    """Hash the file's metadata and box checksums."""
-    return digest([[video.described() for video in videos], list(classes), counts.tolist(), checksums])
+def _tables_digest(videos: Sequence[EvalVideo], classes: Sequence[str], counts: np.ndarray, crcs: np.ndarray) -> str:
+    return digest([[video.described() for video in videos], classes, counts.tolist(), crcs.tolist()])
 
 
 def check(path: Path) -> None:
-    """Verify all checksums of a detection file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
+    """Verify all checksums of a detection file."""
     file = DetectionFile(path)
     for row in range(len(file.videos)):
         file.read(row)
@@ -167,73 +140,41 @@ def write_detections(
     path: Path,
     videos: Sequence[EvalVideo],
     classes: Sequence[str],
-    counts: Sequence[int],
+    counts: Sequence[int] | np.ndarray,
     boxes: Iterable[Scored],
     record: Record,
 ) -> None:
-    """Write a detection file atomically.
-
-    Args:
-        path: output file.
-        videos: sorted by id.
-        classes: class names in score order.
-        counts: number of boxes per video, possibly 0.
-        boxes: one entry per video, in the same order.
-        record: provenance, stored together with the content digest.
-    """
-    total, string_dtype = sum(counts), h5py.string_dtype()
-    per_box = sum(np.dtype(dtype).itemsize * int(np.prod(shape)) for _, dtype, shape in _COLUMNS) + 4 * len(classes)
-    num_keyframes = sum(len(video.times) for video in videos)
-    num_true = sum(len(video.truth) for video in videos)
-    string_bytes = sum(2 * len(video.id) + 128 for video in videos) + sum(2 * len(name) + 16 for name in classes)
-    num_bytes = total * per_box + 17 * num_keyframes + 48 * num_true + string_bytes + 2 * len(json.dumps(record))
+    """Write a detection file atomically. The arguments are as in ``DetectionFile``, with ``boxes`` for each video."""
+    counts, crcs, truth = np.array(counts, np.int64), np.zeros(len(videos), np.uint32), all_truth(videos)
+    total = int(counts.sum())
+    tables = {
+        "videos/id": strings(video.id for video in videos),
+        "videos/subset": strings(video.subset for video in videos),
+        "videos/keyframes": np.diff(first_keyframes(videos)),
+        "videos/boxes": counts,
+        "videos/checksums": crcs,  # Filled in below.
+        "keyframes/time": np.concatenate([video.times for video in videos], dtype=np.float64),
+        "keyframes/frame": np.concatenate([video.frames for video in videos], dtype=np.int64),
+        "keyframes/status": np.concatenate([video.statuses for video in videos], dtype=np.int8),
+        "truth/keyframe": truth.keyframe.astype(np.int64),
+        "truth/corners": truth.corners,
+        "truth/label": truth.label,
+        "truth/person": np.concatenate([video.persons for video in videos], dtype=np.int32),
+    }
     content = ContentDigest()
     content.add("videos", canonical_json([video.described() for video in videos]).encode())
-    content.add("classes", canonical_json(list(classes)).encode())
-    offsets = np.concatenate([[0], np.cumsum([len(video.times) for video in videos])]).astype(np.int64)
-    with atomic_path(path) as temporary, new_hdf5(temporary, num_bytes) as file:
-        group = file.create_group("boxes")
-        columns = [group.create_dataset(name, (total, *shape), dtype) for name, dtype, shape in _COLUMNS]
-        columns.append(group.create_dataset("scores", (total, len(classes)), "<f4"))
-        position, checksums = 0, []
-        for scored in boxes:
+    content.add("classes", canonical_json(classes).encode())
+    with new_predictions(path, tables.values(), [classes, record], total * (4 * len(classes) + 44)) as file:
+        shapes = zip(_COLUMNS.items(), [(total,), (total, 4), (total,), (total, len(classes))], strict=True)
+        columns = [file.create_dataset(name, shape, dtype) for (name, dtype), shape in shapes]
+        for row, (end, scored) in enumerate(zip(np.cumsum(counts), boxes, strict=True)):
             data = scored.to_bytes()
             content.add("", *data)
-            checksums.append(checksum(data))
-            rows = slice(position, position + len(scored.keyframe))
+            crcs[row] = checksum(data)
             for column, values in zip(columns, scored, strict=True):
-                column[rows] = values
-            position = rows.stop
-        if position != total or len(checksums) != len(videos):
-            raise ValueError(f"{position} boxes of {len(checksums)} videos came for {total} of {len(videos)}")
-        group = file.create_group("videos")
-        for name in ("id", "subset"):
-            values = np.array([getattr(video, name) for video in videos], dtype=object)
-            group.create_dataset(name, data=values, dtype=string_dtype)
-        group.create_dataset("keyframes", data=np.diff(offsets))
-        group.create_dataset("boxes", data=np.array(counts, np.int64))
-        group.create_dataset("checksums", data=np.array(checksums, np.uint32))
-        group = file.create_group("keyframes")
-        group.create_dataset("time", data=np.concatenate([np.zeros(0), *(video.times for video in videos)]))
-        frames = [np.zeros(0, np.int64), *(video.frames for video in videos)]
-        group.create_dataset("frame", data=np.concatenate(frames).astype(np.int64))
-        statuses = [np.zeros(0, np.int8), *(video.statuses for video in videos)]
-        group.create_dataset("status", data=np.concatenate(statuses).astype(np.int8))
-        group = file.create_group("truth")
-        truth = Boxes.concatenate([video.truth for video in videos])
-        box_keyframes = [video.truth.keyframe + offset for video, offset in zip(videos, offsets, strict=False)]
-        group.create_dataset("keyframe", data=np.concatenate([np.zeros(0, np.int64), *box_keyframes]).astype(np.int64))
-        group.create_dataset("corners", data=truth.corners)
-        group.create_dataset("label", data=truth.label)
-        persons = [np.zeros(0, np.int32), *(video.persons for video in videos)]
-        group.create_dataset("person", data=np.concatenate(persons).astype(np.int32))
+                column[end - counts[row] : end] = values.astype(column.dtype)
+        write_tables(file, tables)
+        digests = {"content": content.hexdigest(), "tables": _tables_digest(videos, classes, counts, crcs)}
+        num_keyframes = len(tables["keyframes/time"])
         sizes = {"videos": len(videos), "keyframes": num_keyframes, "boxes": total, "classes": len(classes)}
-        tables = _tables_digest(videos, classes, np.array(counts, np.int64), checksums)
-        provenance = sealed({**record, "content": content.hexdigest(), "tables": tables, "counts": sizes})
-        write_json_sets(file, {"classes": list(classes), "provenance": provenance})
-
-
-def status_names(videos: Sequence[EvalVideo]) -> np.ndarray:
-    """Return the status name of every keyframe, in video order, str (K,)."""
-    names = np.array(KEYFRAME_STATUSES)
-    return names[np.concatenate([np.zeros(0, np.int8), *(video.statuses for video in videos)]).astype(np.int64)]
+        write_json_sets(file, {"classes": classes, "provenance": sealed({**record, **digests, "counts": sizes})})

@@ -1,42 +1,26 @@
 """Spatio-temporal action detection on keyframes."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable, Sequence
+from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artifacts.journal import Part
 from pipeline_lib.artifacts.records import Record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.tasks.base import Forward, VideoOutputs
-from pipeline_lib.tasks.detection.boxes import Boxes, overlap
+from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
+from pipeline_lib.tasks.detection.boxes import MIN_IOU, Boxes, overlap
 from pipeline_lib.tasks.detection.clips import KeyframeClips, eval_keyframes, keyframes_of
 from pipeline_lib.tasks.detection.rcnn_head import detect
 from pipeline_lib.tasks.detection.roi_head import recognized
 from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.utils.errors import UserError
-
-MIN_IOU = 0.5
-"""IoU threshold for matching a box to a person."""
-
-
-class Found(NamedTuple):
-    """The concatenated outputs of ``detect`` for one video's clips.
-
-    Attributes:
-        rows: float32 (N, classes), or (N, 4 + classes) if the model predicts boxes.
-        counts: int64 (clips,), number of rows per clip.
-    """
-
-    rows: np.ndarray
-    counts: np.ndarray
 
 
 def eval_video(index: ClipIndex, row: int, subset: str, protocol: EvalConfig) -> EvalVideo:
@@ -55,26 +39,19 @@ def own_boxes(rows: np.ndarray, num_classes: int) -> tuple[np.ndarray, np.ndarra
     return None if rows.shape[1] == num_classes else (rows[:, :4], rows[:, 4:])
 
 
-def scored_boxes(index: ClipIndex, row: int, protocol: EvalConfig, found: Found | None) -> Scored:
-    """Assemble the scored boxes of a video's evaluated keyframes."""
-    num_classes = len(index.classes)
-    if found is None:
-        empty = np.zeros(0, np.int32)
-        return Scored(empty, np.zeros((0, 4)), np.zeros(0), np.zeros((0, num_classes), np.float32))
-    indices = eval_keyframes(index, row, protocol)
-    proposals = [keyframes_of(index).candidates(i, protocol.min_score) for i in indices]
+def scored_boxes(index: ClipIndex, row: int, protocol: EvalConfig, arrays: Sequence[np.ndarray]) -> Scored:
+    """Assemble a video's scored boxes from its ``Detection.arrays``, of which it has none if it has no proposals."""
+    if not arrays:
+        return Scored(np.zeros(0, np.int32), np.zeros((0, 4)), np.zeros(0), np.zeros((0, len(index.classes))))
+    rows, counts = arrays
+    proposals = [keyframes_of(index).candidates(i, protocol.min_score) for i in eval_keyframes(index, row, protocol)]
     # Keyframes without proposals have no clip.
-    clips = np.array([i for i, boxes in enumerate(proposals) if len(boxes.scores)], np.int32)
-    box_keyframe, predicted = np.repeat(clips, found.counts), own_boxes(found.rows, num_classes)
-    if predicted is not None:
-        return Scored(
-            box_keyframe,
-            predicted[0].astype(np.float64),
-            predicted[1].max(axis=1, initial=0.0).astype(np.float64),
-            predicted[1],
-        )
+    box_keyframe = np.repeat([i for i, boxes in enumerate(proposals) if len(boxes.scores)], counts)
+    if (predicted := own_boxes(rows, len(index.classes))) is not None:
+        corners, scores = predicted
+        return Scored(box_keyframe, corners, scores.max(axis=1, initial=0.0), scores)
     corners, scores = (np.concatenate(parts) for parts in zip(*proposals, strict=True))
-    return Scored(box_keyframe, corners, scores, found.rows)
+    return Scored(box_keyframe, corners, scores, rows)
 
 
 def person_scores(corners: np.ndarray, rows: np.ndarray, num_classes: int) -> np.ndarray:
@@ -91,43 +68,7 @@ def person_scores(corners: np.ndarray, rows: np.ndarray, num_classes: int) -> np
     return scores
 
 
-class PartialDetections(Part):
-    """``PartialPredictions`` for detection files."""
-
-    def __init__(self, final: Path, origin: str, classes: Sequence[str]) -> None:
-        super().__init__(final, origin)
-        self.classes = tuple(classes)
-
-    def append(self, id: str, found: VideoOutputs) -> None:
-        """Store one video's detections."""
-        rows = torch.cat(list(found.outputs)).numpy()
-        item = {"id": id, "counts": [len(output) for output in found.outputs], "columns": rows.shape[1]}
-        self.journal.append(item, [np.ascontiguousarray(rows, "<f4").tobytes()])
-
-    def _read(self, ids: Iterable[str]) -> Iterator[Found | None]:
-        """Yield the detections of each video in ``ids``, or None for a video without clips."""
-        locations = self.places()
-        with open(self.journal.blob, "rb") as blob:
-            for id in ids:
-                if id not in locations:
-                    yield None
-                    continue
-                position, entry = locations[id]
-                blob.seek(position)
-                rows = np.frombuffer(blob.read(entry.num_bytes), "<f4").reshape(-1, entry.item["columns"])
-                yield Found(rows, np.array(entry.item["counts"], np.int64))
-
-    def finish(self, index: ClipIndex, subset: str, record: Record) -> None:
-        """Write the detection file, including the ground truth."""
-        protocol = EvalConfig.model_validate(record["parameters"]["protocol"], strict=False)
-        videos = [eval_video(index, row, subset, protocol) for row in range(len(index))]
-        counts = {entry.item["id"]: sum(entry.item["counts"]) for entry in self.journal.entries}
-        boxes = (scored_boxes(index, row, protocol, outputs) for row, outputs in enumerate(self._read(index.ids)))
-        write_detections(self.final, videos, self.classes, [counts.get(id, 0) for id in index.ids], boxes, record)
-        self.journal.remove()
-
-
-class Detection:
+class Detection(Task):
     """``Task`` for detection."""
 
     name = "detection"
@@ -140,10 +81,8 @@ class Detection:
         """Return a function that runs ``detect`` and gives one float32 CPU tensor per clip."""
 
         def found(batch: dict[str, torch.Tensor]) -> list[torch.Tensor]:
-            return [
-                output.float().cpu()
-                for output in detect(cast(VideoNetwork, network), input_clip(batch, seen), batch["boxes"])
-            ]
+            outputs = detect(cast(VideoNetwork, network), input_clip(batch, seen), batch["boxes"])
+            return [output.float().cpu() for output in outputs]
 
         return found
 
@@ -155,9 +94,18 @@ class Detection:
                 "ones: the manifest has changed since then. Train it again."
             )
 
-    def open_partial(self, final: Path, origin: str, classes: Sequence[str]) -> PartialDetections:
-        """Open or resume a partial detection file."""
-        return PartialDetections(final, origin, classes)
+    def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
+        """Return the concatenated outputs of ``detect``, and the number of rows of each clip."""
+        return torch.cat(video.outputs).numpy(), np.array([len(output) for output in video.outputs], np.int64)
+
+    def write(
+        self, part: PartialPredictions, index: ClipIndex, subset: str, classes: Sequence[str], record: Record
+    ) -> None:
+        """Write the detection file, including the ground truth."""
+        protocol = EvalConfig.model_validate(record["parameters"]["protocol"], strict=False)
+        videos = [eval_video(index, row, subset, protocol) for row in range(len(index))]
+        boxes = (scored_boxes(index, row, protocol, arrays) for row, arrays in enumerate(part.read(index.ids)))
+        write_detections(part.final, videos, classes, part.counts(index.ids), boxes, record)
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (mean binary cross-entropy of the boxes, in nats) and ``top1`` over videos with people."""

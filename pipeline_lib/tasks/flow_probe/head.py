@@ -74,14 +74,7 @@ def flow_to_polar(flow_B2THW: Tensor) -> Tensor:
 def squared_error(polar_B3THW: Tensor, flow_B2THW: Tensor) -> Tensor:
     """Compute the squared error of (magnitude, sin θ, cos θ), weighting the angle terms by the target magnitude.
 
-    See D3D, section 3.1.
-
-    Args:
-        polar_B3THW: Predicted (magnitude, sin θ, cos θ).
-        flow_B2THW: Target (u, v) on the same grid, in the same unit as the predicted magnitude.
-
-    Returns:
-        Elementwise error, shape (B, 3, T, H, W).
+    See D3D, section 3.1. The target (u, v) has the grid and unit of the prediction. The result is (B, 3, T, H, W).
     """
     target = flow_to_polar(flow_B2THW)
     magnitude = target[:, :1]
@@ -135,15 +128,9 @@ def longer(polar: Tensor, factor: float) -> Tensor:
 
 
 def predicted_flow(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
-    """Predict optical flow for a batch of clips.
+    """Predict flow for float clips in [-1, 1] with the model's ``FlowHead``.
 
-    Args:
-        network: Model whose ``aux_head`` is a ``FlowHead``.
-        clip_BCTHW: Float clips in [-1, 1].
-
-    Returns:
-        (magnitude, sin θ, cos θ) as float32 (B, 3, T', H', W') at the endpoint's resolution. The magnitude is in input
-            pixels.
+    The result is float32 (B, 3, T', H', W'): (magnitude in input pixels, sin θ, cos θ) at the endpoint's resolution.
     """
     readout = network.aux_head
     assert isinstance(readout, FlowHead)

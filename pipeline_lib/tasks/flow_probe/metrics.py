@@ -4,48 +4,36 @@ End-point error (EPE) is the mean Euclidean distance between flow vectors (D3D, 
 stored frames. The paper gives no unit; docs/experiments.md explains why this one is the most likely.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
-from pipeline_lib.tasks.files import manifest_hash
-from pipeline_lib.tasks.flow_probe.scores import FlowScores, common_ids
+from pipeline_lib.tasks.differences import Difference, difference_of_videos
+from pipeline_lib.tasks.files import common_ids, manifest_hash
+from pipeline_lib.tasks.flow_probe.scores import FlowScores
 from pipeline_lib.utils.errors import UserError
 
 EPE_METRICS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros": "end_point_error_zeros"}
 """Prediction variant (see ``Sums``) → metric name."""
 
 
-def errors_of_runs(runs: Sequence[FlowScores], ids: Sequence[str]) -> np.ndarray:
-    """Return the EPE per run and video, float64 (num_runs, num_videos), in pixels."""
-    return np.stack([run.of_videos("raw", ids) for run in runs])
+def errors_of_runs(paths: Sequence[Path], names: Iterable[str]) -> tuple[list[str], np.ndarray]:
+    """Return the common videos (see ``common_ids``) and their EPE, float64 (num_runs, num_videos), in pixels."""
+    runs = [FlowScores(path) for path in paths]
+    ids = common_ids(runs, names)
+    return ids, np.stack([run.of_videos("raw", ids) for run in runs])
 
 
 def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
     """Return the mean EPE and its 95% CI over runs and videos, in pixels. ``runs`` lists the files of each split."""
     per_split = []
     for paths in runs:
-        scores = [FlowScores(path) for path in paths]
-        errors = errors_of_runs(scores, common_ids(scores))
+        _, errors = errors_of_runs(paths, map(str, paths))
         per_split.append(difference_of_videos(errors, np.zeros((1, errors.shape[1])), paired=False))
     error = Difference.of_splits(per_split)
     return error.mean, error.low, error.high
-
-
-def error_difference(
-    first: Sequence[Path], second: Sequence[Path], paired: bool, groups: Mapping[str, str] | None = None
-) -> Difference:
-    """Compute the EPE difference (first − second) on the common videos, averaged over runs, in pixels.
-
-    ``groups`` maps video ids to groups that are resampled together.
-    """
-    runs = [FlowScores(path) for path in (*first, *second)]
-    ids = common_ids(runs)
-    errors = errors_of_runs(runs, ids)
-    return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, ResampledGroups.of(ids, groups))
 
 
 def figures(predictions: Path) -> dict[str, Any]:

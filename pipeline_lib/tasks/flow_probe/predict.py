@@ -12,7 +12,7 @@ from pipeline_lib.evaluation.evaluate import TrainedNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.flow_probe.head import FlowHead, predicted_flow
 from pipeline_lib.tasks.flow_probe.scores import PredictedFlow
-from pipeline_lib.tasks.flow_probe.task import first_frames, flow_on_grid
+from pipeline_lib.tasks.flow_probe.task import first_frames, flow_on_grid, unlooped_indices
 from pipeline_lib.utils.errors import UserError
 
 
@@ -36,14 +36,12 @@ def predict_flow(trained: TrainedNetwork, index: ClipIndex, protocol: EvalConfig
     (request,) = result.requests
     frames = ClipReader(index, ["rgb"]).read([request])["rgb"][0].numpy()
     steps = first_frames(len(frames), len(predicted))
-    # Plots look up steps by time, so times must keep increasing even where a clip loops over a short video.
-    positions = request.indices(request.start + (1 << 30))[steps]
     return PredictedFlow(
         experiment=trained.name,
         endpoint=readout.endpoint,
         method=config.motion.method,
         frames=frames[steps],
-        seconds=positions / (index.video(0).fps or DEFAULT_FPS),
+        seconds=unlooped_indices(request)[steps] / (index.video(0).fps or DEFAULT_FPS),
         predicted=predicted,
         reference=reference,
     )

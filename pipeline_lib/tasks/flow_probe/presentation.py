@@ -3,7 +3,6 @@
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import matplotlib as mpl
@@ -11,32 +10,27 @@ from markupsafe import Markup
 from matplotlib.figure import Figure
 
 from pipeline_lib.config.objectives import FlowRegression
-from pipeline_lib.tasks.differences import Difference
-from pipeline_lib.tasks.flow_probe.metrics import error_difference, mean_error
-from pipeline_lib.tasks.plotting import COLORS, INK, STYLE, Plot, RenderedPlot
+from pipeline_lib.tasks.differences import Difference, ResampledGroups, difference_of_videos
+from pipeline_lib.tasks.flow_probe.metrics import errors_of_runs, mean_error
+from pipeline_lib.tasks.plotting import COLORS, INK, MARKERS, STYLE, Plot, RenderedPlot
 from pipeline_lib.tasks.results import (
     Column,
-    PredictionComparison,
+    Files,
+    Groups,
+    Names,
     Presentation,
     Result,
     Section,
     TaskResults,
+    by_dataset_and_protocol,
 )
-from pipeline_lib.utils.errors import UserError
 
 _INCEPTION = re.compile(r"_(\d[a-z])(_|$)")
-MARKERS = "osD^vP"
 
 
 @dataclass(frozen=True)
 class Line:
-    """The curve of one model.
-
-    Attributes:
-        name: experiment that provides the backbone.
-        tuned: whether the backbone was fine-tuned.
-        points: layer → (mean EPE, lower and upper end of the 95% CI), in pixels.
-    """
+    """The curve of the experiment that provides a backbone: layer → (mean EPE, ends of its 95% CI), in pixels."""
 
     name: str
     tuned: bool
@@ -76,10 +70,7 @@ def layer_curves(results: Sequence[Result]) -> tuple[list[str], list[Line]]:
 def make_figure(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequence[float]) -> Figure:
     """Plot EPE against layer depth, with dashed lines for fine-tuned backbones.
 
-    Args:
-        endpoints: layers in depth order.
-        lines: curves. Those of the same model share a color and marker.
-        no_motion: EPE of the zero-flow baseline per layer, in pixels. Coarser grids average more, which lowers it.
+    ``no_motion`` is the EPE of the zero-flow baseline per layer. Coarser grids average more, which lowers it.
     """
     names = list(dict.fromkeys(line.name for line in lines))
     with mpl.rc_context(STYLE):
@@ -120,10 +111,7 @@ def make_figure(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequ
 def draw(shown: TaskResults) -> list[RenderedPlot]:
     """Plot EPE by layer for each dataset and protocol."""
     plots = []
-    for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in shown.results):
-        group = [
-            result for result in shown.results if (result.experiment.dataset, result.protocol) == (dataset, protocol)
-        ]
+    for (dataset, protocol), group in by_dataset_and_protocol(shown.results).items():
         endpoints, lines = layer_curves(group)
         if lines:
             caption = (
@@ -140,12 +128,6 @@ def draw(shown: TaskResults) -> list[RenderedPlot]:
     return plots
 
 
-PLOTS = (Plot("flow-layers", "layers", "flow probes of one network at two layers or more", draw),)
-
-
-_INTERVAL = ("end_point_error_interval_low", "end_point_error_interval_high")
-
-
 def _column(name: str, label: str, interval: tuple[str, str] | None = None, reported: bool = True) -> Column:
     return Column(name, label, interval, reported, unit="px", rising=False)
 
@@ -153,8 +135,8 @@ def _column(name: str, label: str, interval: tuple[str, str] | None = None, repo
 class FlowPresentation(Presentation):
     """``Presentation`` for flow prediction."""
 
-    columns: tuple[Column, ...] = (
-        _column("end_point_error", "EPE", _INTERVAL),
+    columns = (
+        _column("end_point_error", "EPE", ("end_point_error_interval_low", "end_point_error_interval_high")),
         _column("end_point_error_unit", "EPE, unit direction", reported=False),
         _column("end_point_error_zeros", "No motion"),
         _column("end_point_error_mean_flow", "Mean flow", reported=False),
@@ -163,8 +145,7 @@ class FlowPresentation(Presentation):
         _column("true_end_point_error", "EPE to true flow"),
         _column("true_end_point_error_reference", "Reference to true flow"),
     )
-
-    plots: tuple[Plot[TaskResults], ...] = PLOTS
+    plots = (Plot("flow-layers", "layers", "flow probes of one network at two layers or more", draw),)
 
     def legend(self, columns: Sequence[Column]) -> str:
         """Explain the table columns."""
@@ -187,29 +168,10 @@ class FlowPresentation(Presentation):
             f"({metrics['num_videos']} videos, {metrics['num_clips']} clips)"
         )
 
-    def difference(
-        self,
-        first: Sequence[Path],
-        second: Sequence[Path],
-        _names: tuple[str, str],
-        paired: bool,
-        groups: Mapping[str, str],
-    ) -> Difference:
+    def difference(self, first: Files, second: Files, names: Names, paired: bool, groups: Groups) -> Difference:
         """Compute the EPE difference in pixels."""
-        return error_difference(first, second, paired, groups)
-
-    def distance(self, _student: Path, _teacher: Path) -> dict[str, float]:
-        """Raise ``UserError``, because predicted flow fields are not stored."""
-        raise UserError("of flow only the errors are kept, not what was predicted")
-
-    def comparison(self, first: Path, second: Path) -> PredictionComparison:
-        """Compare the EPE."""
-        delta = error_difference([first], [second], paired=True)
-        text = (
-            f"end-point error, first − second: {delta.mean:+.3f} px, 95 % interval "
-            f"{delta.low:+.3f} … {delta.high:+.3f} (paired bootstrap, {delta.num_videos} videos)"
-        )
-        return PredictionComparison({"end_point_error_difference": delta.as_data()}, lambda _: text)
+        ids, errors = errors_of_runs([*first, *second], names)
+        return difference_of_videos(errors[: len(first)], errors[len(first) :], paired, ResampledGroups.of(ids, groups))
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Return an empty section to hold the plots."""

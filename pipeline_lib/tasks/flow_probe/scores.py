@@ -6,21 +6,23 @@ first few videos. The provenance holds a digest of everything else. The tables t
 loaded whole.
 """
 
-import io
-import json
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import h5py
 import numpy as np
 
-from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set, write_json_sets
+from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
 from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, corruption_named, sealed, unsealed
-from pipeline_lib.tasks.files import manifest_hash
-from pipeline_lib.utils.errors import UserError
+from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, sealed
+from pipeline_lib.tasks.files import (
+    PartialPredictions,
+    PredictionsFile,
+    new_predictions,
+    npy_bytes,
+    strings,
+    write_tables,
+)
 
 
 class FlowSample(NamedTuple):
@@ -37,19 +39,6 @@ class FlowSample(NamedTuple):
     seconds: np.ndarray
     predicted: np.ndarray
     reference: np.ndarray
-
-    def packed(self) -> bytes:
-        """Serialize to bytes."""
-        buffer = io.BytesIO()
-        for array in self:
-            np.save(buffer, array, allow_pickle=False)
-        return buffer.getvalue()
-
-    @classmethod
-    def unpacked(cls, packed: bytes) -> "FlowSample":
-        """Deserialize the output of ``packed``."""
-        buffer = io.BytesIO(packed)
-        return cls(*(np.load(buffer, allow_pickle=False) for _ in cls._fields))
 
 
 class PredictedFlow(NamedTuple):
@@ -95,14 +84,10 @@ class Sums(NamedTuple):
     true_reference: float
 
 
-_MAKER = "the rule evaluate_run makes it"
-_BYTES = 8 * len(Sums._fields)
-
-
 def _samples_digest(samples: Mapping[str, FlowSample]) -> str:
     digest = ContentDigest()
     for id, sample in samples.items():
-        digest.add(id, sample.packed())
+        digest.add(id, npy_bytes(sample))
     return digest.hexdigest()
 
 
@@ -114,22 +99,18 @@ def _content(ids: Sequence[str], clips: np.ndarray, sums: np.ndarray, samples_di
     return digest.hexdigest()
 
 
-class FlowScores:
+class FlowScores(PredictionsFile):
     """The per-video flow errors in a file.
 
     Attributes:
-        ids: sorted video ids.
         clips: int64 (num_videos,), number of clips per video.
         sums: float64 (num_videos, num_sums).
-        record: provenance.
     """
 
     def __init__(self, path: Path) -> None:
-        self.path = path
-        with corruption_named(path, _MAKER), h5py.File(path, "r", locking=False) as file:
-            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
+        super().__init__(path)
+        with self.open() as file:
             names = read_json_set(file, "sums")
-            self.ids = tuple(file["videos/id"].asstr()[:])
             self.clips, self.sums = file["videos/clips"][:], file["videos/sums"][:]
             self._samples_digest = str(file["samples"].attrs["digest"])
         content = _content(self.ids, self.clips, self.sums, self._samples_digest)
@@ -138,7 +119,7 @@ class FlowScores:
 
     def samples(self) -> dict[str, FlowSample]:
         """Load the visualization samples by video id. Raise ``CorruptFileError`` on a digest mismatch."""
-        with corruption_named(self.path, _MAKER), h5py.File(self.path, "r", locking=False) as file:
+        with self.open() as file:
             groups = (file["samples"][name] for name in sorted(file["samples"]))
             samples = {
                 str(group.attrs["id"]): FlowSample(*(group[name][()] for name in FlowSample._fields))
@@ -165,65 +146,32 @@ class FlowScores:
         return selected
 
 
-def common_ids(scores: Sequence[FlowScores]) -> list[str]:
-    """Return the sorted ids of the videos in all files. Raise ``UserError`` if none, or if the manifests differ."""
-    manifests = {manifest_hash(run.record) for run in scores}
-    if len(manifests) > 1:
-        raise UserError(
-            f"{scores[0].path} and others were evaluated on different manifests. Evaluate all again on the same one: "
-            "snakemake does so when they are targets."
-        )
-    common = set.intersection(*(set(run.ids) for run in scores))
-    if not common:
-        raise UserError(f"{' and '.join(dict.fromkeys(str(run.path) for run in scores))} have no video in common.")
-    return sorted(common)
-
-
 def check(path: Path) -> None:
-    """Verify all digests of a file. Raise ``UserError`` if missing, ``CorruptFileError`` if corrupt."""
+    """Verify all digests of a file."""
     FlowScores(path).samples()
 
 
-class PartialFlowScores(Part):
-    """A partially written file of flow errors. See ``Part``."""
+def finish_errors(part: PartialPredictions, ids: Iterable[str], record: Record, rates: Mapping[str, float]) -> None:
+    """Write a file of flow errors from each video's stored sums, clip count and optional ``FlowSample``.
 
-    def add(self, id: str, num_clips: int, sums: np.ndarray, sample: FlowSample | None = None) -> None:
-        """Store one video's sums so that they survive a killed process. ``sample.seconds`` holds frame indices."""
-        chunks = [np.ascontiguousarray(sums, "<f8").tobytes(), b"" if sample is None else sample.packed()]
-        self.journal.append({"id": id, "clips": num_clips}, chunks)
-
-    def write(self, ids: Iterable[str], record: Record, rates: Mapping[str, float] | None = None) -> None:
-        """Write the final file atomically and remove the partial one.
-
-        ``rates`` maps the id of each video with a visualization sample to its fps.
-        """
-        sums_of, clips_of, samples = {}, {}, {}
-        with open(self.journal.blob, "rb") as blob:
-            for entry in self.journal.entries:
-                id, content = entry.item["id"], blob.read(entry.num_bytes)
-                sums_of[id], clips_of[id] = np.frombuffer(content[:_BYTES], "<f8"), entry.item["clips"]
-                if len(content) > _BYTES:
-                    samples[id] = FlowSample.unpacked(content[_BYTES:])
-        ordered, string_dtype = sorted(ids), h5py.string_dtype()
-        sums, clips = np.stack([sums_of[id] for id in ordered]), np.array([clips_of[id] for id in ordered], np.int64)
-        timed = {id: samples[id]._replace(seconds=samples[id].seconds / fps) for id, fps in (rates or {}).items()}
-        samples_digest = _samples_digest(timed)
-        provenance = sealed(
-            {**record, "content": _content(ordered, clips, sums, samples_digest), "counts": {"videos": len(ordered)}}
-        )
-        num_bytes = len(ordered) * (_BYTES + 64) + 2 * sum(map(len, ordered)) + 2 * len(json.dumps(record)) + 4096
-        num_bytes += sum(array.nbytes + 4096 for sample in timed.values() for array in sample)
-        with atomic_path(self.final) as temporary, new_hdf5(temporary, num_bytes) as file:
-            group = file.create_group("videos")
-            group.create_dataset("id", data=np.array(ordered, dtype=object), dtype=string_dtype)
-            group.create_dataset("clips", data=clips)
-            group.create_dataset("sums", data=sums)
-            group = file.create_group("samples")
-            group.attrs["digest"] = samples_digest
-            for i, (id, sample) in enumerate(timed.items()):
-                subgroup = group.create_group(f"{i:03d}")
-                subgroup.attrs["id"] = id
-                for name, array in sample._asdict().items():
-                    subgroup.create_dataset(name, data=array)
-            write_json_sets(file, {"sums": list(Sums._fields), "provenance": provenance})
-        self.journal.remove()
+    ``rates`` maps the id of each video with a sample to its fps, because stored samples hold frame indices as seconds.
+    """
+    ids = sorted(ids)
+    stored = dict(zip(ids, part.read(ids), strict=True))
+    sums, clips = np.stack([stored[id][0] for id in ids]), np.concatenate([stored[id][1] for id in ids])
+    samples = {}
+    for id, fps in rates.items():
+        sample = FlowSample(*stored[id][2:])
+        samples[id] = sample._replace(seconds=sample.seconds / fps)
+    samples_digest = _samples_digest(samples)
+    provenance = {**record, "content": _content(ids, clips, sums, samples_digest), "counts": {"videos": len(ids)}}
+    tables = {"videos/id": strings(ids), "videos/clips": clips, "videos/sums": sums}
+    sample_bytes = sum(array.nbytes for sample in samples.values() for array in sample)
+    with new_predictions(part.final, tables.values(), record, sample_bytes) as file:
+        write_tables(file, tables)
+        file.create_group("samples").attrs["digest"] = samples_digest
+        for i, (id, sample) in enumerate(samples.items()):
+            group = file.create_group(f"samples/{i:03d}")
+            group.attrs["id"] = id
+            write_tables(group, sample._asdict())
+        write_json_sets(file, {"sums": Sums._fields, "provenance": sealed(provenance)})

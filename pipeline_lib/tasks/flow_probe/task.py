@@ -6,7 +6,6 @@ frames. The reference is the precomputed flow (TV-L1 in D3D, its "pseudo ground 
 
 import re
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import cv2
@@ -24,9 +23,10 @@ from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING, ClipRequest
 from pipeline_lib.data.synthetic.videos import displacement, sample_scene
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.tasks.base import Forward, VideoOutputs
+from pipeline_lib.tasks.base import Forward, Task, VideoOutputs
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import FlowHead, polar_to_flow, predicted_flow, squared_error
-from pipeline_lib.tasks.flow_probe.scores import FlowSample, PartialFlowScores, Sums
+from pipeline_lib.tasks.flow_probe.scores import FlowSample, Sums, finish_errors
 
 MOVING = 0.5
 """Reference flow magnitude above which a position counts as moving, in pixels of the stored frames."""
@@ -145,16 +145,15 @@ def first_frames(num_frames: int, num_steps: int) -> np.ndarray:
     return np.arange(num_steps) * num_frames // num_steps
 
 
+def unlooped_indices(request: ClipRequest) -> np.ndarray:
+    """Return a clip's frame indices, which keep increasing even where the clip loops over a short video."""
+    return request.indices(request.start + (1 << 30))
+
+
 def flow_on_grid(polar_B3THW: Tensor, reference_B2THW: Tensor, scale_B2: Tensor) -> tuple[Tensor, Tensor]:
     """Convert the prediction to (u, v) and average-pool the reference to the decoder's grid.
 
-    Args:
-        polar_B3THW: (magnitude, sin θ, cos θ) on the decoder's grid, in clip pixels.
-        reference_B2THW: (u, v) on the clip's grid, in clip pixels.
-        scale_B2: clip pixels per stored-frame pixel, along x and y.
-
-    Returns:
-        Predicted and reference flow, each float32 (B, 2, T', H', W') in pixels of the stored frames.
+    The arguments are as in ``error_sums``. Both results are float32 (B, 2, T', H', W') in stored-frame pixels.
     """
     magnitude, sine, cosine = polar_B3THW.unbind(1)
     predicted = torch.stack([magnitude * cosine, magnitude * sine], 1)
@@ -201,32 +200,7 @@ def _of_video(found: VideoOutputs) -> torch.Tensor:
     return total
 
 
-def _first_sample(found: VideoOutputs) -> FlowSample | None:
-    """Return the sample of a video's first clip, with frame indices relative to the video."""
-    sample: FlowSample | None = found.outputs[0].sample
-    if sample is None:
-        return None
-    request = found.requests[0]
-    # Pass a huge video length so that the indices never wrap around.
-    frame_indices = request.indices(request.start + (1 << 30))[sample.seconds.astype(np.int64)]
-    return sample._replace(seconds=frame_indices.astype(np.float64))
-
-
-class PartialVideoFlow(PartialFlowScores):
-    """``PartialPredictions`` for files of flow errors."""
-
-    def append(self, id: str, found: VideoOutputs) -> None:
-        """Store one video's error sums and its visualization sample, if any."""
-        self.add(id, len(found.outputs), _of_video(found).numpy(), _first_sample(found))
-
-    def finish(self, index: ClipIndex, _subset: str, record: Record) -> None:
-        """Write the final file."""
-        sampled = index.first(NUM_SAMPLES)
-        frame_rates = (fps or DEFAULT_FPS for fps in sampled.fps.tolist())
-        self.write(index.ids, record, dict(zip(sampled.ids, frame_rates, strict=True)))
-
-
-class Flow:
+class Flow(Task):
     """``Task`` for flow prediction."""
 
     name = "flow"
@@ -250,12 +224,21 @@ class Flow:
 
         return clip_errors
 
-    def check(self, known: Sequence[str], index: ClipIndex, origin: str) -> None:
-        """Accept any dataset, since flow needs no labels."""
+    def arrays(self, video: VideoOutputs) -> Sequence[np.ndarray]:
+        """Return a video's error sums, its number of clips and the visualization sample of its first clip, if any."""
+        arrays = [_of_video(video).numpy(), np.array([len(video.outputs)], np.int64)]
+        if (sample := video.outputs[0].sample) is not None:
+            frame_indices = unlooped_indices(video.requests[0])[sample.seconds.astype(np.int64)]
+            arrays += sample._replace(seconds=frame_indices.astype(np.float64))
+        return arrays
 
-    def open_partial(self, final: Path, origin: str, _classes: Sequence[str]) -> PartialVideoFlow:
-        """Open or resume a partial file of flow errors."""
-        return PartialVideoFlow(final, origin)
+    def write(
+        self, part: PartialPredictions, index: ClipIndex, _subset: str, _classes: Sequence[str], record: Record
+    ) -> None:
+        """Write the file of flow errors."""
+        sampled = index.first(NUM_SAMPLES)
+        frame_rates = (fps or DEFAULT_FPS for fps in sampled.fps.tolist())
+        finish_errors(part, index.ids, record, dict(zip(sampled.ids, frame_rates, strict=True)))
 
     def sums(self, index: ClipIndex, found: Iterable[VideoOutputs]) -> dict[str, float]:
         """Sum ``loss`` (the flow loss) and ``endpoint_error`` (in pixels of the stored frames) over videos."""

@@ -21,7 +21,7 @@ from pipeline_lib.report.compare import PlotInputs
 from pipeline_lib.tasks.flow_probe.presentation import short_name
 from pipeline_lib.tasks.flow_probe.scores import FlowScores, PredictedFlow
 from pipeline_lib.tasks.plotting import FILE_STYLE, STYLE, Plot, RenderedPlot, save_figure
-from pipeline_lib.tasks.results import Result
+from pipeline_lib.tasks.results import Result, by_dataset_and_protocol
 from pipeline_lib.utils.errors import UserError
 
 MOMENTS = 6
@@ -108,8 +108,7 @@ def draw(material: PlotInputs) -> list[RenderedPlot]:
     probes = [
         result for result in material.report.results if result.task == "flow" and result.experiment.modality == "rgb"
     ]
-    for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in probes):
-        group = [result for result in probes if (result.experiment.dataset, result.protocol) == (dataset, protocol)]
+    for (dataset, _), group in by_dataset_and_protocol(probes).items():
         endpoint, best = best_layer(group)
         samples = [FlowScores(result.runs[0].predictions).samples() for result in best]
         for id in samples[0]:

@@ -57,7 +57,7 @@ def test_a_hostile_pickle_is_one_message(tmp_path: Path, name: str, monkeypatch:
 # Each case is a process otherwise, of a third of a second.
 MANY = (
     "import sys; from pathlib import Path; from pipeline_lib.tasks.detection import box_files\n"
-    "for path in sorted(Path(sys.argv[1]).iterdir()): box_files.print_tubes(str(path))\n"
+    "for path in sorted(Path(sys.argv[1]).iterdir()): box_files.print_pickle(str(path), 'tubes')\n"
 )
 
 

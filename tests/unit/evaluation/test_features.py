@@ -12,13 +12,13 @@ from small_tree import CLASSES, make_run, make_tree, training_specification
 from test_retrieval import video_features
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
-from pipeline_lib.evaluation import features as stage
 from pipeline_lib.evaluation.features import on_map, store_features, tsne
 from pipeline_lib.utils.errors import UserError
 
@@ -60,13 +60,13 @@ def test_a_video_is_the_mean_of_its_clips_at_every_endpoint(
         raise KeyboardInterrupt
 
     again = tmp_path / "again.parquet"
-    append = stage.Journal.append
+    append = Journal.append
     monkeypatch.setattr(
-        stage.Journal, "append", lambda self, *own: killed() if len(self.entries) == 7 else append(self, *own)
+        Journal, "append", lambda self, *own: killed() if len(self.entries) == 7 else append(self, *own)
     )
     with pytest.raises(KeyboardInterrupt):
         store_features(specification, layout.root, again, 0)
-    monkeypatch.setattr(stage.Journal, "append", append)
+    monkeypatch.setattr(Journal, "append", append)
     store_features(specification, layout.root, again, 0)
     assert json.loads(again.with_name("again.parquet.run.json").read_text())["figures"]["resumed_videos"] == 7
     assert again.read_bytes() == path.read_bytes()

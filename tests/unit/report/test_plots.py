@@ -30,13 +30,12 @@ from pipeline_lib.report.plots import representations, training
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, family, num_clips
 from pipeline_lib.report.results_table import input_suffix
 from pipeline_lib.tasks.classification import presentation as of_classes
-from pipeline_lib.tasks.classification.comparison import ClassDifference
-from pipeline_lib.tasks.classification.presentation import _class_tables, class_accuracy, counts
-from pipeline_lib.tasks.detection.presentation import _class_tables as tables_of_actions
+from pipeline_lib.tasks.classification.presentation import class_accuracy, class_rows, counts
+from pipeline_lib.tasks.detection.presentation import class_rows as action_rows
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.files import MAP
 from pipeline_lib.tasks.plotting import STYLE, svg
-from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
+from pipeline_lib.tasks.results import ClassDifference, EvaluatedRun, Result, TaskResults, class_tables
 
 PROTOCOLS = {f"clips_{n}": EvalConfig(num_clips=n) for n in (1, 5, 10)} | {"whole": EvalConfig(num_clips="all_frames")}
 
@@ -115,19 +114,18 @@ def test_a_network_that_is_evaluated_in_two_ways_has_two_lines() -> None:
 
 def test_a_class_is_better_or_worse_by_more_than_a_tenth_of_a_point() -> None:
     changes = (0.002, 0.0005, 0.0, -0.0005, -0.002, -0.5)
-    rows = [ClassDifference(str(place), 9, 0.5 + change, 0.5, 0, 0) for place, change in enumerate(changes)]
+    rows = [ClassDifference(str(place), 9, 0.5 + change, 0.5) for place, change in enumerate(changes)]
     assert counts(rows) == (1, 3, 2)
 
 
 def test_classes_gain_and_lose_over_the_videos_of_all_splits(monkeypatch: pytest.MonkeyPatch) -> None:
-    rows = {1: ClassDifference("a", 9, 1.0, 0.5, 0.2, 0.8), 2: ClassDifference("a", 3, 0.0, 0.5, -0.8, -0.2)}
-    monkeypatch.setattr(of_classes, "ScoreFile", lambda path: int(path.name))
-    monkeypatch.setattr(of_classes, "per_class_differences", lambda ours, _theirs, _paired: [rows[ours[0]]])
-    tables = {split: [{"class": "a", "num_videos": row.num_videos, "num_correct": 0}] for split, row in rows.items()}
+    rows = {1: ClassDifference("a", 9, 1.0, 0.5), 2: ClassDifference("a", 3, 0.0, 0.5)}
+    monkeypatch.setattr(of_classes.PRESENTATION, "class_differences", lambda ours, _theirs: [rows[int(ours[0].name)]])
+    tables = {split: [{"class": "a", "num_videos": row.count, "num_correct": 0}] for split, row in rows.items()}
     runs = [EvaluatedRun(split, 0, {"per_class": tables[split]}, Path(str(split))) for split in rows]
     both = Result(network("r3d_18"), "clips_1", runs)
-    (row,) = of_classes._differences(both, both)
-    assert (row.num_videos, row.first, row.second) == (12, 0.75, 0.5)
+    (row,) = of_classes.PRESENTATION.class_differences_over_splits(both, both, weighted=True)
+    assert (row.count, row.first, row.second) == (12, 0.75, 0.5)
     assert of_classes.accuracies(both)["a"] == (0.0, 12)
 
 
@@ -195,8 +193,11 @@ def test_long_names_of_classes_leave_room_for_the_bars() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("tables", [_class_tables, tables_of_actions], ids=["classification", "detection"])
-def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(tables: Any) -> None:
+@pytest.mark.parametrize("rows_of", [class_rows, action_rows], ids=["classification", "detection"])
+def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_experiment(rows_of: Any) -> None:
+    def tables(results: list[Result]) -> list[dict[str, Any]]:
+        return class_tables(results, rows_of)
+
     def evaluated(shares: list[int]) -> Result:
         boxes = {"num_videos": 100, "num_boxes": 100, "share": 0.1}
         per_class = [

@@ -31,7 +31,6 @@ from pipeline_lib.report.compare import compare, mean_distance, pair_labels, tea
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
 from pipeline_lib.report.verify import chain_of
 from pipeline_lib.tasks.classification import presentation
-from pipeline_lib.tasks.classification.comparison import paired_difference
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import ScoreFile, pieces, write_scores
 from pipeline_lib.tasks.files import manifest_hash
@@ -140,7 +139,7 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     assert f"{value:.1f}" in text
     assert f"{value - 75.9:+.1f}".replace("-", "−") in text
     baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))
-    difference = paired_difference([scores], [baseline])
+    difference = presentation.PRESENTATION.difference([scores.path], [baseline.path], ("d3d", "baseline"), True, {})
     assert "d3d baseline two_clips " + f"{100 * difference.mean:+.1f}".replace("-", "−") in text
     # What was not used, and why.
     assert "gone" in text

@@ -2,8 +2,6 @@
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from pipeline_lib.tasks.detection.boxes import Boxes, overlap
 
@@ -34,10 +32,3 @@ def test_half_a_box_overlaps_the_whole_by_one_half() -> None:
     whole = np.array([0.0, 0.0, 1.0, 1.0])
     others = np.array([[0.0, 0.0, 1.0, 0.5], [0.0, 0.0, 1.0, 1.0], [1.0, 0.0, 2.0, 1.0], [0.3, 0.3, 0.3, 0.5]])
     assert overlap(whole, others).tolist() == [0.5, 1.0, 0.0, 0.0]
-
-
-@given(st.lists(st.integers(0, 60), min_size=8, max_size=8))
-def test_inclusive_corners_overlap_as_continuous_ones_that_are_a_pixel_longer(values: list[int]) -> None:
-    ends = np.sort(np.array(values, float).reshape(2, 2, 2), axis=1).reshape(2, 4)
-    longer = ends + [0, 0, 1, 1]
-    assert overlap(ends[0], ends[1], pixel=1.0) == overlap(longer[0], longer[1])

@@ -18,7 +18,7 @@ from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.metrics import Evaluation
 from pipeline_lib.tasks.detection.predictions import combine
 from pipeline_lib.tasks.detection.presentation import PRESENTATION
-from pipeline_lib.tasks.detection.scores import DetectionFile, check
+from pipeline_lib.tasks.detection.scores import DetectionFile, check, first_keyframes
 from pipeline_lib.training.inputs import open_train_index, training_clips
 from pipeline_lib.training.train import first_network, train
 from pipeline_lib.utils.errors import UserError
@@ -67,7 +67,7 @@ def test_truth_that_is_shuffled_between_people_leaves_a_detector_a_guess(packed,
     truth = Boxes.concatenate(
         [
             dataclasses.replace(video.truth, keyframe=(video.truth.keyframe + first).astype(np.int32))
-            for video, first in zip(file.videos, file.first_keyframes, strict=False)
+            for video, first in zip(file.videos, first_keyframes(file.videos), strict=False)
         ]
     )
     random = np.random.default_rng(0)

@@ -11,14 +11,18 @@ from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.records import make_record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
-from pipeline_lib.tasks.detection import comparison
 from pipeline_lib.tasks.detection.boxes import Boxes
-from pipeline_lib.tasks.detection.comparison import action_differences
 from pipeline_lib.tasks.detection.metrics import Evaluation, figures
 from pipeline_lib.tasks.detection.predictions import combine
-from pipeline_lib.tasks.detection.presentation import DetectionPresentation, _class_tables, chosen_keyframes
+from pipeline_lib.tasks.detection.presentation import (
+    PRESENTATION,
+    DetectionPresentation,
+    action_differences,
+    chosen_keyframes,
+    class_rows,
+)
 from pipeline_lib.tasks.detection.scores import EvalVideo, Scored, write_detections
-from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults, load_presentation
+from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults, class_tables, load_presentation
 from pipeline_lib.utils.errors import UserError
 
 CLASSES, FRAMES = ("run", "sit"), 16
@@ -185,7 +189,7 @@ def test_classes_are_shown_over_all_splits(tmp_path: Path) -> None:
     axes = drawn.figure.axes[0]
     assert [label.get_text() for label in axes.get_yticklabels()] == [f"run ({2 * FRAMES})", f"sit ({2 * FRAMES})"]
     assert all(bar.get_width() > 0 for bar in axes.patches)
-    (table,) = _class_tables([first, second])
+    (table,) = class_tables([first, second], class_rows)
     assert [row["num_boxes"] for row in table["rows"]] == [2 * FRAMES] * 2
 
     def actions(**protocol: str) -> str:
@@ -205,12 +209,12 @@ def test_detectors_are_compared_on_the_videos_that_both_could_use(tmp_path: Path
     write_videos(paths["part"], [right, right])
     write_videos(paths["flow"], [right, wrong])
     found, expected = (
-        comparison.difference([paths[one]], [paths["flow"]], ("a", "b"), True) for one in ("rgb", "part")
+        PRESENTATION.difference([paths[one]], [paths["flow"]], ("a", "b"), True, {}) for one in ("rgb", "part")
     )
     assert found == expected and found.num_videos == 2 and found.mean > 0
-    classes = comparison.class_differences([paths["rgb"]], [paths["flow"]])
-    assert classes == comparison.class_differences([paths["part"]], [paths["flow"]])
-    assert [row.num_boxes for row in classes] == [2 * FRAMES] * 2
+    classes = PRESENTATION.class_differences([paths["rgb"]], [paths["flow"]])
+    assert classes == PRESENTATION.class_differences([paths["part"]], [paths["flow"]])
+    assert [row.count for row in classes] == [2 * FRAMES] * 2
 
 
 def test_videos_of_one_group_count_as_one_in_the_interval_of_two_detectors(tmp_path: Path) -> None:

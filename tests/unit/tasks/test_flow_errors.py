@@ -18,10 +18,11 @@ from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.data.loading.sampling import ClipRequest
 from pipeline_lib.data.synthetic.videos import sample_scene, true_flow
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
-from pipeline_lib.tasks.flow_probe.metrics import error_difference, figures
-from pipeline_lib.tasks.flow_probe.presentation import draw, layer_curves
-from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, PartialFlowScores, Sums, check
+from pipeline_lib.tasks.flow_probe.metrics import figures
+from pipeline_lib.tasks.flow_probe.presentation import PRESENTATION, draw, layer_curves
+from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, Sums, check, finish_errors
 from pipeline_lib.tasks.flow_probe.task import MOVING, error_sums, stored_flow
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults
 from pipeline_lib.utils.errors import UserError
@@ -83,10 +84,10 @@ def sums_of(positions: int, **values: float) -> np.ndarray:
 
 
 def write(path: Path, errors: dict[str, float], manifest: str = "m") -> Path:
-    with PartialFlowScores(path, "origin") as part:
+    with PartialPredictions(path, "origin") as part:
         for id, error in errors.items():
-            part.add(id, 2, sums_of(10, raw=10 * error, zeros=20.0))
-        part.write(errors, {"inputs": {"manifests/set/summary.json": manifest}})
+            part.add(id, sums_of(10, raw=10 * error, zeros=20.0), np.array([2]))
+        finish_errors(part, errors, {"inputs": {"manifests/set/summary.json": manifest}}, {})
     return path
 
 
@@ -95,10 +96,10 @@ def test_samples_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) -
     fields = (random.random((3, 2, 4, 5)).astype(np.float32) for _ in range(2))
     sample = FlowSample(random.integers(0, 255, (3, 8, 10, 3)).astype(np.uint8), np.array([2.0, 6.0, 10.0]), *fields)
     path = tmp_path / "scores.h5"
-    with PartialFlowScores(path, "origin") as part:
-        part.add("b", 1, sums_of(10, raw=1.0))
-        part.add("a", 1, sums_of(10, raw=2.0), sample)
-        part.write(["a", "b"], {}, {"a": 4.0})
+    with PartialPredictions(path, "origin") as part:
+        part.add("b", sums_of(10, raw=1.0), np.array([1]))
+        part.add("a", sums_of(10, raw=2.0), np.array([1]), *sample)
+        finish_errors(part, ["a", "b"], {}, {"a": 4.0})
     (found,) = FlowScores(path).samples().items()
     assert found[0] == "a" and found[1].seconds.tolist() == [0.5, 1.5, 2.5]
     assert all(np.array_equal(one, other) for one, other in zip(found[1][2:], sample[2:], strict=True))
@@ -109,16 +110,25 @@ def test_samples_of_the_first_videos_are_kept_with_their_times(tmp_path: Path) -
         check(path)
 
 
+def test_a_sample_on_a_grid_of_one_position_matches_its_digest(tmp_path: Path) -> None:
+    # Transposing such a field makes it Fortran-contiguous, which HDF5 does not preserve.
+    field = np.arange(6, dtype=np.float32).reshape(2, 3, 1, 1).transpose(1, 0, 2, 3)
+    with PartialPredictions(tmp_path / "scores.h5", "origin") as part:
+        part.add("a", sums_of(3), np.array([1]), np.zeros((3, 8, 8, 3), np.uint8), np.arange(3.0), field, field)
+        finish_errors(part, ["a"], {}, {"a": 4.0})
+    np.testing.assert_array_equal(FlowScores(tmp_path / "scores.h5").samples()["a"].predicted, field)
+
+
 def test_a_file_is_finished_after_a_kill_and_says_when_it_is_damaged(tmp_path: Path) -> None:
     whole = write(tmp_path / "whole.h5", {"a": 1.0, "b": 2.0, "c": 3.0})
     killed = tmp_path / "killed.h5"
-    with PartialFlowScores(killed, "origin") as part:
-        part.add("c", 2, sums_of(10, raw=30.0, zeros=20.0))
-    with PartialFlowScores(killed, "origin") as part:
+    with PartialPredictions(killed, "origin") as part:
+        part.add("c", sums_of(10, raw=30.0, zeros=20.0), np.array([2]))
+    with PartialPredictions(killed, "origin") as part:
         assert part.done == {"c"} and part.resumed == 1
-        part.add("b", 2, sums_of(10, raw=20.0, zeros=20.0))
-        part.add("a", 2, sums_of(10, raw=10.0, zeros=20.0))
-        part.write(["a", "b", "c"], {"inputs": {"manifests/set/summary.json": "m"}})
+        part.add("b", sums_of(10, raw=20.0, zeros=20.0), np.array([2]))
+        part.add("a", sums_of(10, raw=10.0, zeros=20.0), np.array([2]))
+        finish_errors(part, ["a", "b", "c"], {"inputs": {"manifests/set/summary.json": "m"}}, {})
     assert killed.read_bytes() == whole.read_bytes()
     check(whole)
     with h5py.File(whole, "r+") as file:
@@ -137,14 +147,15 @@ def test_figures_and_differences_are_means_over_videos(tmp_path: Path) -> None:
     assert 1.0 <= found["metrics"]["end_point_error_interval_low"] < 2.0
     assert not any(name.startswith("true_") for name in found["metrics"])
     assert found["metrics"]["moving_fraction"] == 0 and "moving_end_point_error" not in found["metrics"]
-    difference = error_difference([first], [second], paired=True)
+    difference = PRESENTATION.difference([first], [second], ("a", "b"), True, {})
     assert (difference.mean, difference.low, difference.high) == pytest.approx((-0.5, -0.5, -0.5))
     assert difference.num_videos == 2
+    assert "−0.500 px" in PRESENTATION.comparison(first, second).text(10)
     four = write(tmp_path / "four.h5", dict.fromkeys("abcd", 1.0))
-    assert error_difference([four], [four], paired=True, groups={"a": "video", "b": "video"}).group_dof == 2
+    assert PRESENTATION.difference([four], [four], ("a", "b"), True, {"a": "video", "b": "video"}).group_dof == 2
     other = write(tmp_path / "other.h5", {"a": 1.0}, manifest="n")
     with pytest.raises(UserError, match="manifests"):
-        error_difference([first], [other], paired=True)
+        PRESENTATION.difference([first], [other], ("a", "b"), True, {})
 
 
 def test_a_clip_of_a_synthetic_video_is_cut_like_its_frames() -> None:

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 import scipy.stats  # noqa: F401 (an import inside would count)
 
-from pipeline_lib.tasks.classification import metrics
 from pipeline_lib.tasks.classification import scores as score_files
-from pipeline_lib.tasks.classification.comparison import student_teacher_distance
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.predictions import combine
-from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile
+from pipeline_lib.tasks.classification.presentation import student_teacher_distance
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, finish_scores
+from pipeline_lib.tasks.files import PartialPredictions
 
 NUM_VIDEOS, NUM_CLIPS, NUM_CLASSES = 600, 40, 400
 FILE_BYTES = 4 * NUM_VIDEOS * NUM_CLIPS * NUM_CLASSES
@@ -34,19 +34,18 @@ def peak_of(work: Callable[[], object]) -> int:
 def make(path: Path, seed: int, num_videos: int = NUM_VIDEOS) -> None:
     random = np.random.default_rng(seed)
     starts, crops = np.arange(NUM_CLIPS) * 8, np.zeros(NUM_CLIPS, np.int8)
-    with PartialScores(path, "origin", CLASSES) as part:
+    with PartialPredictions(path, "origin") as part:
         for video in VIDEOS[:num_videos]:
             if video.id not in part.done:
                 part.add(video.id, starts, crops, random.standard_normal((NUM_CLIPS, NUM_CLASSES)).astype("f4"))
         if num_videos == NUM_VIDEOS:
-            part.write(VIDEOS, {"inputs": {}})
+            finish_scores(part, VIDEOS, CLASSES, {"inputs": {}})
 
 
 @pytest.fixture
 def few(monkeypatch: pytest.MonkeyPatch) -> None:
     # Pieces as small beside this file as 16,384 clips are beside Sports-1M's.
-    for module in (metrics, score_files):
-        monkeypatch.setattr(module, "CLIPS_PER_CHUNK", 128)
+    monkeypatch.setattr(score_files, "CLIPS_PER_CHUNK", 128)
 
 
 @pytest.mark.slow

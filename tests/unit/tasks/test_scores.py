@@ -7,9 +7,10 @@ import numpy as np
 import pytest
 from whole_scores import whole
 
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.tasks.classification.metrics import figures
-from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores, ScoreFile, label_indices
-from pipeline_lib.tasks.files import read_metrics, write_metrics
+from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, finish_scores, label_indices
+from pipeline_lib.tasks.files import PartialPredictions, read_metrics
 from pipeline_lib.utils.errors import UserError
 
 CLASSES = ("air drumming", "abseiling", "çà et là")
@@ -27,11 +28,12 @@ def clips(seed: int, count: int = 2) -> tuple[np.ndarray, np.ndarray, np.ndarray
 
 
 def make(path: Path, order: list[int]) -> None:
-    with PartialScores(path, "digest", CLASSES) as part:
+    with PartialPredictions(path, "digest") as part:
         for index in order:
             if VIDEOS[index].id not in part.done:
                 part.add(VIDEOS[index].id, *clips(index, count=index + 1))
-        part.write(VIDEOS, RECORD)
+        finish_scores(part, VIDEOS, CLASSES, RECORD)
+        part.journal.remove()
 
 
 def test_round_trip_and_order_does_not_matter(tmp_path: Path) -> None:
@@ -51,7 +53,7 @@ def test_round_trip_and_order_does_not_matter(tmp_path: Path) -> None:
 def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Path) -> None:
     make(tmp_path / "whole.h5", [0, 1, 2])
     path = tmp_path / "killed.h5"
-    with PartialScores(path, "digest", CLASSES) as part:
+    with PartialPredictions(path, "digest") as part:
         part.add(VIDEOS[0].id, *clips(0, 1))
         part.add(VIDEOS[1].id, *clips(1, 2))
     folder = tmp_path / ".killed.h5.part"
@@ -60,7 +62,7 @@ def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Pa
         blob.write(b"\x01\x02\x03\x04\x05")
     journal = (folder / "journal").read_bytes()
     (folder / "journal").write_bytes(journal + journal.splitlines(keepends=True)[0][:-9])
-    with PartialScores(path, "digest", CLASSES) as part:
+    with PartialPredictions(path, "digest") as part:
         assert part.resumed == 2
         assert part.done == {VIDEOS[0].id, VIDEOS[1].id}
     make(path, [2])
@@ -68,20 +70,20 @@ def test_an_interrupted_evaluation_goes_on_and_gives_the_same_bytes(tmp_path: Pa
 
 
 def test_a_part_of_other_weights_is_not_resumed(tmp_path: Path) -> None:
-    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialPredictions(tmp_path / "a.h5", "digest") as part:
         part.add("zzz", *clips(2))
-    with PartialScores(tmp_path / "a.h5", "another", CLASSES) as part:
+    with PartialPredictions(tmp_path / "a.h5", "another") as part:
         assert part.resumed == 0
         assert part.done == set()
 
 
 def test_a_journal_ahead_of_its_blob_is_cut(tmp_path: Path) -> None:
-    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialPredictions(tmp_path / "a.h5", "digest") as part:
         part.add("a", *clips(0))
         part.add("b", *clips(1))
     blob = tmp_path / ".a.h5.part" / "blob"
     blob.write_bytes(blob.read_bytes()[:-1])
-    with PartialScores(tmp_path / "a.h5", "digest", CLASSES) as part:
+    with PartialPredictions(tmp_path / "a.h5", "digest") as part:
         assert part.done == {"a"}
 
 
@@ -98,7 +100,7 @@ def test_metrics_carry_counts_and_the_manifest(tmp_path: Path) -> None:
     make(tmp_path / "a.h5", [0, 1, 2])
     run = {"experiment": "d3d", "split": 1, "seed": 0, "protocol": "ten_clips"}
     record = run | {"counts": {"listed": 5, "missing": 2}} | figures(tmp_path / "a.h5")
-    write_metrics(tmp_path / "metrics.json", record)
+    write_sealed_json(tmp_path / "metrics.json", record)
     assert read_metrics(tmp_path / "metrics.json") == record
     assert (record["manifest"], record["num_videos"], record["num_clips"]) == ("0" * 64, 3, 6)
     assert record["counts"] == {"listed": 5, "missing": 2}

@@ -22,7 +22,8 @@ from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.stage import run_download
 from pipeline_lib.data.synthetic.stage import generate
 from pipeline_lib.data.video.shards import ShardPart
-from pipeline_lib.tasks.classification.scores import LabeledVideo, PartialScores
+from pipeline_lib.tasks.classification.scores import LabeledVideo, finish_scores
+from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.training.checkpoints import CheckpointPolicy
 from pipeline_lib.training.metrics_log import MetricsLog
 from pipeline_lib.training.train import train
@@ -59,13 +60,16 @@ def frames(final: Path, ids: Iterable[str], finish: bool) -> None:
 
 
 def scores(final: Path, ids: Iterable[str], finish: bool) -> None:
-    with PartialScores(final, "origin", ("a", "b", "c")) as part:
+    with PartialPredictions(final, "origin") as part:
         for id in ids:
             if id not in part.done:
                 logits = np.arange(6, dtype=np.float32).reshape(2, 3) + IDS.index(id)
                 part.add(id, np.array([0, 5]), np.zeros(2, np.int8), logits)
         if finish:
-            part.write([LabeledVideo(id, "validation", ("a",)) for id in IDS], {"stage": "test"})
+            finish_scores(
+                part, [LabeledVideo(id, "validation", ("a",)) for id in IDS], ("a", "b", "c"), {"stage": "test"}
+            )
+            part.journal.remove()
 
 
 @pytest.mark.slow
