@@ -1,6 +1,5 @@
 """Combine the stored predictions of several runs, without loading their models."""
 
-import importlib
 from pathlib import Path
 from typing import Any
 
@@ -9,9 +8,8 @@ from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import EnsembleSpec
-from pipeline_lib.config.registry import task_package
 from pipeline_lib.config.stage_modules import ensemble_modules
-from pipeline_lib.tasks.files import metrics_of, read_metrics
+from pipeline_lib.tasks.files import combine, metrics_of, read_metrics
 
 
 def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> dict[str, Any]:
@@ -34,8 +32,7 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
         parameters = identity | {"protocol": specification.protocol.model_dump()}
         if stage.reuse(parameters, inputs, distribution_versions(["numpy", "h5py"])):
             return read_metrics(metrics)
-        combine = importlib.import_module(f"{task_package(task)}.predictions").combine
-        combine(members, scores, stage.record, specification.average)
+        combine(task, members, scores, stage.record, specification.average)
         figures = metrics_of(task, scores)
         # Only videos that all members have are combined.
         counts = counted["counts"] | {"evaluated": figures["num_videos"]}

@@ -57,9 +57,8 @@ def video_outputs(
             if len(pending[row]) == len(set(source_clips)):
                 by_clip = pending.pop(row)
                 if not is_done(row):
-                    yield VideoOutputs(
-                        row, clips.of(row), clips.num_crops, [by_clip[source] for source in source_clips]
-                    )
+                    outputs = [by_clip[source] for source in source_clips]
+                    yield VideoOutputs(row, clips.of(row), clips.num_crops, outputs)
 
 
 class Task(ABC):

@@ -16,6 +16,7 @@ from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set
 from pipeline_lib.artifacts.records import Record, require_record
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, unsealed
+from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
 
@@ -184,3 +185,8 @@ def metrics_of(task: str, predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json``: ``metrics`` (name → value), counts and task-specific details."""
     content: dict[str, Any] = importlib.import_module(f"{task_package(task)}.metrics").figures(predictions)
     return content
+
+
+def combine(task: str, members: Mapping[str, Path], output: Path, record: Record, average: Averaged) -> None:
+    """Write an ensemble's predictions from its members' files."""
+    importlib.import_module(f"{task_package(task)}.predictions").combine(members, output, record, average)

@@ -11,7 +11,7 @@ from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.registry import EXCLUDED, KEYFRAME_STATUSES
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import Batch, ClipReader, EpochOrders, TrainingClips
-from pipeline_lib.data.loading.eval_clips import CLIPS_PER_PASS, Place, ProtocolClips
+from pipeline_lib.data.loading.eval_clips import Place, ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.keyframes import Keyframes, People, window
 from pipeline_lib.data.loading.sampling import (
@@ -209,18 +209,6 @@ class KeyframeClips(ProtocolClips):
 
     # Boxes carry batch indices, so a read cannot be split across forward passes.
     passes_per_read = 1
-
-    def __init__(
-        self,
-        index: ClipIndex,
-        protocol: EvalConfig,
-        sampling: SamplingConfig,
-        modalities: Sequence[str],
-        rows: Sequence[int] | None = None,
-        clips_per_pass: int = CLIPS_PER_PASS,
-    ) -> None:
-        super().__init__(index, protocol, sampling, modalities, rows, clips_per_pass)
-        self.num_crops = 1
 
     def _of(self, row: int) -> tuple[list[ClipRequest], list[int]]:
         if self._last[0] != row:

@@ -8,20 +8,12 @@ from torchvision.models.detection._utils import BalancedPositiveNegativeSampler,
 from torchvision.ops import box_iou
 
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.sampling import ANCHORS, generator
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
-from pipeline_lib.tasks.detection.config import JointDetection
 from pipeline_lib.tasks.detection.objective import OnKeyframes, box_losses, freeze_after, with_head
-from pipeline_lib.tasks.detection.rcnn_head import (
-    IMAGE_ENDPOINT,
-    RCNNHead,
-    sampled,
-    smooth_l1_box,
-    to_rois,
-)
+from pipeline_lib.tasks.detection.rcnn_head import IMAGE_ENDPOINT, RCNNHead, sampled, smooth_l1_box, to_rois
 from pipeline_lib.tasks.detection.roi_head import box_scores, boxes_per_clip, recognized
 from pipeline_lib.training.batch_norm import freeze_bn_stats
 
@@ -124,15 +116,9 @@ class RCNNModule(TrainModule):
 class JointDetectionObjective(OnKeyframes):
     """The four Faster R-CNN losses, each averaged over the keyframes of a step."""
 
-    def __init__(self, specification: TrainingSpec) -> None:
-        assert isinstance(specification.objective, JointDetection)
-        self.specification = specification
-        self.modalities = streams(specification.modality)
-
     def attach(self, network: nn.Module) -> TrainModule:
         """Attach a ``RCNNHead`` and wrap the model. See ``with_head``."""
-        seed, modality = self.specification.seed, self.specification.modality
-        return RCNNModule(with_head(network, self.specification, RCNNHead), seed, modality)
+        return RCNNModule(with_head(network, self.specification, RCNNHead), self.specification.seed, self.modality)
 
     def losses(self, student: Forward, batch: Outputs, teacher: Forward | None = None) -> Outputs:
         """Return ``total``, its four terms and ``top1``.

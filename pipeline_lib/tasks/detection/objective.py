@@ -68,7 +68,11 @@ class OnKeyframes:
     """Base of the objectives that train on keyframes with boxes."""
 
     views = None
-    specification: TrainingSpec
+
+    def __init__(self, specification: TrainingSpec) -> None:
+        assert isinstance(specification.objective, Detection)
+        self.specification, self.settings = specification, specification.objective
+        self.modality, self.modalities = specification.modality, streams(specification.modality)
 
     def training_clips(self, reader: ClipReader, no_flip_labels: frozenset[int]) -> TrainingKeyframes:
         """Build the dataset of clips around keyframes."""
@@ -91,12 +95,6 @@ class DetectionObjective(OnKeyframes):
     Each micro-batch divides its summed loss by its number of clips times the step's mean boxes per clip. The trainer's
     average over clips then equals the mean over boxes, however the batch is split.
     """
-
-    def __init__(self, specification: TrainingSpec) -> None:
-        assert isinstance(specification.objective, Detection)
-        self.specification, self.settings = specification, specification.objective
-        self.modality = specification.modality
-        self.modalities = streams(self.modality)
 
     def attach(self, network: nn.Module) -> TrainModule:
         """See ``with_head``."""

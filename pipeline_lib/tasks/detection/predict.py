@@ -64,12 +64,8 @@ class Detections(NamedTuple):
 def read_boxes(path: Path, video: Path, fps: float, source_fps: float, start_offset: float) -> list[Detections]:
     """Read a CSV with the columns ``time`` (seconds) or ``frame`` (from 0), the corners, and optionally ``score``.
 
-    Args:
-        path: The CSV file. If it has a ``path`` column, rows of other videos are skipped.
-        video: The video file.
-        fps: Frame rate after resampling.
-        source_fps: Frame rate that the ``frame`` column refers to.
-        start_offset: Time of the video's first frame, in seconds.
+    If it has a ``path`` column, rows of other videos are skipped. ``frame`` counts at ``source_fps``, and the result at
+    ``fps``. ``start_offset`` is the time of the video's first frame, in seconds.
     """
     rows: dict[int, list[tuple[float, ...]]] = {}
     other_videos: set[str] = set()

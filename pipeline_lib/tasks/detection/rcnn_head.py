@@ -49,13 +49,7 @@ def sampled(labels: Tensor, sampler: BalancedPositiveNegativeSampler, seed: int)
     torchvision's sampler uses the device's global RNG. Seeding a forked CPU RNG makes the result independent of the
     device and of earlier random calls.
 
-    Args:
-        labels: Shape (N,), with 1 for positive, 0 for background and −1 for ignored.
-        sampler: Sets the sample size and positive fraction.
-        seed: In [0, 2⁶³).
-
-    Returns:
-        Boolean mask of shape (N,).
+    ``labels`` (N,) are 1 for positive, 0 for background and −1 for ignored. The result is a boolean mask (N,).
     """
     with torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(seed)
@@ -73,11 +67,7 @@ class Proposals(RegionProposalNetwork):  # type: ignore[misc]
     """torchvision's RPN with TF-OD's losses: keyframes are weighted equally and sample anchors with their own seeds.
 
     This makes the losses independent of how a batch is split across ranks and micro-batches. In training, each target
-    needs ``boxes`` (float32 (P, 4), in pixels) and ``seed`` (int64 scalar).
-
-    Args:
-        channels: Number of feature channels.
-        sizes: Side lengths of the square anchors in pixels.
+    needs ``boxes`` (float32 (P, 4), in pixels) and ``seed`` (int64 scalar). ``sizes`` are the anchors' sides in pixels.
     """
 
     def __init__(self, channels: int, sizes: tuple[int, ...]) -> None:
@@ -125,9 +115,8 @@ class Proposals(RegionProposalNetwork):  # type: ignore[misc]
             objectness.view_as(all_labels), all_labels.clamp(min=0), reduction="none"
         )
         box_loss = smooth_l1_box(pred_bbox_deltas, target_deltas.flatten(0, 1)).view_as(all_labels)
-        return ((bce * is_sampled).sum(dim=1) / normalizer).sum(), (
-            (box_loss * is_positive).sum(dim=1) / normalizer
-        ).sum()
+        objectness_loss = ((bce * is_sampled).sum(dim=1) / normalizer).sum()
+        return objectness_loss, ((box_loss * is_positive).sum(dim=1) / normalizer).sum()
 
 
 def suppressed(corners_NC4: Tensor, scores_NC: Tensor) -> Tensor:

@@ -37,12 +37,7 @@ def recognized(scores: Tensor, targets: Tensor) -> Tensor:
 
 
 class RoIHead(nn.Module):
-    """Head that classifies boxes from the features at one endpoint.
-
-    Attributes:
-        endpoint: Name of the input layer.
-        stride: Spatial stride of that layer in input pixels.
-    """
+    """Head that classifies boxes from the features at ``endpoint``, whose spatial ``stride`` is in input pixels."""
 
     def __init__(self, network: VideoNetwork, settings: Detection, num_classes: int, dropout: float) -> None:
         super().__init__()
@@ -67,14 +62,9 @@ class RoIHead(nn.Module):
         return roi_features
 
     def forward(self, features_BCTHW: Tensor, boxes_N5: Tensor) -> Tensor:
-        """Classify boxes.
+        """Classify boxes, given as rows of (batch index, x1, y1, x2, y2) in input pixels.
 
-        Args:
-            features_BCTHW: Features at the endpoint.
-            boxes_N5: Rows of (batch index, x1, y1, x2, y2) in input pixels.
-
-        Returns:
-            float32 logits (N, C), or (N, C + 1) with ``softmax``.
+        The logits are float32 (N, C), or (N, C + 1) with ``softmax``.
         """
         # RoIAlign's coordinates and sums lose too much precision in bfloat16.
         with torch.autocast(features_BCTHW.device.type, enabled=False):

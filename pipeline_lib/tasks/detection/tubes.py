@@ -117,11 +117,7 @@ def link(
     overlaps its last box enough, and unmatched boxes start new tubes. The original code links 6-frame tubelets. We link
     single-frame boxes, so a tube can skip frames, which are then interpolated.
 
-    Args:
-        detections: boxes on K keyframes, which must cover every frame of the videos.
-        num_classes: C. Labels are in [0, C).
-        video: (K,), zero-based video index of each keyframe.
-        frame: (K,), frame index of each keyframe.
+    ``video`` and ``frame`` are as in ``true_tubes``. The keyframes must cover every frame of the videos.
     """
     boxes = _nms(detections, num_classes)
     frames = frame[boxes.keyframe]

@@ -61,13 +61,6 @@ class Resampling(nn.Module):
         return upsampled.clamp(-1.0, 1.0)
 
 
-def _factors(network: StagedNetwork, endpoint: str) -> tuple[int, int, int]:
-    """Return the endpoint's output stride over (T, H, W)."""
-    num_frames, side = 64, 224
-    _, t, h, w = network.endpoint_shapes([endpoint], num_frames, side)[endpoint]
-    return num_frames // t, side // h, side // w
-
-
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
     """Build an S3D-G temporal stream on flow predicted by the early layers of a second S3D-G.
 
@@ -81,10 +74,12 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
         return inception3d.build(num_classes, num_channels, **config.stream.model_dump())
 
     temporal = stream(2)
-    with torch.device("meta"):
-        meta_model = stream(in_channels)
-    predictor = FlowPredictor(stream(in_channels), config.endpoint, config.decoder)
-    stages = {PREDICTION: predictor, RESAMPLED: Resampling(_factors(meta_model, config.endpoint))}
+    backbone = stream(in_channels)
+    predictor = FlowPredictor(backbone, config.endpoint, config.decoder)
+    # Upsample by the endpoint's output stride.
+    num_frames, side = 64, 224
+    _, t, h, w = backbone.endpoint_shapes([config.endpoint], num_frames, side)[config.endpoint]
+    stages = {PREDICTION: predictor, RESAMPLED: Resampling((num_frames // t, side // h, side // w))}
     network = StagedNetwork(
         {**stages, **temporal.stages},  # type: ignore[dict-item]
         temporal.head,

@@ -83,10 +83,7 @@ def flow_loss(predicted: torch.Tensor, flow: torch.Tensor) -> tuple[torch.Tensor
 class FlowRegressionObjective:
     """Weighted sum ce_weight · cross-entropy + flow_weight · flow loss (the flow rows of D3D's Table 6).
 
-    Args:
-        settings: Endpoint, decoder, unit and loss weights.
-        modality: Input modality, ``rgb`` or ``flow``.
-        bound: Flow clipping bound in pixels. The flow in a batch is normalized by it.
+    ``modality`` is ``rgb`` or ``flow``. The flow in a batch is normalized by the clipping ``bound``, in pixels.
     """
 
     views = None
