@@ -130,7 +130,7 @@ def import_weights(
     offline: bool = False,
 ) -> None:
     """Convert a pretrained checkpoint, which is downloaded unless --file gives it."""
-    from pipeline_lib.models.pretrained.download import fetched
+    from pipeline_lib.models.pretrained.hub import fetched
     from pipeline_lib.models.pretrained.importer import import_checkpoint
     from pipeline_lib.models.pretrained.sources import find_source
 

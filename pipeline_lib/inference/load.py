@@ -12,7 +12,7 @@ from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
-from pipeline_lib.models.pretrained.download import fetched, unfetchable
+from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.models.registry import list_models

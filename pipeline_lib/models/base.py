@@ -4,15 +4,20 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from pipeline_lib.config.errors import nearest, parsed
+from pipeline_lib.config.objective_base import PluginOptions
+from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.utils.errors import UserError
 
 LOGITS = "logits"
+MIN_SIDE = 16
+"""Minimum height and width of a clip in pixels."""
 
 
 @dataclass(frozen=True)
@@ -23,22 +28,18 @@ class ClipInput:
         channels: 3 for RGB, 2 for flow.
         num_frames: Required T, or None for any.
         side: Required H and W in pixels, or None for any.
-        min_side: Minimum H and W in pixels.
         takes_pairs: Whether the frames are pairs (``SamplingConfig.frame_offset``), which doubles T.
     """
 
     channels: int
     num_frames: int | None = None
     side: int | None = None
-    min_side: int = 16
     takes_pairs: bool = False
 
     def check(self, shape: tuple[int, ...]) -> None:
         """Raise ``UserError`` if the model does not accept this input shape."""
         if len(shape) != 5:
-            raise UserError(
-                f"a clip has five axes (batch, channels, frames, height, width); this one has shape {shape}"
-            )
+            raise UserError(f"a clip has five axes (batch, channels, frames, height, width), not the shape {shape}")
         if shape[1] != self.channels:
             raise UserError(
                 f"the network was built for {self.channels} input channels and got a clip with {shape[1]}: 3 is RGB, "
@@ -56,11 +57,9 @@ class ClipInput:
             )
         if self.takes_pairs and shape[2] % 2:
             raise UserError(f"the network takes pairs of frames, and got {shape[2]} frames")
-        if shape[2] < 1 or min(shape[3:]) < self.min_side:
-            raise UserError(
-                f"a clip needs at least one frame of {self.min_side}×{self.min_side} pixels; got {shape[2]} of "
-                f"{shape[3]}×{shape[4]}"
-            )
+        if shape[2] < 1 or min(shape[3:]) < MIN_SIDE:
+            size = f"{shape[2]} of {shape[3]}×{shape[4]}"
+            raise UserError(f"a clip needs at least one frame of {MIN_SIDE}×{MIN_SIDE} pixels; got {size}")
 
 
 class VideoNetwork(nn.Module, ABC):
@@ -68,8 +67,6 @@ class VideoNetwork(nn.Module, ABC):
 
     Args:
         endpoints: Feature names in execution order. ``logits`` is appended.
-        input: Input requirements.
-        num_classes: Number of logits.
 
     Attributes:
         head: Maps backbone features to logits. Objectives without a classifier replace it. Subclasses must assign it
@@ -124,11 +121,7 @@ class VideoNetwork(nn.Module, ABC):
         return clip_BCTHW
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
-        """Map float clips (B, C, T, H, W) to logits (B, num_classes).
-
-        Raises:
-            UserError: If the model does not accept this input shape.
-        """
+        """Map float clips (B, C, T, H, W) to logits (B, num_classes). Raise ``UserError`` for another input shape."""
         return self.compute(self._prepare(clip_BCTHW), (LOGITS,))[LOGITS]
 
     def check_names(self, names: Iterable[str]) -> list[str]:
@@ -158,38 +151,26 @@ class VideoNetwork(nn.Module, ABC):
     def endpoint_shapes(
         self, names: Iterable[str] | None = None, num_frames: int | None = None, side: int | None = None
     ) -> dict[str, tuple[int, ...]]:
-        """Infer endpoint shapes, without the batch dimension, on the meta device.
+        """Infer the shapes (C', T', H', W') of the named or all endpoints, and (num_classes,) of ``logits``.
 
-        Args:
-            names: Endpoint names. Defaults to all.
-            num_frames: Clip length. Defaults to the model's required length, or 16.
-            side: Input height and width in pixels. Defaults to the model's required size, or max(min_side, 32).
-
-        Returns:
-            Shapes (C', T', H', W') by name. ``logits`` has shape (num_classes,).
-
-        Raises:
-            UserError: If an endpoint is unknown or the input shape is invalid.
+        ``num_frames`` and ``side`` (pixels) default to what the model requires, or else to 16 and 32.
         """
-        num_frames = (num_frames or self.input.num_frames or 16) * (1 + self.input.takes_pairs)
-        side = side or self.input.side or max(self.input.min_side, 32)
-        meta_model = deepcopy(self).to("meta").eval()
-        clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
+        meta_model, clip = self._on_meta_device(num_frames, side)
         with torch.no_grad():
             features = meta_model.forward_features(clip, self.endpoints if names is None else names)
         return {name: tuple(activation.shape[1:]) for name, activation in features.items()}
 
-    def parameters_before(self, endpoint: str) -> set[str]:
-        """Return the names of the parameters that an endpoint depends on, traced on the meta device.
-
-        Raises:
-            UserError: If the endpoint is unknown.
-        """
-        meta_model = deepcopy(self).to("meta").eval().requires_grad_(True)
-        num_frames, side = self.input.num_frames or 16, self.input.side or max(self.input.min_side, 32)
+    def _on_meta_device(self, num_frames: int | None = None, side: int | None = None) -> tuple[Self, Tensor]:
+        num_frames = (num_frames or self.input.num_frames or 16) * (1 + self.input.takes_pairs)
+        side = side or self.input.side or 32
         clip = torch.empty(1, self.input.channels, num_frames, side, side, device="meta")
+        return deepcopy(self).to("meta").eval(), clip
+
+    def parameters_before(self, endpoint: str) -> set[str]:
+        """Return the names of the parameters that an endpoint depends on."""
+        meta_model, clip = self._on_meta_device()
         with torch.enable_grad():
-            activation = meta_model.forward_features(clip, [endpoint])[endpoint]
+            activation = meta_model.requires_grad_(True).forward_features(clip, [endpoint])[endpoint]
             names, parameters = zip(*meta_model.named_parameters(), strict=True)
             gradients = torch.autograd.grad(activation.sum(), parameters, allow_unused=True)
         return {name for name, gradient in zip(names, gradients, strict=True) if gradient is not None}
@@ -208,7 +189,6 @@ class StagedNetwork(VideoNetwork):
         head: nn.Module,
         input: ClipInput,
         num_classes: int,
-        *,
         folds_time: bool = False,
     ) -> None:
         super().__init__(stages, input, num_classes)
@@ -217,7 +197,6 @@ class StagedNetwork(VideoNetwork):
         self.head = head
 
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
-        """See ``VideoNetwork.compute``."""
         # R(2+1)D, section 3.1: stack the frames as channels, 3L × H × W.
         x = clip_BCTHW.flatten(1, 2).unsqueeze(2) if self.folds_time else clip_BCTHW
         remaining = set(names)
@@ -234,7 +213,6 @@ class StagedNetwork(VideoNetwork):
         return features
 
     def blocks(self) -> list[nn.Module]:
-        """See ``VideoNetwork.blocks``."""
         return [block for stage in self.stages.values() for block in _links(stage)]
 
 
@@ -255,8 +233,6 @@ class HookedNetwork(VideoNetwork):
         head: Maps (B, C) to logits.
         endpoints: Maps submodule names of ``body`` to functions that convert their output to (B, C', T', H', W'). The
             submodules must run in this order, once each.
-        input: Input requirements.
-        num_classes: Number of logits.
     """
 
     def __init__(
@@ -273,7 +249,6 @@ class HookedNetwork(VideoNetwork):
         self._as_activation = dict(endpoints)
 
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
-        """See ``VideoNetwork.compute``."""
         hooked = [name for name in self.endpoints if name in names and name != LOGITS]
         if not hooked:
             return {LOGITS: self.head(self.body(clip_BCTHW))} if names else {}
@@ -299,8 +274,51 @@ class HookedNetwork(VideoNetwork):
         return features
 
     def blocks(self) -> list[nn.Module]:
-        """See ``VideoNetwork.blocks``."""
         return [block for name in self._as_activation for block in _links(self.body.get_submodule(name))]
+
+
+class PluginNetwork(HookedNetwork):
+    """The plug-in module that was registered as ``name``, with its layers as endpoints."""
+
+    def __init__(self, name: str, num_classes: int, in_channels: int, options: dict[str, Any]) -> None:
+        plugin = PLUGINS["model"][name]
+        config = parsed(plugin.options, options, "model.options")
+        assert isinstance(config, PluginOptions)
+        arguments = {key: value for key, value in config if key != "dropout" or config.takes_dropout}
+        body = plugin.function(num_classes=num_classes, in_channels=in_channels, **arguments)
+        submodules = dict(body.named_modules())
+        for layer in filter(None, (*config.endpoints, config.head_name)):
+            if layer not in submodules:
+                raise UserError(f"the model `{name}` has no submodule `{layer}`. {nearest(layer, submodules)}")
+        head = nn.Identity()
+        if config.head_name is not None:
+            head = submodules[config.head_name]
+            parent, _, attribute = config.head_name.rpartition(".")
+            setattr(submodules[parent], attribute, nn.Identity())
+        layers = dict.fromkeys(config.endpoints, nn.Identity())
+        super().__init__(body, head, layers, ClipInput(in_channels), num_classes)
+
+    def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
+        """Compute the named endpoints, and check that the module keeps its side of the interface."""
+        features = super().compute(clip_BCTHW, names)
+        for name in names:
+            if getattr(features.get(name), "ndim", None) != (2 if name == LOGITS else 5):
+                raise UserError(
+                    f"`{name}` of {type(self.body).__name__} has the shape {getattr(features.get(name), 'shape', None)}"
+                    ". Registered layers must run in order and output (B, C, T, H, W), and logits must be (B, classes)."
+                )
+        return features
+
+
+def check_builds(name: str, options: dict[str, Any]) -> None:
+    """Build a registered model on the meta device, and raise ``UserError`` if that fails."""
+    try:
+        with torch.device("meta"):
+            PluginNetwork(name, 2, 3, options | {"dropout": 0.0})
+    except UserError:
+        raise
+    except Exception as error:
+        raise UserError(f"cannot build `{name}` on the meta device: {type(error).__name__}: {error}") from error
 
 
 def pooled(x: Tensor) -> Tensor:
@@ -312,20 +330,15 @@ class FeatureHead(nn.Module):
     """Head without a classifier: global average pooling only."""
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Pool features (B, C, T, H, W) to (B, C). Already pooled features pass through."""
         return pooled(x_BCTHW)
 
 
 class ProjectionHead(nn.Module):
     """MLP that projects pooled features to an embedding (128-d in MoDist, section 4.1).
 
-    Args:
-        in_features: Input dimension.
-        num_outputs: Embedding dimension.
-        num_hidden: Number of hidden layers.
-        hidden_width: Hidden dimension. Defaults to ``in_features``.
-        normalized: Add BatchNorm after every layer, the last one non-affine, as in SimCLR (Chen et al. 2020). This
-            centers the embeddings, so the two pathways do not stay in separate cones.
+    It has ``num_hidden`` hidden layers of ``hidden_width``, which defaults to ``in_features``. ``normalized`` adds
+    BatchNorm after every layer, the last one non-affine, as in SimCLR (Chen et al. 2020). This centers the embeddings,
+    so the two pathways do not stay in separate cones.
     """
 
     def __init__(
@@ -356,10 +369,8 @@ class ProjectionHead(nn.Module):
 class PooledHead(nn.Module):
     """Global average pooling, dropout and a linear layer or MLP.
 
-    With ``num_hidden=0`` this is the classifier of R(2+1)D (Table 1) and SlowFast. With hidden layers, each
-    ``in_features`` wide, it is a projection head for contrastive learning. MoDist (section 4.1) projects both pathways
-    to 128-d but does not report the depth; CVRL uses three hidden layers (Qian et al., "Spatiotemporal Contrastive
-    Video Representation Learning", section 3.2). Weights are initialized from N(0, ``std``²).
+    With ``num_hidden=0`` this is the classifier of R(2+1)D (Table 1) and SlowFast. Hidden layers are ``in_features``
+    wide. Weights are initialized from N(0, ``std``²).
     """
 
     def __init__(
@@ -402,17 +413,14 @@ class TwoStreams(VideoNetwork):
         return list(self.streams.values())  # type: ignore[arg-type]
 
     def compute(self, clip_BCTHW: Tensor, names: Collection[str]) -> dict[str, Tensor]:
-        """See ``VideoNetwork.compute``."""
         networks = self._networks()
         clips = torch.split(clip_BCTHW, [stream.input.channels for stream in networks], dim=1)
         rgb, flow = (stream.forward_features(clip, names) for stream, clip in zip(networks, clips, strict=True))
         return {name: (activation + flow[name]) / 2 for name, activation in rgb.items()}
 
     def blocks(self) -> list[nn.Module]:
-        """See ``VideoNetwork.blocks``."""
         return [block for stream in self._networks() for block in stream.blocks()]
 
     def remove_classifier(self) -> None:
-        """See ``VideoNetwork.remove_classifier``."""
         for stream in self._networks():
             stream.remove_classifier()

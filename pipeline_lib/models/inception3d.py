@@ -9,7 +9,7 @@ with eps 1e-3, decay 0.999 and no scale, and truncated normal init with std 0.01
 convolution has a bias, no BatchNorm and identity init (``i3d_utils.py``).
 """
 
-from dataclasses import dataclass
+from collections import OrderedDict
 from typing import Any
 
 import torch
@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.models.base import ClipInput, StagedNetwork
 from pipeline_lib.models.layers import ConvNorm, PaddedMaxPool3d, SelfGate, Triple, batch_norm, init_frame_diff_
-from pipeline_lib.models.options import GatePooling, Gates, InceptionOptions, Padding, TemporalInit
+from pipeline_lib.models.options import InceptionOptions, TemporalInit
 
 
 class NonLocal(nn.Module):
@@ -45,7 +45,6 @@ class NonLocal(nn.Module):
         nn.init.zeros_(self.output.bias)  # type: ignore[arg-type]
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Apply self-attention to features (B, C, T, H, W), preserving the shape."""
         query = self.theta(x_BCTHW).flatten(2).transpose(1, 2)
         key = self.phi(x_BCTHW).flatten(2).transpose(1, 2)
         value = self.g(x_BCTHW).flatten(2).transpose(1, 2)
@@ -75,31 +74,18 @@ POOLS: dict[str, tuple[str, Triple, Triple]] = {
     "Mixed_5b": ("MaxPool_5a_2x2", (2, 2, 2), (2, 2, 2)),
 }
 TEMPORAL_LAYERS: tuple[str, ...] = ("Conv2d_1a_7x7", "Conv2d_2c_3x3", *MIXED)
-LAST_LAYER = len(TEMPORAL_LAYERS) - 1
 DIFFERENCES_GAIN = 100.0
 """Scale of the frame-difference stem init relative to TF-slim's init. Tuned on gestures."""
 
 
-@dataclass(frozen=True)
-class Convention:
-    """Layer settings that vary between implementations (TF-slim, torchvision)."""
+def _norm(channels: int, config: InceptionOptions) -> nn.BatchNorm3d:
+    return batch_norm(
+        channels, eps=config.batch_norm_eps, momentum=config.batch_norm_momentum, scale=config.learns_scale
+    )
 
-    padding: Padding
-    temporal_norm: bool
-    norm_scale: bool
-    eps: float
-    momentum: float
-    gates: Gates
-    gate_bias: bool
-    gate_pooling: GatePooling
 
-    def norm(self, channels: int) -> nn.BatchNorm3d:
-        """Create a BatchNorm layer."""
-        return batch_norm(channels, eps=self.eps, momentum=self.momentum, scale=self.norm_scale)
-
-    def gate(self, channels: int) -> SelfGate:
-        """Create a feature gate."""
-        return SelfGate(channels, bias=self.gate_bias, pooling=self.gate_pooling)
+def _gate(channels: int, config: InceptionOptions) -> SelfGate:
+    return SelfGate(channels, bias=config.gate_bias, pooling=config.gate_pooling)
 
 
 class SpatioTemporalLayer(nn.Module):
@@ -107,46 +93,35 @@ class SpatioTemporalLayer(nn.Module):
 
     The gate follows the last ReLU, as in the released code. The paper does not specify the order.
 
-    ``kernel`` is the spatial kernel size, ``temporal_kernel=1`` makes the layer 2D, and ``stride`` is (T, H, W).
-    ``gated`` forces a gate. With ``convention.gates == "temporal_convolutions"`` every separable layer has one.
+    The kernel is t×k×k, so ``t=1`` makes the layer 2D. Only the stem has a ``stride`` (T, H, W). ``gated`` forces a
+    gate. With ``gates: temporal_convolutions`` every separable layer has one.
     """
 
     def __init__(
         self,
-        in_channels: int,
-        out_channels: int,
-        kernel: int,
-        temporal_kernel: int,
-        stride: Triple,
+        c_in: int,
+        c_out: int,
+        t: int,
+        k: int,
+        config: InceptionOptions,
+        stride: Triple = (1, 1, 1),
         *,
-        separable: bool,
-        gated: bool,
-        convention: Convention,
+        gated: bool = False,
     ) -> None:
         super().__init__()
-        padding = convention.padding
-        factorized = separable and temporal_kernel > 1
-        first_kernel = (1 if factorized else temporal_kernel, kernel, kernel)
-        first_stride = (1 if factorized else stride[0], stride[1], stride[2])
-        norm = convention.norm(out_channels)
-        self.spatial = ConvNorm(in_channels, out_channels, first_kernel, first_stride, norm=norm, padding=padding)
-        self.temporal = (
-            ConvNorm(
-                out_channels,
-                out_channels,
-                (temporal_kernel, 1, 1),
-                (stride[0], 1, 1),
-                norm=convention.norm(out_channels) if convention.temporal_norm else None,
-                padding=padding,
-            )
-            if factorized
-            else None
-        )
-        gated = gated or (factorized and convention.gates == "temporal_convolutions")
-        self.gate = convention.gate(out_channels) if gated else None
+        is_stem = stride != (1, 1, 1)
+        norm, padding = _norm(c_out, config), config.padding_mode
+        self.temporal: ConvNorm | None = None
+        if t > 1 and (config.separable_stem if is_stem else config.convolution == "separable"):
+            self.spatial = ConvNorm(c_in, c_out, (1, k, k), (1, *stride[1:]), norm=norm, padding=padding)
+            temporal_norm = _norm(c_out, config) if config.variant == "torchvision" else None
+            self.temporal = ConvNorm(c_out, c_out, (t, 1, 1), (stride[0], 1, 1), norm=temporal_norm, padding=padding)
+            gated = gated or config.gates == "temporal_convolutions"
+        else:
+            self.spatial = ConvNorm(c_in, c_out, (t, k, k), stride, norm=norm, padding=padding)
+        self.gate = _gate(c_out, config) if gated else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = self.spatial(x)
         if self.temporal is not None:
             x = self.temporal(x)
@@ -155,64 +130,40 @@ class SpatioTemporalLayer(nn.Module):
         return x
 
 
-class Branch(nn.Module):
-    """One branch of a Mixed block: a sequence of layers with TF-slim's names."""
-
-    def __init__(self, **layers: nn.Module) -> None:
-        super().__init__()
-        for name, layer in layers.items():
-            self.add_module(name, layer)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Apply the layer to features of shape (B, C, T, H, W)."""
-        for layer in self.children():
-            x = layer(x)
-        return x
+def _branch(**layers: nn.Module) -> nn.Sequential:
+    return nn.Sequential(OrderedDict(layers))
 
 
 class Mixed(nn.Module):
-    """Inception block with four parallel branches, concatenated along channels (S3D-G, Figure 3)."""
+    """Inception block with four parallel branches, concatenated along channels (S3D-G, Figure 3).
 
-    def __init__(
-        self,
-        in_channels: int,
-        widths: tuple[int, ...],
-        *,
-        temporal: bool,
-        temporal_branches: int,
-        branch_2_kernel: int,
-        separable: bool,
-        convention: Convention,
-    ) -> None:
+    ``t`` is the temporal kernel size: 3, or 1 in a 2D block.
+    """
+
+    def __init__(self, in_channels: int, widths: list[int], t: int, config: InceptionOptions) -> None:
         super().__init__()
         w0, w1_reduce, w1, w2_reduce, w2, w3 = widths
-        t = 3 if temporal else 1
+        separable, gated = config.convolution == "separable", config.gates == "branches"
         # Footnote 5: the two 1×1×1 branches may also be followed by a temporal convolution.
-        t_pointwise = t if temporal_branches == 4 and separable else 1
-
-        def layer(c_in: int, c_out: int, kernel: int, t_kernel: int, gate: bool) -> SpatioTemporalLayer:
-            return SpatioTemporalLayer(
-                c_in, c_out, kernel, t_kernel, (1, 1, 1), separable=separable, gated=gate, convention=convention
-            )
-
-        gated = convention.gates == "branches"
-        t2 = t if branch_2_kernel > 1 or separable else 1
-        self.Branch_0 = Branch(Conv2d_0a_1x1=layer(in_channels, w0, 1, t_pointwise, gated))
-        self.Branch_1 = Branch(
-            Conv2d_0a_1x1=layer(in_channels, w1_reduce, 1, 1, False), Conv2d_0b_3x3=layer(w1_reduce, w1, 3, t, gated)
+        t_pointwise = t if config.temporal_branches == 4 and separable else 1
+        t2 = t if config.branch_2_kernel > 1 or separable else 1
+        self.Branch_0 = _branch(Conv2d_0a_1x1=SpatioTemporalLayer(in_channels, w0, t_pointwise, 1, config, gated=gated))
+        self.Branch_1 = _branch(
+            Conv2d_0a_1x1=SpatioTemporalLayer(in_channels, w1_reduce, 1, 1, config),
+            Conv2d_0b_3x3=SpatioTemporalLayer(w1_reduce, w1, t, 3, config, gated=gated),
         )
-        self.Branch_2 = Branch(
-            Conv2d_0a_1x1=layer(in_channels, w2_reduce, 1, 1, False),
-            Conv2d_0b_3x3=layer(w2_reduce, w2, branch_2_kernel, t2, gated),
+        self.Branch_2 = _branch(
+            Conv2d_0a_1x1=SpatioTemporalLayer(in_channels, w2_reduce, 1, 1, config),
+            Conv2d_0b_3x3=SpatioTemporalLayer(w2_reduce, w2, t2, config.branch_2_kernel, config, gated=gated),
         )
-        self.Branch_3 = Branch(
-            MaxPool_0a_3x3=PaddedMaxPool3d((t, 3, 3), (1, 1, 1), convention.padding),
-            Conv2d_0b_1x1=layer(in_channels, w3, 1, t_pointwise, gated),
+        self.Branch_3 = _branch(
+            MaxPool_0a_3x3=PaddedMaxPool3d((t, 3, 3), (1, 1, 1), config.padding_mode),
+            Conv2d_0b_1x1=SpatioTemporalLayer(in_channels, w3, t_pointwise, 1, config, gated=gated),
         )
-        self.gate = convention.gate(w0 + w1 + w2 + w3) if convention.gates == "blocks" else None
+        self.out_channels = w0 + w1 + w2 + w3
+        self.gate = _gate(self.out_channels, config) if config.gates == "blocks" else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = torch.cat([self.Branch_0(x), self.Branch_1(x), self.Branch_2(x), self.Branch_3(x)], 1)
         return x if self.gate is None else self.gate(x)
 
@@ -255,83 +206,34 @@ def initialize(network: nn.Module, temporal_init: TemporalInit) -> None:
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwork:
-    """Build an Inception-3D model with TF-slim's endpoint names.
-
-    ``in_channels`` is 3 for RGB and 2 for flow. See ``InceptionOptions`` for ``options``.
-    """
+    """Build an Inception-3D model with TF-slim's endpoint names from ``InceptionOptions``."""
     config = parsed(InceptionOptions, options, "model.options")
-    torchvision_like = config.variant == "torchvision"
-    convention = Convention(
-        padding=config.padding or ("symmetric" if torchvision_like else "same"),
-        temporal_norm=torchvision_like,
-        norm_scale=torchvision_like if config.norm_scale is None else config.norm_scale,
-        eps=config.batch_norm_eps,
-        momentum=config.batch_norm_momentum,
-        gates=config.gates,
-        gate_bias=config.gate_bias,
-        gate_pooling=config.gate_pooling,
-    )
-    separable = config.convolution == "separable"
-    is_temporal = {
-        name: config.first_temporal_layer <= index <= config.last_temporal_layer
-        for index, name in enumerate(TEMPORAL_LAYERS)
-    }
-
-    def depth(channels: int) -> int:
-        return max(int(channels * config.depth_multiplier), config.min_depth)
-
+    temporal = TEMPORAL_LAYERS[config.first_temporal_layer : config.last_temporal_layer + 1]
     stages: dict[str, nn.Module] = {}
 
     def add_pool_before(name: str) -> None:
         pool, kernel, stride = POOLS[name]
         if not config.temporal_stride:
             kernel, stride = (1, *kernel[1:]), (1, *stride[1:])
-        stages[pool] = PaddedMaxPool3d(kernel, stride, convention.padding)
+        stages[pool] = PaddedMaxPool3d(kernel, stride, config.padding_mode)
 
-    stem_time = config.stem_kernel if is_temporal["Conv2d_1a_7x7"] else 1
-    stages["Conv2d_1a_7x7"] = stem = SpatioTemporalLayer(
-        in_channels,
-        depth(64),
-        7,
-        stem_time,
-        (2 if config.temporal_stride else 1, 2, 2),
-        separable=config.separable_stem,
-        gated=False,
-        convention=convention,
-    )
+    stem_time = config.stem_kernel if "Conv2d_1a_7x7" in temporal else 1
+    stem_stride = (2 if config.temporal_stride else 1, 2, 2)
+    stem_width, channels = config.scaled(64), config.scaled(192)
+    stages["Conv2d_1a_7x7"] = stem = SpatioTemporalLayer(in_channels, stem_width, stem_time, 7, config, stem_stride)
     add_pool_before("Conv2d_2b_1x1")
-    stages["Conv2d_2b_1x1"] = SpatioTemporalLayer(
-        depth(64), depth(64), 1, 1, (1, 1, 1), separable=False, gated=False, convention=convention
-    )
-    stages["Conv2d_2c_3x3"] = SpatioTemporalLayer(
-        depth(64),
-        depth(192),
-        3,
-        3 if is_temporal["Conv2d_2c_3x3"] else 1,
-        (1, 1, 1),
-        separable=separable,
-        gated=config.gates in ("branches", "blocks"),
-        convention=convention,
-    )
-    channels = depth(192)
+    stages["Conv2d_2b_1x1"] = SpatioTemporalLayer(stem_width, stem_width, 1, 1, config)
+    t, gated = 3 if "Conv2d_2c_3x3" in temporal else 1, config.gates in ("branches", "blocks")
+    stages["Conv2d_2c_3x3"] = SpatioTemporalLayer(stem_width, channels, t, 3, config, gated=gated)
     for name, widths in MIXED.items():
         if name in POOLS:
             add_pool_before(name)
         if config.non_local and name in ("Mixed_5b", "Mixed_5c"):
             stages[name.replace("Mixed", "NonLocal")] = NonLocal(channels)
-        scaled_widths = tuple(depth(width) for width in widths)
-        stages[name] = Mixed(
-            channels,
-            scaled_widths,
-            temporal=is_temporal[name],
-            temporal_branches=config.temporal_branches,
-            branch_2_kernel=config.branch_2_kernel,
-            separable=separable,
-            convention=convention,
-        )
-        channels = scaled_widths[0] + scaled_widths[2] + scaled_widths[4] + scaled_widths[5]
+        stages[name] = block = Mixed(channels, list(map(config.scaled, widths)), 3 if name in temporal else 1, config)
+        channels = block.out_channels
     # Figure 2: average pooling spans two time steps if the last blocks are 3D, and one if they are 2D.
-    head = InceptionHead(channels, num_classes, config.dropout or 0.0, 2 if is_temporal["Mixed_5c"] else 1)
+    head = InceptionHead(channels, num_classes, config.dropout or 0.0, 2 if "Mixed_5c" in temporal else 1)
     network = StagedNetwork(stages, head, ClipInput(in_channels), num_classes)
     initialize(network, config.temporal_init)
     if config.stem_init == "differences":

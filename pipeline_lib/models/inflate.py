@@ -32,14 +32,8 @@ def inflate(image: Mapping[str, Tensor], network: VideoNetwork) -> dict[str, Ten
       number of frames.
     - If the number of input channels differs (flow), the stem is averaged with ``average_stem``.
 
-    Args:
-        image: State dict of the 2D model.
-        network: Target video model. Not modified.
-
-    Returns:
-        A state dict with the video model's keys, without the head and the keys matched by ``is_video_only``. Tensors
-        that do
-            not fit keep their key or shape, so that loading reports them.
+    The result has the video model's keys, without the head and the keys matched by ``is_video_only``. Tensors that do
+    not fit keep their key or shape, so that loading reports them.
     """
     model_state = network.state_dict()
     image = _rename_resnet_keys(
@@ -104,15 +98,8 @@ def average_stem(state: Mapping[str, Tensor], in_channels: int, stem: str) -> di
     """Adapt the stem to another modality by averaging its kernel over the input channels.
 
     This is TSN's cross-modality pretraining (Wang et al. 2016, section 3.2). S3D-G (Table 4) initializes flow models
-    from ImageNet but does not say how.
-
-    Args:
-        state: State dict with this library's keys.
-        in_channels: Number of channels of the new modality.
-        stem: Key of the stem kernel.
-
-    Returns:
-        A new state dict, with the input normalization reset to the identity.
+    from ImageNet but does not say how. ``stem`` is the key of the kernel. The input
+    normalization is reset to the identity.
     """
     adapted = dict(state)
     kernel = adapted[stem].mean(1, keepdim=True)

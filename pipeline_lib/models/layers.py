@@ -1,6 +1,6 @@
 """Convolution, normalization and pooling layers, with optional TensorFlow 'SAME' padding."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, cast
 
 import torch
@@ -11,6 +11,7 @@ from torch.autograd.function import once_differentiable
 from pipeline_lib.models.options import GatePooling, Padding
 
 Triple = tuple[int, int, int]
+Norm = Callable[[int], nn.BatchNorm3d]
 
 
 def same_padding(size: int, kernel: int, stride: int) -> tuple[int, int]:
@@ -41,7 +42,6 @@ class _TemporalConv(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
-        """Compute the gradients of the input, weight and bias."""
         x_BCTP, weight = ctx.saved_tensors
         grad_input = grad_weight = grad_bias = None
         if ctx.needs_input_grad[0]:
@@ -106,7 +106,6 @@ class PaddedConv3d(nn.Conv3d):
         self._pointwise = kernel == stride == (1, 1, 1)
 
     def forward(self, input: Tensor) -> Tensor:
-        """Convolve an input of shape (B, C, T, H, W)."""
         # oneDNN has no float64 kernels.
         if input.device.type == "cpu" and input.dtype == torch.float32:
             # In other memory formats the matmul and per-frame paths would copy the input.
@@ -164,11 +163,9 @@ class PaddedMaxPool3d(nn.Module):
         self.kernel, self.stride, self.padding = kernel, stride, padding
 
     def extra_repr(self) -> str:
-        """Describe the layer for ``repr``."""
         return f"kernel={self.kernel}, stride={self.stride}, padding={self.padding}"
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Pool an input of shape (B, C, T, H, W)."""
         sizes = x_BCTHW.shape[2:]
         if self.padding == "same":
             axes = list(zip(sizes, self.kernel, self.stride, strict=True))
@@ -218,7 +215,6 @@ class ConvNorm(nn.Module):
         self.activation = activation
 
     def forward(self, x: Tensor) -> Tensor:
-        """Apply the layer to features of shape (B, C, T, H, W)."""
         x = self.conv(x)
         if self.norm is not None:
             x = self.norm(x)
@@ -259,7 +255,6 @@ class SelfGate(nn.Module):
         self.conv = PaddedConv3d(channels, channels, (1, 1, 1), bias=bias)
 
     def forward(self, x_BCTHW: Tensor) -> Tensor:
-        """Gate features of shape (B, C, T, H, W)."""
         # The backward of ``mean`` materializes a full-size gradient in another memory format; ``sum`` uses a view.
         total = x_BCTHW.sum(self.axes, keepdim=True)
         weights: Tensor = self.conv(total / (x_BCTHW.numel() // total.numel())).sigmoid()

@@ -18,11 +18,6 @@ from pipeline_lib.models.options import MViTOptions
 KERNEL = [3, 3, 3]
 
 
-def patch_grid(patches_BCTHW: Tensor) -> Tensor:
-    """Return the patch embedding unchanged, since it is already (B, C, T, H, W)."""
-    return patches_BCTHW
-
-
 def token_grid(output: tuple[Tensor, tuple[int, int, int]]) -> Tensor:
     """Reshape a block's output, tokens (B, 1 + T·H·W, C) and (T, H, W), to (B, C, T, H, W) without the class token."""
     tokens, grid = output
@@ -51,10 +46,7 @@ def block_settings(depths: Sequence[int], width: int, num_heads: int) -> list[MS
 
 
 def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwork:
-    """Build an MViTv2 with endpoints ``conv_proj`` (patch embedding) and ``blocks.N``, without the class token.
-
-    ``in_channels`` is 3 for RGB and 2 for flow. See ``MViTOptions`` for ``options``.
-    """
+    """Build an MViTv2 with endpoints ``conv_proj`` (patch embedding) and ``blocks.N``, without the class token."""
     config = parsed(MViTOptions, options, "model.options")
     settings = block_settings(config.depths, config.width, config.num_heads)
     body = MViT(
@@ -75,6 +67,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
         )
     # The backbone then returns the class token after the final LayerNorm.
     body.head = nn.Identity()  # type: ignore[assignment]
-    endpoints = {"conv_proj": patch_grid} | {f"blocks.{i}": token_grid for i in range(len(settings))}
+    endpoints = dict.fromkeys(config.endpoints, token_grid) | {"conv_proj": nn.Identity()}
     head = PooledHead(settings[-1].output_channels, num_classes, config.dropout or 0.0, std=0.02)
     return HookedNetwork(body, head, endpoints, ClipInput(in_channels, config.num_frames, config.side), num_classes)

@@ -110,10 +110,7 @@ class InceptionOptions(NetworkOptions):
         if self.convolution == "full" and self.separable_stem:
             raise ValueError("separable_stem: true needs convolution: separable")
         if self.convolution == "full" and self.gates == "temporal_convolutions":
-            raise ValueError(
-                "gates: temporal_convolutions needs convolution: separable, since a full convolution has no temporal "
-                "one; write branches or blocks"
-            )
+            raise ValueError("gates: temporal_convolutions needs convolution: separable; write branches or blocks")
         spans_frames = self.stem_kernel > 1 and self.first_temporal_layer == 0 <= self.last_temporal_layer
         if self.stem_init == "differences" and (self.separable_stem or not spans_frames):
             raise ValueError(
@@ -123,13 +120,23 @@ class InceptionOptions(NetworkOptions):
         return self
 
     @property
+    def padding_mode(self) -> Padding:
+        return self.padding or ("symmetric" if self.variant == "torchvision" else "same")
+
+    @property
+    def learns_scale(self) -> bool:
+        return self.variant == "torchvision" if self.norm_scale is None else self.norm_scale
+
+    def scaled(self, channels: int) -> int:
+        return max(int(channels * self.depth_multiplier), self.min_depth)
+
+    @property
     def has_linear_head(self) -> bool:
         """False: the classifier is a convolution whose output is averaged over time."""
         return False
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         if not self.non_local:
             return INCEPTION_ENDPOINTS
         *lower, mixed_5b, mixed_5c = INCEPTION_ENDPOINTS
@@ -142,19 +149,14 @@ class InceptionOptions(NetworkOptions):
 
     @property
     def image_shapes(self) -> dict[str, Any] | None:
-        """See ``NetworkOptions``."""
-        return {
-            "image network": "Inception v1",
-            **{key: self.shapes[key] for key in ("norm_scale", "depth_multiplier")},
-        }
+        return {"image network": "Inception v1"} | {key: self.shapes[key] for key in ("norm_scale", "depth_multiplier")}
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         layers = range(self.first_temporal_layer, self.last_temporal_layer + 1)
         separable = self.convolution == "separable"
         # All widths in the papers are multiples of 8.
-        widths = [max(int(width * self.depth_multiplier), self.min_depth) for width in range(16, 385, 8)]
+        widths = [self.scaled(width) for width in range(16, 385, 8)]
         return {
             "convolution": self.convolution,
             "first_temporal_layer": layers.start if layers else None,
@@ -167,7 +169,7 @@ class InceptionOptions(NetworkOptions):
             "gate_bias": None if self.gates == "none" else self.gate_bias,
             "non_local": self.non_local,
             "variant": self.variant,
-            "norm_scale": self.variant == "torchvision" if self.norm_scale is None else self.norm_scale,
+            "norm_scale": self.learns_scale,
             "depth_multiplier": widths,
         }
 
@@ -194,12 +196,10 @@ class PredictedFlowOptions(NetworkOptions):
 
     @property
     def has_linear_head(self) -> bool:
-        """See ``InceptionOptions``."""
         return False
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("predicted_flow", "resampled_flow", *INCEPTION_ENDPOINTS)
 
     @property
@@ -209,7 +209,6 @@ class PredictedFlowOptions(NetworkOptions):
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {**self.stream.shapes, "endpoint": self.endpoint, "decoder": self.decoder}
 
     @property
@@ -231,7 +230,6 @@ class _ResNetBaseOptions(NetworkOptions):
 
     @property
     def image_shapes(self) -> dict[str, Any] | None:
-        """See ``NetworkOptions``."""
         return {"image network": "ResNet", "depth": self.depth, "width": self.width}
 
 
@@ -260,17 +258,14 @@ class ResNetOptions(_ResNetBaseOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("conv1", "conv2_x", "conv3_x", "conv4_x", "conv5_x")
 
     @property
     def clip_frames(self) -> int | None:
-        """See ``NetworkOptions``."""
         return self.num_frames if self.fold_time else None
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {
             "kinds": self.kinds,
             "depth": self.depth,
@@ -333,10 +328,7 @@ class SlowOptions(_ResNetBaseOptions):
         if self.frames == "stacked" and self.stem_temporal_stride != 1:
             raise ValueError("stem_temporal_stride: frames that are stacked are one image, and a stride needs several")
         if self.stem_init == "differences" and self.stem_kernel == 1:
-            raise ValueError(
-                "stem_init: differences needs a stem that is one convolution over several frames: stem_kernel: "
-                "3 or more"
-            )
+            raise ValueError("stem_init: differences needs a convolution over several frames: stem_kernel: 3 or more")
         return self
 
     @property
@@ -346,17 +338,14 @@ class SlowOptions(_ResNetBaseOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("conv1", "pool1", "res2", "res3", "res4", "res5")
 
     @property
     def clip_frames(self) -> int | None:
-        """See ``NetworkOptions``."""
         return self.num_frames if self.frames == "stacked" else None
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {
             "depth": self.depth,
             "stem_kernel": self.stem_kernel,
@@ -396,22 +385,18 @@ class MViTOptions(NetworkOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("conv_proj", *(f"blocks.{i}" for i in range(sum(self.depths))))
 
     @property
     def clip_frames(self) -> int | None:
-        """See ``NetworkOptions``."""
         return self.num_frames
 
     @property
     def clip_side(self) -> int | None:
-        """See ``NetworkOptions``."""
         return self.side
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {name: getattr(self, name) for name in ("depths", "width", "num_heads", "num_frames", "side")}
 
 
@@ -440,12 +425,10 @@ class SwinOptions(NetworkOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("patch_embed", *(f"features.{i}" for i in range(2 * len(self.depths) - 1)))
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {name: getattr(self, name) for name in ("depths", "width", "num_heads", "window")}
 
 
@@ -458,12 +441,10 @@ class MotionNetOptions(NetworkOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("stem", "block1", "block2", "block3", "block4")
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {"width": self.width}
 
 
@@ -475,10 +456,8 @@ class PretrainedOptions(NetworkOptions):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """See ``NetworkOptions``."""
         return ("features",)
 
     @property
     def shapes(self) -> dict[str, Any]:
-        """See ``NetworkOptions``."""
         return {"backbone": self.backbone}

@@ -45,21 +45,17 @@ _INCEPTIONS: dict[str, dict[str, Any]] = {
     "i3d": _I3D,
     "i2d": _I3D | _I2D,
     "s3d_paper": _S3D,
+    # The top-heavy S3D with two 3D layers (section 4.4).
     "fast_s3d": _S3D | {"first_temporal_layer": 9},
     "s3dg_paper": _S3DG,
     "s3d_slim": _SLIM,
     "s3dg_slim": _SLIM_G,
     "nl_s3dg": _SLIM_G | {"non_local": True},
     # The architecture of torchvision's pretrained weights.
-    "torchvision/s3d": {
-        "convolution": "separable",
-        "stem_kernel": 7,
-        "separable_stem": True,
-        "variant": "torchvision",
-    },
+    "torchvision/s3d": {"convolution": "separable", "stem_kernel": 7, "separable_stem": True, "variant": "torchvision"},
 }
 for _k in range(11):
-    # Layer K itself is 3D in both families, so top-heavy K = 0 and bottom-heavy K = 10 are fully 3D.
+    # K counts layers from 0 (stem) to 10 (Mixed_5c), as in Figure 2. Layer K itself is 3D in both families.
     for _family, _options in (("i3d", _I3D), ("s3d", _S3D)):
         _INCEPTIONS[f"top_heavy_{_family}_k{_k}"] = _options | {"first_temporal_layer": _k}
         _INCEPTIONS[f"bottom_heavy_{_family}_k{_k}"] = _options | {"last_temporal_layer": _k}
@@ -116,28 +112,15 @@ NETWORKS: dict[str, ModelEntry] = {
 def resolve(name: str) -> tuple[str, dict[str, Any]]:
     """Look up a model by name.
 
-    For top- and bottom-heavy models (S3D-G, Figure 2), K indexes layers from 0 (stem) to 10 (``Mixed_5c``).
-    ``top_heavy_*_kK`` is 3D in layers K … 10 and ``bottom_heavy_*_kK`` in layers 0 … K, both inclusive. ``fast_s3d`` is
-    the top-heavy S3D with two 3D layers (section 4.4), i.e. K = 9.
-
     Returns:
-        The name of the module that defines ``build(num_classes, in_channels, **options)``, and the model's options with
-            defaults filled in.
-
-    Raises:
-        UserError: If the name is unknown. The message suggests similar names.
+        The module that defines ``build(num_classes, in_channels, **options)``, and the options with their defaults.
     """
-    try:
-        module, options_model, options = NETWORKS[name]
-    except KeyError:
+    if name not in NETWORKS:
         words = set(re.split(r"[_/\d]+", name.lower())) - {""}
-        similar = [candidate for candidate in NETWORKS if words & set(re.split(r"[_/\d]+", candidate))] or list(
-            NETWORKS
-        )
-        raise UserError(
-            f"model.name: no network is called {name!r}; did you mean one of {', '.join(similar[:12])}? "
-            "`flowdistill list models` lists all"
-        ) from None
+        similar = [candidate for candidate in NETWORKS if words & set(re.split(r"[_/\d]+", candidate))]
+        hint = f"did you mean one of {', '.join((similar or [*NETWORKS])[:12])}? `flowdistill list models` lists all"
+        raise UserError(f"model.name: no network is called {name!r}; {hint}")
+    module, options_model, options = NETWORKS[name]
     return module, options_model.model_validate(options).model_dump(mode="json")
 
 

@@ -20,7 +20,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
     """Build a Video Swin Transformer with 2×4×4 patches.
 
     The endpoints are ``patch_embed`` and ``features.N``, where even N are stages and odd N are 2×2 patch merging
-    layers. ``in_channels`` is 3 for RGB and 2 for flow. See ``SwinOptions`` for ``options``.
+    layers.
     """
     config = parsed(SwinOptions, options, "model.options")
     body = SwinTransformer3d(
@@ -34,6 +34,6 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> HookedNetwo
         patch_embed=partial(PatchEmbed3d, in_channels=in_channels),
     )
     body.head = nn.Identity()  # type: ignore[assignment]
-    names = ["patch_embed", *(f"features.{i}" for i in range(len(body.features)))]
+    endpoints = dict.fromkeys(config.endpoints, channels_first)
     head = PooledHead(body.num_features, num_classes, config.dropout or 0.0, std=0.02)
-    return HookedNetwork(body, head, dict.fromkeys(names, channels_first), ClipInput(in_channels), num_classes)
+    return HookedNetwork(body, head, endpoints, ClipInput(in_channels), num_classes)

@@ -17,7 +17,7 @@ from pipeline_lib.config.objective_base import Start, incompatibilities, inflati
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.options import PretrainedOptions
-from pipeline_lib.models.pretrained.download import unfetchable
+from pipeline_lib.models.pretrained.hub import unfetchable
 from pipeline_lib.models.pretrained.sources import SOURCES, Source
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.run import Run

@@ -13,10 +13,9 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.registry import PLUGINS, streams
 from pipeline_lib.data.loading.batches import CHANNELS, as_words
-from pipeline_lib.models.base import TwoStreams, VideoNetwork
+from pipeline_lib.models.base import PluginNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.plugin import PluginNetwork
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.utils.errors import UserError
 

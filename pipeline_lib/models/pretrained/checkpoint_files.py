@@ -18,7 +18,6 @@ from typing import Any
 import numpy as np
 import safetensors.torch
 import torch
-from safetensors import SafetensorError
 from torch import Tensor
 
 from pipeline_lib.utils.errors import UserError
@@ -71,7 +70,7 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
             loaded = _zip(path)
         elif header[8:9] == b"{":
             loaded = safetensors.torch.load_file(path)
-        elif header[:1] == b"\x80" or header[:1] in (b"(", b"}", b"c"):
+        elif header[:1] in (b"\x80", b"(", b"}", b"c"):
             loaded = _pickle(path)
         elif path.suffix == ".ckpt":
             raise UserError(f"{path}: {EXPORT_TO_NPZ}")
@@ -89,24 +88,14 @@ def read_checkpoint(path: Path) -> dict[str, Tensor]:
             ) from error
         reason = str(error).splitlines()[0] if str(error) else "unreadable pickle"
         raise UserError(f"{path} is refused: it contains code or is corrupt ({reason})") from error
-    except (
-        OSError,
-        EOFError,
-        ValueError,
-        RuntimeError,
-        KeyError,
-        IndexError,
-        SafetensorError,
-        zipfile.BadZipFile,
-    ) as e:
-        reason = str(e).splitlines()[0] if str(e) else type(e).__name__
-        raise UserError(f"{path} cannot be read as a checkpoint; it may be truncated ({reason})") from e
-    # A corrupt pickle can raise anything (AttributeError, TypeError, struct.error, …).
+    # A corrupt file can raise anything (EOFError, AttributeError, struct.error, …).
     except Exception as error:
-        raise UserError(f"{path} cannot be read as a checkpoint ({type(error).__name__}: {error})") from error
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        raise UserError(f"{path} cannot be read as a checkpoint; it may be truncated ({reason})") from error
     tensors = _flatten(loaded)
     if not tensors:
-        raise UserError(f"{path} holds no named tensors; its entries are {_describe(loaded)}")
+        entries = ", ".join(map(str, list(loaded)[:8])) if isinstance(loaded, Mapping) else f"a {type(loaded).__name__}"
+        raise UserError(f"{path} holds no named tensors; its entries are {entries or 'none'}")
     return tensors
 
 
@@ -201,9 +190,3 @@ def _flatten(loaded: Any) -> dict[str, Tensor]:
     ):
         tensors = {name.removeprefix(wrapper): tensor for name, tensor in tensors.items()}
     return tensors
-
-
-def _describe(loaded: Any) -> str:
-    if isinstance(loaded, Mapping):
-        return ", ".join(map(str, list(loaded)[:8])) or "none"
-    return f"a {type(loaded).__name__}"

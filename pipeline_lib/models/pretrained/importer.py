@@ -2,7 +2,6 @@
 
 import importlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -23,30 +22,6 @@ from pipeline_lib.utils.errors import UserError
 
 # Keys that a checkpoint may omit: unused BatchNorm counters and the input normalization.
 OPTIONAL = ("num_batches_tracked", "input_scale", "input_shift")
-
-
-@dataclass
-class Mismatch:
-    """Keys that differ between a checkpoint and a model."""
-
-    missing: list[str] = field(default_factory=list)
-    unexpected: list[str] = field(default_factory=list)
-    misshaped: list[str] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        return bool(self.missing or self.unexpected or self.misshaped)
-
-    def message(self) -> str:
-        """Format the keys one per line, grouped by type of mismatch."""
-        lines: list[str] = []
-        for title, keys in (
-            ("missing (the network has them, the file does not)", self.missing),
-            ("unexpected (the file has them, the network does not)", self.unexpected),
-            ("of another shape", self.misshaped),
-        ):
-            if keys:
-                lines += [f"{len(keys)} {title}:", *(f"  {key}" for key in keys)]
-        return "\n".join(lines)
 
 
 def rename(tensors: Mapping[str, Tensor], name_map: NameMap) -> tuple[dict[str, Tensor], list[str]]:
@@ -84,19 +59,13 @@ def resolve_last(renamed: Mapping[str, Tensor], network: VideoNetwork) -> dict[s
 def fit(
     tensors: Mapping[str, Tensor], network: VideoNetwork, unknown: Iterable[str] = (), *, needs_head: bool = True
 ) -> dict[str, Tensor]:
-    """Validate renamed tensors against a model and return a complete state dict.
+    """Validate renamed tensors against a model and return a complete state dict, in the model's dtypes.
 
-    Args:
-        tensors: Tensors with the model's keys. They are cast to the model's dtypes.
-        network: Target model. Not modified.
-        unknown: Unrecognized checkpoint keys, reported as unexpected.
-        needs_head: If False, the head is neither checked nor returned.
-
-    Raises:
-        UserError: If keys are missing, unexpected or have the wrong shape. The message lists all of them.
+    ``unknown`` are checkpoint keys that could not be renamed. Without ``needs_head``, the head is neither checked nor
+    returned. Raise one ``UserError`` that lists all missing, unexpected and misshaped keys.
     """
     model_state = network.state_dict()
-    mismatch = Mismatch(unexpected=sorted(unknown))
+    missing, misshaped = [], []
     state: dict[str, Tensor] = {}
     for name, reference in model_state.items():
         if not needs_head and name.startswith("head."):
@@ -107,17 +76,23 @@ def fit(
             if tensor.numel() == reference.numel() and tensor.squeeze().shape == reference.squeeze().shape:
                 tensor = tensor.reshape(reference.shape)
             if tensor.shape != reference.shape:
-                mismatch.misshaped.append(f"{name}: {tuple(tensor.shape)} in the file, {tuple(reference.shape)} here")
+                misshaped.append(f"{name}: {tuple(tensor.shape)} in the file, {tuple(reference.shape)} here")
             state[name] = tensor.to(reference.dtype)
         elif name.endswith(OPTIONAL):
             state[name] = reference
         else:
-            mismatch.missing.append(name)
-    mismatch.unexpected += sorted(
-        set(tensors) - set(model_state) - {n for n in tensors if n.endswith("num_batches_tracked")}
-    )
-    if mismatch:
-        raise UserError("the checkpoint does not fit the network.\n" + mismatch.message())
+            missing.append(name)
+    extra = [name for name in tensors if name not in model_state and not name.endswith("num_batches_tracked")]
+    lines = []
+    for title, keys in (
+        ("missing (the network has them, the file does not)", missing),
+        ("unexpected (the file has them, the network does not)", sorted(unknown) + sorted(extra)),
+        ("of another shape", misshaped),
+    ):
+        if keys:
+            lines += [f"{len(keys)} {title}:", *(f"  {key}" for key in keys)]
+    if lines:
+        raise UserError("\n".join(["the checkpoint does not fit the network.", *lines]))
     return state
 
 
@@ -228,18 +203,9 @@ def import_checkpoint(
     options: Mapping[str, Any] | None = None,
     modality: str | None = None,
 ) -> tuple[dict[str, Any], int]:
-    """Convert a pretrained checkpoint and save it in this library's format.
+    """Convert the checkpoint ``file`` of the source ``name`` as ``convert`` does, and save it as ``out``.
 
-    Args:
-        name: Name of the pretrained source.
-        file: Original checkpoint. For TensorFlow, also its folder or prefix.
-        out: Output ``.safetensors`` file.
-        model: Target video model. Defaults to the source's.
-        options: Overrides of the model's options.
-        modality: ``flow`` averages an RGB video model's stem over its channels. Defaults to the checkpoint's.
-
-    Returns:
-        The metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
+    Return the metadata from ``convert`` plus the number of ``tensors``, and the total number of elements.
     """
     source, file = find_source(name), checkpoint_file(file)
     check_digest(file)

@@ -66,7 +66,7 @@ def _training() -> list[str]:
         "pipeline_lib.tasks.classification.presentation",
         "pipeline_lib.tasks.detection.presentation",
         "pipeline_lib.tasks.flow_probe.presentation",
-        "pipeline_lib.models.pretrained.download",
+        "pipeline_lib.models.pretrained.hub",
         "pipeline_lib.models.pretrained.importer",
     ]
 

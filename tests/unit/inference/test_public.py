@@ -12,7 +12,7 @@ from small_tree import HEIGHT, WIDTH, frames_of, write_video
 from pipeline_lib import create_model, load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.models.pretrained import download as availability
+from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.run import Run

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.models.pretrained import download as availability
+from pipeline_lib.models.pretrained import hub as availability
 from pipeline_lib.orchestration import pretrained as starts
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.orchestration.run import with_sources
