@@ -74,10 +74,20 @@ def check_folder_name(role, folder):
         )
 
 
+def requested_names():
+    """Return what names the built-in experiments to load, or None for all of them.
+
+    Snakemake tells a Snakefile nothing about its targets. They are on the command line, as are a cluster job's wildcards.
+    """
+    is_command = "snakemake" in Path(sys.argv[0]).parts[-2:]
+    lists_rules = any(re.fullmatch(r"-l|--lt|--list.*", word) for word in sys.argv)
+    return ["demo", *sys.argv[1:]] if is_command and not lists_rules else None
+
+
 with combine_errors():
     check_repeated_options()
     check_folder_name("project", PROJECT)
-    PLAN = load_plan(PROJECT, changes=config)
+    PLAN = load_plan(PROJECT, changes=config, requested=requested_names())
     check_folder_name("output", PLAN.layout.root)
 CONFIG, LAYOUT, RERUNS = PLAN.configuration, PLAN.layout, Reruns(PLAN)
 SCRATCH = tempfile.TemporaryDirectory()
@@ -187,9 +197,14 @@ def file_inputs(wildcards):
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
 
 
+def target_names(plan):
+    return list(plan.configuration.tables | plan.targets | plan.configuration.experiments)
+
+
 @combine_errors()
 def unknown_target(wildcards):
-    raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, TARGETS)}")
+    names = target_names(load_plan(PROJECT, changes=config))
+    raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, names)}")
 
 
 def runs_to_train():

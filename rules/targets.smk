@@ -68,9 +68,8 @@ rule report:
         target(PLAN.selected),
 
 
-# Every target of workflow/targets.yaml, every table of a paper and every experiment is a rule.
-TARGETS = list(CONFIG.tables | PLAN.targets | CONFIG.experiments)
-for _name in TARGETS:
+# Every target, table and experiment that was loaded is a rule.
+for _name in target_names(PLAN):
 
     rule:
         name:

@@ -75,7 +75,7 @@ def fit(
         write_bytes(config, f"{header}\n{text}".encode())
         logger.info(f"Wrote {output / config.name}")
     with chdir(output):
-        plan = load_plan(project, [config])
+        plan = load_plan(project, [config], requested=())
         if NAME not in plan.configuration.fusions:
             raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
         dataset, model = plan.runs(plan.configuration.fusions[NAME].student)[0].dataset, plan.layout.fusion(NAME)
@@ -117,7 +117,7 @@ def run(
         parsed.directory.mkdir(parents=True, exist_ok=True)
         os.chdir(parsed.directory)
     # Validate here first: these errors can name the config file, which the Snakefile does not know.
-    plan = load_plan(project, files, dict(setting.partition("=")[::2] for setting in parsed.config))
+    plan = load_plan(project, files, dict(setting.partition("=")[::2] for setting in parsed.config), requested=[target])
     # Snakemake keeps only the last of repeated options.
     for option, values in (("--configfile", files), ("--config", parsed.config)):
         forwarded += [option, *map(str, values)] if values else []

@@ -177,9 +177,7 @@ class DatasetConfig(Section):
             except re.error as error:
                 raise ValueError(f"{value!r} is not a valid regular expression ({error})") from None
             if not num_groups:
-                raise ValueError(
-                    f"{value!r}: put the part that identifies the source in parentheses, as in '_(g[0-9]+)_'"
-                )
+                raise ValueError(f"{value!r}: put the part that names the source in parentheses, as in '_(g[0-9]+)_'")
         return value
 
     @model_validator(mode="after")
@@ -306,11 +304,9 @@ class Motion(Section):
             return Motion(
                 method=parameters.source, frame_offset=self.frame_offset, parameters=parameters.source_parameters
             )
-        method = METHODS[self.method]
-        computed = method.is_flow and not method.reads_files
-        return (
-            Motion(method=self.method, frame_offset=self.frame_offset, parameters=self.parameters) if computed else None
-        )
+        if not METHODS[self.method].is_flow or METHODS[self.method].reads_files:
+            return None
+        return Motion(method=self.method, frame_offset=self.frame_offset, parameters=self.parameters)
 
     @property
     def methods(self) -> list[MotionMethodEntry]:

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
-from pipeline_lib.config.merge import Key, Sources
+from pipeline_lib.config.merge import Key
 from pipeline_lib.utils.errors import UserError
 
 MAX_SHOWN = 12
@@ -83,11 +83,6 @@ def _chosen(nodes: list[Mapping[str, Any]], value: Any) -> list[Mapping[str, Any
     return [node for node, count in zip(candidates, missing, strict=True) if count == min(missing)]
 
 
-def valid_keys(model: type[BaseModel], key: Sequence[str], data: Any) -> list[str]:
-    """Return the valid keys of the section at ``key``, using ``data`` to select among union members."""
-    return sorted({name for node in nodes_at(model, key, data) for name in node.get("properties", {})})
-
-
 def _key(location: Sequence[int | str], data: Any, is_of_section: bool) -> Key:
     """Convert a pydantic error location to the user's key by dropping union tags."""
     key: list[str] = []
@@ -136,7 +131,8 @@ def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -
         if len(choices) > 1 and "Did you mean" in problem:
             problem += f" Valid: {', '.join(choices)}."
     elif kind == "extra_forbidden":
-        problem = f"unknown key. {nearest(key[-1], valid_keys(model, key[:-1], values))}"
+        valid = {name for node in nodes_at(model, key[:-1], values) for name in node.get("properties", {})}
+        problem = f"unknown key. {nearest(key[-1], valid)}"
     elif kind in ("missing", "union_tag_not_found"):
         key = (*key, "name") if kind == "union_tag_not_found" else key
         problem = "this required key is missing."
@@ -145,17 +141,12 @@ def _problem_of(error: Mapping[str, Any], model: type[BaseModel], values: Any) -
     elif is_of_section:
         problem = f"{error['msg'].removeprefix('Value error, ')}."
     else:
-        value_repr = repr(value)
-        problem = f"the value {value_repr:.80} is not valid: {error['msg'].removeprefix('Value error, ')}."
+        problem = f"the value {value!r:.80} is not valid: {error['msg'].removeprefix('Value error, ')}."
     return key, problem
 
 
 def parsed(model: type[Checked], values: Mapping[str, Any], where: str) -> Checked:
-    """Validate ``values`` against ``model`` in lax mode (e.g. a list is accepted for a tuple).
-
-    Raises:
-        UserError: If a key is unknown or a value is invalid. The key is prefixed with ``where``.
-    """
+    """Validate ``values`` against ``model`` in lax mode. Raise ``UserError``, with ``where`` before the key."""
     try:
         return model.model_validate(dict(values))
     except ValidationError as error:
@@ -171,13 +162,3 @@ def combine_errors(problems: Sequence[str]) -> UserError:
     lines = "\n".join(f"  {problem}" for problem in problems[:MAX_SHOWN])
     more = f"\n  … and {len(problems) - MAX_SHOWN} more" if len(problems) > MAX_SHOWN else ""
     return UserError(f"The configuration has {len(problems)} problems:\n{lines}{more}")
-
-
-def validation_message(error: ValidationError, model: type[BaseModel], sources: Sources) -> UserError:
-    """Convert a validation error into a ``UserError`` that gives the file and key of each problem."""
-    return combine_errors(
-        [
-            f"{sources.origin(key)}: {'.'.join(key)}: {problem}"
-            for key, problem in problems_of(error, model, sources.values)
-        ]
-    )

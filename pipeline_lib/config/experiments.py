@@ -79,9 +79,9 @@ class Experiment(Section):
     """Layers whose pooled features are saved for every evaluated video and plotted with t-SNE in the report."""
 
     @property
-    def networks(self) -> dict[tuple[str, ...], ModelConfig]:
-        """All models that the experiment builds, by configuration key."""
-        return {("model",): self.model} | {("objective", key): model for key, model in self.objective.networks.items()}
+    def networks(self) -> dict[str, ModelConfig]:
+        """All models that the experiment builds, by dotted configuration key."""
+        return {"model": self.model} | {f"objective.{key}": model for key, model in self.objective.networks.items()}
 
     @property
     def visualization_protocol(self) -> str | None:

@@ -143,10 +143,7 @@ class InferenceConfig(Section):
         return self.frame_format.model_copy(update={"fps": self.fps})
 
     def _check_names(self) -> None:
-        for key, name, known in (
-            ("task", self.task, TASKS),
-            ("head", self.head and self.head.name, _HEADS),
-        ):
+        for key, name, known in (("task", self.task, TASKS), ("head", self.head and self.head.name, _HEADS)):
             if name is not None and name not in known:
                 raise UserError(f"unknown {key} {name!r}")
         family = NETWORKS[self.model.name]

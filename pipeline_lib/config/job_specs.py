@@ -121,11 +121,8 @@ class TrainingSpec(Section):
         if self.objective.needs_teacher and self.teacher is None:
             raise UserError(f"experiment {self.experiment}: the objective {self.objective.name} needs a teacher")
         taught_by_flow = self.teacher is not None and "flow" in streams(self.teacher.modality)
-        beside = self.objective.reads_motion or taught_by_flow
-        for key, text in (
-            *self.objective.recipe_problems(self.recipe),
-            *motion_problems(self.recipe, self.modality, beside),
-        ):
+        problems = motion_problems(self.recipe, self.modality, self.objective.reads_motion or taught_by_flow)
+        for key, text in (*self.objective.recipe_problems(self.recipe), *problems):
             raise UserError(f"experiment {self.experiment}: recipe.{key}: {text}")
         return self
 

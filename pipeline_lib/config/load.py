@@ -8,16 +8,16 @@ import itertools
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
-from typing import Any
+from typing import Any, get_origin
 
 import yaml
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
-from pipeline_lib.config.errors import nearest, nodes_at, validation_message
+from pipeline_lib.config.errors import combine_errors, nearest, nodes_at, problems_of
 from pipeline_lib.config.merge import COMMAND_LINE, WORKFLOW_FOLDER, Key, Sources, read_sources
-from pipeline_lib.config.objective_base import ModelEntry
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import merged
 from pipeline_lib.config.validate import check_references
@@ -53,46 +53,31 @@ def split_setting(setting: str) -> tuple[Key, str]:
     return names, text
 
 
-def parsed_value(setting: str, text: str) -> Any:
-    """Parse a setting's value. Raise ``UserError`` if it is neither JSON nor YAML."""
+def _wants_text(key: Key, values: Any) -> bool:
+    """Return whether the schema accepts only strings at a key."""
+    return {node.get("type") for node in nodes_at(Config, key, values)} - {"null"} == {"string"}
+
+
+def _nested(key: Sequence[str], value: Any) -> Any:
+    """Turn the key ``a.b`` and its value into ``{a: {b: value}}``."""
+    return {key[0]: _nested(key[1:], value)} if key else value
+
+
+def _apply_setting(sources: Sources, setting: str) -> None:
+    """Apply an override such as ``experiments.d3d_demo.seeds=[0, 1]`` in place."""
+    key, text = split_setting(setting)
+    section = Config.model_fields.get(key[0])
+    # A key inside an unknown entry would create an entry without its required keys.
+    if len(key) > 2 and section is not None and get_origin(section.annotation) is dict:
+        entries = sources.values.get(key[0])
+        names = list(entries) if isinstance(entries, dict) else []
+        if key[1] not in names:
+            raise UserError(f"{SET} {setting}: there is no `{key[1]}` in {key[0]}. {nearest(key[1], names)}")
     try:
-        return value_of(text)
+        value = text if _wants_text(key, sources.values) else value_of(text)
     except (yaml.YAMLError, RecursionError, ValueError):
         raise UserError(f"{SET} {setting}: the value is neither JSON nor YAML.") from None
-
-
-def _wants_text_alone(model: type[BaseModel], key: Key, values: Any) -> bool:
-    """Return whether the schema accepts only strings at a key."""
-    kinds = {node.get("type") for node in nodes_at(model, key, values)}
-    return kinds == {"string"} or kinds == {"string", "null"}
-
-
-def _check_entry(sources: Sources, setting: str, names: Key, model: type[BaseModel]) -> None:
-    """Reject a key inside an unknown entry, which would create an entry without its required keys."""
-    known = sources.values.get(names[0])
-    is_by_name = not [key for node in nodes_at(model, names[:1], {}) for key in node.get("properties", {})]
-    if len(names) > 2 and is_by_name and names[0] in model.model_fields:
-        entries = known if isinstance(known, Mapping) else {}
-        if names[1] not in entries:
-            raise UserError(f"{SET} {setting}: there is no `{names[1]}` in {names[0]}. {nearest(names[1], entries)}")
-
-
-def apply_settings(sources: Sources, settings: Sequence[str], model: type[BaseModel]) -> None:
-    """Apply overrides to ``sources`` in place, in order.
-
-    Args:
-        sources: The merged configuration files.
-        settings: Strings such as ``experiments.d3d_demo.seeds=[0, 1]``.
-        model: The root schema, which says which values are strings.
-    """
-    for setting in settings:
-        names, text = split_setting(setting)
-        _check_entry(sources, setting, names, model)
-        value = text if _wants_text_alone(model, names, sources.values) else parsed_value(setting, text)
-        nested: Any = value
-        for name in reversed(names):
-            nested = {name: nested}
-        sources.merge(nested, SET)
+    sources.merge(_nested(key, value), SET)
 
 
 def of_snakemake(changes: Mapping[str, Any] | None) -> tuple[dict[str, Any], list[str]]:
@@ -103,7 +88,7 @@ def of_snakemake(changes: Mapping[str, Any] | None) -> tuple[dict[str, Any], lis
     return others, [setting for text in texts for setting in _BETWEEN.split(str(text).strip()) if setting]
 
 
-def retype(sources: Sources, model: type[BaseModel]) -> None:
+def _retype(sources: Sources) -> None:
     """Convert the values from Snakemake's ``--config`` to the schema's types, in place.
 
     Snakemake guesses the type of a plain value (``output=2024`` becomes a number) and keeps values inside braces as
@@ -114,17 +99,17 @@ def retype(sources: Sources, model: type[BaseModel]) -> None:
         for name in key[:-1]:
             holder = holder.get(name) if isinstance(holder, dict) else None
         if isinstance(holder, dict) and key[-1] in holder:
-            holder[key[-1]] = _retyped(holder[key[-1]], key, sources.values, model)
+            holder[key[-1]] = _retyped(holder[key[-1]], key, sources.values)
 
 
-def _retyped(value: Any, key: Key, values: Any, model: type[BaseModel]) -> Any:
+def _retyped(value: Any, key: Key, values: Any) -> Any:
     # The schema is slow to build, so it is consulted only for values that could change.
     if isinstance(value, list):
         guessed = [_guessed(item) for item in value]
-        return value if guessed == value or set(_item_types(model, key, values)) <= {"string"} else guessed
+        return value if guessed == value or set(_item_types(key, values)) <= {"string"} else guessed
     if isinstance(value, int | float) and not isinstance(value, bool) and len(key) == 1:
-        return str(value) if _wants_text_alone(model, key, values) else value
-    return value if _guessed(value) == value or _wants_text_alone(model, key, values) else _guessed(value)
+        return str(value) if _wants_text(key, values) else value
+    return value if _guessed(value) == value or _wants_text(key, values) else _guessed(value)
 
 
 def _guessed(value: Any) -> Any:
@@ -134,8 +119,8 @@ def _guessed(value: Any) -> Any:
         return value
 
 
-def _item_types(model: type[BaseModel], key: Key, values: Any) -> Iterator[str | None]:
-    for node in nodes_at(model, key, values):
+def _item_types(key: Key, values: Any) -> Iterator[str | None]:
+    for node in nodes_at(Config, key, values):
         if isinstance(node.get("items"), Mapping):
             yield node["items"].get("type")
         for item in node.get("prefixItems", ()):
@@ -187,9 +172,7 @@ def _sweep(sources: Sources, name: str, base: dict[str, Any], sweep: Any) -> Non
         for key, value in zip(sweep, point, strict=True):
             variant += f"_{key.rpartition('.')[2]}_{_slug(value)}"
             settings.append(f"{key}={value}")
-            for part in reversed(key.split(".")):
-                value = {part: value}
-            values = _inherit(values, value)
+            values = _inherit(values, _nested(key.split("."), value))
         if variant in sources.values["experiments"]:
             raise _error(sources, name, "sweep", f"the experiment `{variant}` would be defined twice.")
         values["description"] = f"{base.get('description', name)} ({', '.join(settings)})"
@@ -223,10 +206,10 @@ def find_project() -> Path:
 
 def load(
     base: Path = CONFIGURATION_FILE,
-    overlays: Iterable[Path] = (),
+    overlays: Sequence[Path] = (),
     changes: Mapping[str, Any] | None = None,
-    networks: Mapping[str, ModelEntry] | None = None,
     settings: Sequence[str] = (),
+    requested: Iterable[str] | None = None,
 ) -> tuple[Config, Sources]:
     """Read, merge and validate the configuration. Also return the file that set each value.
 
@@ -234,16 +217,26 @@ def load(
         base: Path of config.yaml. The files in ``workflow/`` next to it are read too.
         overlays: Additional configuration files. Later ones take precedence.
         changes: Values from Snakemake's ``--config``, which override all files. The key ``set`` holds settings.
-        networks: The model registry by name. None skips the validation of ``model``.
         settings: Dotted ``KEY=VALUE`` overrides, applied last.
+        requested: Targets, or paths or arguments that contain their names. Built-in experiments that neither these nor
+            the user's configuration need are not loaded. None loads all.
 
     Raises:
         UserError: If the configuration is invalid. The message gives the file, key, value and closest valid name.
     """
     plain, snakemake_settings = of_snakemake(changes)
-    sources = read_sources(base, overlays, plain)
-    retype(sources, Config)
-    apply_settings(sources, [*snakemake_settings, *settings], Config)
+    settings = [*snakemake_settings, *settings]
+    if requested is not None:
+        # After an error everything is loaded, so that the message can suggest any name.
+        with suppress(UserError):
+            return _resolve(read_sources(base, overlays, plain, [*requested, *settings]), settings, base)
+    return _resolve(read_sources(base, overlays, plain, None), settings, base)
+
+
+def _resolve(sources: Sources, settings: Sequence[str], base: Path) -> tuple[Config, Sources]:
+    _retype(sources)
+    for setting in settings:
+        _apply_setting(sources, setting)
     expand_variants(sources)
     plugins = sources.values.get("plugins", [])
     try:
@@ -257,15 +250,12 @@ def load(
         text = json.dumps(sources.values, default=str)
         configuration = Config.model_validate_json(text, strict=True)
     except ValidationError as error:
-        raise validation_message(error, Config, sources) from None
-    check_references(configuration, sources, networks)
-    _find_lists_beside(base, configuration)
-    return configuration, sources
-
-
-def _find_lists_beside(base: Path, configuration: Config) -> None:
-    """Resolve built-in list files relative to config.yaml, since Snakemake may run with ``--directory``."""
+        problems = problems_of(error, Config, sources.values)
+        raise combine_errors([f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in problems]) from None
+    check_references(configuration, sources)
+    # Built-in lists are relative to config.yaml, since Snakemake may run with `--directory`.
     for dataset in configuration.datasets.values():
         for name, value in dataset.annotations.items():
             if value is not None and WORKFLOW_FOLDER in Path(value).parents:
                 dataset.annotations[name] = str(base.parent / value)
+    return configuration, sources

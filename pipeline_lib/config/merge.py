@@ -17,6 +17,7 @@ Key = tuple[str, ...]
 WORKFLOW_FOLDER = Path("workflow")
 COMMAND_LINE = "--config or --configfile"
 """Snakemake merges both before the workflow sees them."""
+_TOP_LEVEL_KEY = re.compile(r"""^["']?(\w+)["']? *:""", re.MULTILINE)
 
 
 class _UniqueKeyLoader(yaml.CSafeLoader):
@@ -64,7 +65,7 @@ def read_yaml(path: Path) -> dict[str, Any]:
         return {}
     if not isinstance(content, dict):
         raise UserError(f"{path}: a mapping of keys to values is expected, not {content!r:.60}.")
-    return {str(key): _with_text_keys(value) for key, value in content.items()}
+    return dict(_with_text_keys(content))
 
 
 @functools.lru_cache(maxsize=256)
@@ -121,7 +122,7 @@ class Sources:
         return next(iter(self.origins.values()), "config.yaml")
 
 
-def _entries(folder: Path) -> Iterable[Path]:
+def _entries(folder: Path) -> list[Path]:
     return sorted(path for path in folder.glob("*.yaml") if not path.name.startswith((".", "_")))
 
 
@@ -135,13 +136,40 @@ def _add_entry(sources: Sources, section: str, name: str, value: Any, path: Path
     sources.workflow.add(str(path))
 
 
-def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str, Any] | None = None) -> Sources:
+def _words(value: Any) -> set[str]:
+    return set(re.findall(r"\w+", str(value)))
+
+
+def _needed_entries(files: Mapping[str, list[Path]], names: set[str]) -> dict[Path, set[str]]:
+    """Find the built-in entries among ``names`` and all that they refer to, parsing only the files that define them."""
+    texts = {path: path.read_text("utf-8", "replace") for paths in files.values() for path in paths}
+    defined = {path: set(_TOP_LEVEL_KEY.findall(text)) for path, text in texts.items()}
+    table_words = _words(" ".join(texts[path] for path in files["tables"]))
+    table_names = {name for path in files["tables"] for name in defined[path]}
+    # The experiments of a sweep have no key in their file.
+    names = names.union(*(defined[path] for path, text in texts.items() if "sweep:" in text))
+    needed: dict[Path, set[str]] = {path: set() for path in texts}
+    while pending := [path for path in texts if (names & defined[path]) - needed[path]]:
+        for path in pending:
+            entries = read_yaml(path)
+            needed[path] = names & defined[path]
+            names |= _words([entries.get(name) for name in needed[path]])
+            # The report of a paper's experiment quotes every table that lists it.
+            if path in files["experiments"] and needed[path] & table_words:
+                names |= table_names
+    return needed
+
+
+def read_sources(
+    base: Path, overlays: Iterable[Path], changes: Mapping[str, Any], requested: Iterable[str] | None
+) -> Sources:
     """Read and merge all configuration sources. Later ones take precedence.
 
     1. The built-in files next to ``base``: ``workflow/presets/*.yaml`` (sections of the configuration),
        ``workflow/recipes/*.yaml`` (one recipe per file, named after it), ``workflow/experiments/*.yaml``,
        ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names begin with ``_`` only hold YAML
-       anchors.
+       anchors. Unless ``requested`` is None, experiments, targets and tables are loaded only if their name occurs in
+       it, in 2 to 4, or in another loaded entry.
     2. ``base`` (config.yaml).
     3. ``overlays`` (``--configfile``), in order.
     4. ``changes`` (``--config``).
@@ -150,24 +178,28 @@ def read_sources(base: Path, overlays: Iterable[Path] = (), changes: Mapping[str
         raise UserError(
             f"{base}: there is no such file. Run this in the pipeline's folder, or name that folder with --project."
         )
-    sources = Sources()
-    workflow = base.parent / WORKFLOW_FOLDER
+    layers = [(read_yaml(path), str(path)) for path in (base, *overlays)]
+    layers.append((_with_text_keys(dict(changes)), COMMAND_LINE))
+    sources, workflow = Sources(), base.parent / WORKFLOW_FOLDER
     for path in _entries(workflow / "presets"):
         sources.merge(read_yaml(path), str(path))
         sources.workflow.add(str(path))
     for path in _entries(workflow / "recipes"):
         _add_entry(sources, "recipes", path.stem, read_yaml(path), path)
-    for section, paths in (
-        ("experiments", _entries(workflow / "experiments")),
-        ("targets", [path for path in [workflow / "targets.yaml"] if path.is_file()]),
-        ("tables", _entries(workflow / "tables")),
-    ):
+    files = {
+        "experiments": _entries(workflow / "experiments"),
+        "targets": list(workflow.glob("targets.yaml")),
+        "tables": _entries(workflow / "tables"),
+    }
+    needed = (
+        None if requested is None else _needed_entries(files, _words([*requested, *(values for values, _ in layers)]))
+    )
+    for section, paths in files.items():
         for path in paths:
-            for name, value in read_yaml(path).items():
-                if not name.startswith("_"):
-                    _add_entry(sources, section, name, value, path)
-    for path in (base, *overlays):
-        sources.merge(read_yaml(path), str(path))
-    if changes:
-        sources.merge(_with_text_keys(dict(changes)), COMMAND_LINE)
+            if needed is None or needed[path]:
+                for name, value in read_yaml(path).items():
+                    if not name.startswith("_") and (needed is None or name in needed[path]):
+                        _add_entry(sources, section, name, value, path)
+    for values, origin in layers:
+        sources.merge(values, origin)
     return sources

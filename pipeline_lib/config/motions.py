@@ -79,7 +79,6 @@ class TVL1Parameters(MotionParameters):
 
     @property
     def uses_gpu(self) -> bool:
-        """True except in ``library`` mode."""
         return self.mode != "library"
 
 
@@ -132,17 +131,14 @@ class RAFTParameters(MotionParameters):
 
     @property
     def uses_gpu(self) -> bool:
-        """Always true."""
         return True
 
     @property
     def weights_file(self) -> Path | None:
-        """Path given by ``weights``, or None for a torchvision weights name."""
         return named_file(self.weights)
 
     @property
     def named_weights(self) -> tuple[str, str] | None:
-        """The torchvision model and weights names, or None if ``weights`` is a file."""
         return None if self.weights_file else (f"raft_{self.model}", self.weights)
 
 
@@ -172,22 +168,18 @@ class FlowEdgesParameters(MotionParameters):
 
     @property
     def sources(self) -> Sequence[str]:
-        """The source flow method."""
         return (self.source,)
 
     @property
     def uses_gpu(self) -> bool:
-        """Whether the source method benefits from a GPU."""
         return self._of_source.uses_gpu
 
     @property
     def weights_file(self) -> Path | None:
-        """The source method's weights file."""
         return self._of_source.weights_file
 
     @property
     def named_weights(self) -> tuple[str, str] | None:
-        """The source method's torchvision model and weights names."""
         return self._of_source.named_weights
 
     @property

@@ -16,12 +16,7 @@ from pipeline_lib.tasks.detection.proposals_config import TrainingBoxes
 
 
 class ImageNet(NamedTuple):
-    """ImageNet-pretrained 2D weights that can initialize a video model.
-
-    Attributes:
-        source: Name of the weights.
-        options: Model options required to load them.
-    """
+    """The name of ImageNet weights that can initialize a video model, and the options required to load them."""
 
     source: str
     options: dict[str, Any] = {}
@@ -102,13 +97,7 @@ class PluginOptions(NetworkOptions):
 
 
 class Start(NamedTuple):
-    """A model, as the source or destination of initial weights.
-
-    Attributes:
-        name: Name in the model registry.
-        options: Options of its family.
-        modality: Input modality, ``rgb`` or ``flow``.
-    """
+    """A registered model and its modality (``rgb`` or ``flow``), as the source or destination of initial weights."""
 
     name: str
     options: NetworkOptions
@@ -298,10 +287,7 @@ class ObjectiveSettings(Section):
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
         """Yield ``(key, reason)`` for each recipe setting that is incompatible with this objective."""
         if recipe.val_every and self.task is None:
-            yield (
-                "val_every",
-                f"the objective `{self.name}` has no classifier to validate; set 0",
-            )
+            yield "val_every", f"the objective `{self.name}` has no classifier to validate; set 0"
         if recipe.epochs is not None and self.needs_keyframes:
             yield "epochs", f"the objective `{self.name}` samples keyframes, and epochs count videos; set steps"
         if recipe.precise_bn_batches and self.is_frozen:

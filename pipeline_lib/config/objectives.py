@@ -51,11 +51,9 @@ class Classification(ObjectiveSettings):
 
     @property
     def is_frozen(self) -> bool:
-        """True for linear probing."""
         return self.freeze_backbone
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also reject feature normalization over a micro-batch of one clip."""
         yield from super().recipe_problems(recipe)
         if self.multi_label and recipe.mixup is not None:
             yield "mixup", "it does not apply to `multi_label`; set it to null"
@@ -100,25 +98,19 @@ class Distillation(ObjectiveSettings):
         return one_of([*get_args(BuiltinDistance), *PLUGINS["distance"]])(value)
 
     @model_validator(mode="after")
-    def _check_teacher_layer(self) -> "Distillation":
+    def _check_options(self) -> "Distillation":
         if (self.endpoint == "logits") != self.distills_logits:
             raise ValueError("teacher_endpoint: logits are distilled from logits, features from features")
-        return self
-
-    @model_validator(mode="after")
-    def _check_temperature(self) -> "Distillation":
         if self.temperature != 1.0 and self.distance != "kl":
             raise ValueError(f"temperature: `{self.distance}` has none; set distance to kl, or leave it out")
         return self
 
     @property
     def teacher_layer_name(self) -> str:
-        """The teacher layer to distill from."""
         return self.teacher_endpoint or self.endpoint
 
     @property
     def distills_logits(self) -> bool:
-        """Whether logits are distilled."""
         return self.teacher_layer_name == "logits"
 
     @property
@@ -150,7 +142,6 @@ class StemDistillation(ObjectiveSettings):
 
     @property
     def subsets(self) -> tuple[str, ...]:
-        """The training videos and, unless disabled, the unlabeled ones."""
         return ("train", "unlabeled") if self.unlabeled else ("train",)
 
 
@@ -192,20 +183,15 @@ class FlowRegression(ObjectiveSettings):
         if self.freeze_backbone and self.decoder == "none":
             raise ValueError("freeze_backbone: without a decoder (decoder: none) nothing would be trained")
         if self.freeze_backbone and self.ce_weight:
-            raise ValueError(
-                "freeze_backbone: true trains the decoder alone, which is discarded with an action loss (ce_weight: "
-                f"{self.ce_weight:g}); set ce_weight to 0"
-            )
+            raise ValueError("freeze_backbone: an action loss discards the trained decoder; set ce_weight to 0")
         return self
 
     @property
     def task(self) -> str | None:
-        """Flow if there is no action loss, otherwise classification."""
         return "flow" if self.ce_weight == 0 else super().task
 
     @property
     def aux_head(self) -> str | None:
-        """Module of the flow decoder if flow is evaluated, otherwise None."""
         return "pipeline_lib.tasks.flow_probe.head" if self.task == "flow" else None
 
     @property
@@ -215,7 +201,6 @@ class FlowRegression(ObjectiveSettings):
 
     @property
     def is_frozen(self) -> bool:
-        """Whether only the decoder is trained."""
         return self.freeze_backbone
 
 
@@ -264,19 +249,11 @@ class MotionDistillation(ObjectiveSettings):
     """Sample the start time of each clip independently. If false, vq is aligned with mk, and vk with mq."""
 
     @model_validator(mode="after")
-    def _check_threshold(self) -> "MotionDistillation":
+    def _check_options(self) -> "MotionDistillation":
         if self.threshold_of == "clip_fraction" and self.threshold >= 1.0:
-            raise ValueError(
-                f"threshold: {self.threshold}; with threshold_of `clip_fraction` it must be a fraction below 1"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_cross_loss(self) -> "MotionDistillation":
+            raise ValueError(f"threshold: {self.threshold}; with threshold_of `clip_fraction` it must be below 1")
         if self.reads_motion and "cross" not in self.losses:
-            raise ValueError(
-                "losses: only `cross` lets the motion pathway teach the visual one; add it, or set [visual]"
-            )
+            raise ValueError("losses: only `cross` lets the motion pathway teach; add it, or set [visual]")
         return self
 
     @property
@@ -286,22 +263,18 @@ class MotionDistillation(ObjectiveSettings):
 
     @property
     def reads_motion(self) -> bool:
-        """Whether there is a motion pathway."""
         return self.losses != ["visual"]
 
     @property
     def needs_strength(self) -> bool:
-        """Whether motion clips are filtered by ``threshold``."""
         return self.reads_motion and self.threshold > 0
 
     @property
     def networks(self) -> dict[str, ModelConfig]:
-        """The motion pathway, if any."""
         return {"motion_network": self.motion_network} if self.reads_motion else {}
 
     @property
     def clip_lengths(self) -> dict[str, int]:
-        """Clip length of the motion pathway."""
         return {"motion_network": self.motion_frames}
 
     @property
@@ -310,20 +283,11 @@ class MotionDistillation(ObjectiveSettings):
         return super().passes + 1
 
     def recipe_problems(self, recipe: Recipe) -> Iterator[tuple[str, str]]:
-        """Also reject segment sampling, and unsynchronized BatchNorm, whose statistics would leak the positive key."""
         yield from super().recipe_problems(recipe)
         if recipe.sampling.spacing == "segments":
-            yield (
-                "sampling",
-                "spacing: `segments` gives both views the whole video; the objective `modist` contrasts different "
-                "parts of it and needs `stride`",
-            )
+            yield "sampling", "spacing: `segments` gives both views the whole video; `modist` needs `stride`"
         if not recipe.sync_bn:
-            yield (
-                "sync_bn",
-                "false would leak the positive key through BatchNorm statistics (MoCo, section 3.3); the objective "
-                "`modist` needs true",
-            )
+            yield "sync_bn", "`modist` needs true, or BatchNorm statistics leak the positive key (MoCo, section 3.3)"
 
 
 class PluginObjective(ObjectiveSettings):
@@ -341,17 +305,14 @@ class PluginObjective(ObjectiveSettings):
 
     @property
     def needs_teacher(self) -> bool:  # type: ignore[override]
-        """Whether it was registered with ``teacher=True``."""
         return PLUGINS["objective"][self.name].needs_teacher
 
     @property
     def reads_motion(self) -> bool:
-        """Whether it was registered with the modality ``flow``."""
         return "flow" in PLUGINS["objective"][self.name].modalities
 
     @property
     def needs_flow(self) -> bool:  # type: ignore[override]
-        """Whether it reads motion, which is always flow."""
         return self.reads_motion
 
 

@@ -60,9 +60,7 @@ class Hardware(Section):
     @model_validator(mode="after")
     def _one_of_both(self) -> Self:
         if self.compile and self.activation_checkpointing == "always":
-            raise ValueError(
-                "activation_checkpointing: it does not work with `compile: true`; set never, or compile: false"
-            )
+            raise ValueError("activation_checkpointing: it does not work with `compile: true`; set never")
         return self
 
 
@@ -119,10 +117,7 @@ class Config(Section):
         by_name: dict[str, Target] = {}
         for name, target in self.targets.items():
             tables = [self.tables[table] for table in target.tables]
-            experiment_names = [
-                *target.experiments,
-                *(experiment for table in tables for experiment in table.experiments),
-            ]
+            experiment_names = target.experiments + [experiment for table in tables for experiment in table.experiments]
             if target.evaluate_teachers:
                 teachers = [getattr(self.experiments[student], "teacher", None) for student in experiment_names]
                 experiment_names += filter(None, teachers)

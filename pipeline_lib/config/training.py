@@ -96,6 +96,12 @@ class RandAugment(Section):
     which would misalign the frames with their flow."""
 
 
+def _check_range(name: str, bounds: tuple[float, float], limit: float = inf) -> None:
+    low, high = bounds
+    if not 0 < low <= high <= limit or high == inf:
+        raise ValueError(f"{name}: {[low, high]} is not a range of positive numbers in ascending order, up to {limit}")
+
+
 class Erasing(Section):
     """Random erasing (Zhong et al. 2020) as in torchvision, with the same rectangle in all frames of a clip.
 
@@ -111,9 +117,8 @@ class Erasing(Section):
 
     @model_validator(mode="after")
     def _ranges(self) -> "Erasing":
-        for name, (low, high), limit in (("area", self.area, 1.0), ("aspect", self.aspect, inf)):
-            if not 0 < low <= high <= limit or high == inf:
-                raise ValueError(f"{name}: {[low, high]} is not a range of positive numbers in ascending order")
+        _check_range("area", self.area, limit=1.0)
+        _check_range("aspect", self.aspect)
         return self
 
 
@@ -205,10 +210,7 @@ class SamplingConfig(Section):
     def _check_crop_size(self) -> "SamplingConfig":
         if self.resize is not None:
             if self.short_side is not None:
-                raise ValueError(
-                    f"resize: {list(self.resize)} and short_side {list(self.short_side)} exclude each other; set one "
-                    "of them to null"
-                )
+                raise ValueError(f"resize: {list(self.resize)} and short_side exclude each other; set one to null")
             if min(self.resize) < self.crop:
                 raise ValueError(f"crop: {self.crop} does not fit into resize, {list(self.resize)} (height, width)")
             return self
@@ -221,32 +223,15 @@ class SamplingConfig(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_augmentation_enabled(self) -> "SamplingConfig":
-        for name in ("color_jitter", "color_mixing", "rand_augment", "random_erasing"):
+    def _check_augmentations(self) -> "SamplingConfig":
+        _check_range("aspect", self.aspect)
+        if self.area is not None:
+            _check_range("area", self.area, limit=1.0)
+        for name in ("color_jitter", "color_mixing", "rand_augment", "random_erasing", "area"):
             if getattr(self, name) and self.augmentation == "none":
-                raise ValueError(f"{name}: needs random sampling, but augmentation is `none`; remove one of them")
-        return self
-
-    @model_validator(mode="after")
-    def _check_pairs(self) -> "SamplingConfig":
+                raise ValueError(f"{name}: needs random sampling, but augmentation `none` takes the center; remove one")
         if self.frame_offset is not None and self.spacing != "segments":
             raise ValueError("frame_offset: frame pairs need `spacing: segments`")
-        return self
-
-    @model_validator(mode="after")
-    def _check_area(self) -> "SamplingConfig":
-        low, high = self.aspect
-        if not 0 < low <= high < inf:
-            raise ValueError(f"aspect: {[low, high]} is not a range of positive numbers in ascending order")
-        if self.area is None:
-            return self
-        low, high = self.area
-        if not 0 < low <= high <= 1:
-            raise ValueError(f"area: {[low, high]} is not a range of fractions with 0 < min ≤ max ≤ 1")
-        if self.augmentation == "none":
-            raise ValueError(
-                "area: needs random crops, but augmentation `none` takes the center crop; remove one of them"
-            )
         return self
 
 
@@ -325,10 +310,7 @@ class Recipe(Section):
             return self
         for name in ("milestones", "restarts"):
             if getattr(schedule, name):
-                raise ValueError(
-                    f"schedule.{name}: these are steps, which a training in epochs may never reach; set [] and use "
-                    "milestone_epochs"
-                )
+                raise ValueError(f"schedule.{name}: these are steps, not epochs; set [] and use milestone_epochs")
         if schedule.warmup_steps and schedule.warmup_epochs:
             raise ValueError("schedule.warmup_epochs: set either this or warmup_steps, and the other to 0")
         if max([schedule.warmup_epochs, *schedule.milestone_epochs]) >= self.epochs:
@@ -336,28 +318,15 @@ class Recipe(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_micro_batch_size(self) -> "Recipe":
-        if self.micro_batch_size is not None and self.micro_batch_size > self.global_batch_size:
-            raise ValueError(
-                f"micro_batch_size: {self.micro_batch_size} is more than global_batch_size, {self.global_batch_size}; "
-                "set at "
-                "most that, or null"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_frozen_bn_options(self) -> "Recipe":
+    def _check_batches(self) -> "Recipe":
+        micro, total = self.micro_batch_size, self.global_batch_size
+        if micro is not None and micro > total:
+            raise ValueError(f"micro_batch_size: {micro} is more than global_batch_size, {total}; set at most that")
+        if self.mixup is not None and total < 2:
+            raise ValueError("mixup: a clip is mixed with another of its batch; set global_batch_size to at least 2")
         for name in ("sync_bn", "batch_norm_momentum", "precise_bn_batches"):
             if self.frozen_batch_norm and getattr(self, name):
                 raise ValueError(f"{name}: with frozen_batch_norm the statistics do not change; leave one of them out")
-        return self
-
-    @model_validator(mode="after")
-    def _check_mixup_batch_size(self) -> "Recipe":
-        if self.mixup is not None and self.global_batch_size < 2:
-            raise ValueError(
-                "mixup: a clip is mixed with another of its batch, and global_batch_size is 1; set at least 2"
-            )
         return self
 
     def with_overrides(self, overrides: dict[str, Any]) -> dict[str, Any]:
@@ -404,51 +373,35 @@ class Recipe(Section):
             micro_batch_size = min(micro_batch_size, batch_size)
         # An epoch of smaller batches has more steps.
         epoch_scale = debug_scale * batch_size / self.global_batch_size
-        return self.model_copy(
-            update={
-                "steps": self.steps and shorter(self.steps),
-                "epochs": self.epochs and self.epochs * epoch_scale,
-                "global_batch_size": batch_size,
-                "micro_batch_size": micro_batch_size,
-                "val_every": shorter(self.val_every) if self.val_every else self.val_every,
-                "precise_bn_batches": shorter(self.precise_bn_batches) if self.precise_bn_batches else 0,
-                "schedule": schedule.model_copy(
-                    update={
-                        "milestones": [shorter(step) for step in schedule.milestones],
-                        "milestone_epochs": [epoch * epoch_scale for epoch in schedule.milestone_epochs],
-                        "warmup_epochs": schedule.warmup_epochs * epoch_scale,
-                        "restarts": [shorter(step) for step in schedule.restarts],
-                        "warmup_steps": round(schedule.warmup_steps * debug_scale),
-                        "base_batch_size": schedule.base_batch_size or self.global_batch_size,
-                    }
-                ),
-            }
-        )
+        schedule_changes = {
+            "milestones": [shorter(step) for step in schedule.milestones],
+            "milestone_epochs": [epoch * epoch_scale for epoch in schedule.milestone_epochs],
+            "warmup_epochs": schedule.warmup_epochs * epoch_scale,
+            "restarts": [shorter(step) for step in schedule.restarts],
+            "warmup_steps": round(schedule.warmup_steps * debug_scale),
+            "base_batch_size": schedule.base_batch_size or self.global_batch_size,
+        }
+        changes = {
+            "steps": self.steps and shorter(self.steps),
+            "epochs": self.epochs and self.epochs * epoch_scale,
+            "global_batch_size": batch_size,
+            "micro_batch_size": micro_batch_size,
+            "val_every": self.val_every and shorter(self.val_every),
+            "precise_bn_batches": self.precise_bn_batches and shorter(self.precise_bn_batches),
+            "schedule": schedule.model_copy(update=schedule_changes),
+        }
+        return self.model_copy(update=changes)
 
 
-def motion_problems(recipe: Recipe, modality: str, beside: bool) -> Iterator[tuple[str, str]]:
-    """Yield ``(key, reason)`` for each augmentation that is incompatible with motion inputs.
-
-    Args:
-        recipe: The recipe with overrides applied.
-        modality: Input modality of the trained model.
-        beside: Whether the teacher or the loss uses motion from the same frames.
-    """
+def motion_problems(recipe: Recipe, modality: str, uses_motion: bool) -> Iterator[tuple[str, str]]:
+    """Yield ``(key, reason)`` for augmentations that misalign flow. ``uses_motion``: the teacher or loss reads it."""
     rand_augment = recipe.sampling.rand_augment
     if rand_augment is None:
         return
     if modality == "flow":
-        yield (
-            "sampling",
-            "rand_augment: flow has no colors, and turned or stretched flow would need other vectors; leave it out, "
-            "or use `random_erasing` and `mixup`, which suit flow",
-        )
-    elif (beside or "flow" in streams(modality)) and rand_augment.operations == "all":
-        yield (
-            "sampling",
-            "rand_augment.operations: `all` moves the pixels of the RGB clip, and the flow of the same frames stays "
-            "where it is; set `color_jitter`",
-        )
+        yield "sampling", "rand_augment: it does not apply to flow; leave it out, or use `random_erasing` and `mixup`"
+    elif (uses_motion or "flow" in streams(modality)) and rand_augment.operations == "all":
+        yield "sampling", "rand_augment.operations: `all` moves the RGB pixels, but not their flow; set `colors`"
 
 
 def merged(base: Any, changes: Any) -> Any:

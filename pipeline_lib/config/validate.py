@@ -1,78 +1,24 @@
 """Validation across configuration sections: references must resolve and dependencies must be acyclic."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
+from graphlib import CycleError, TopologicalSorter
+from itertools import chain
 from typing import Any
 
 from pipeline_lib.config.data import SUBSET_KEYS
 from pipeline_lib.config.errors import combine_errors
 from pipeline_lib.config.experiment_checks import (
-    Networks,
-    Problem,
-    experiment_incompatibilities,
+    Problems,
     experiment_problems,
+    invalid_values,
+    trained_experiments,
     unknown_name,
-    validated,
 )
 from pipeline_lib.config.experiments import IMAGENET, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.config.merge import Sources
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.config.registry import FORMATS, TASKS
 from pipeline_lib.config.root import SELECTED, Config
-from pipeline_lib.report.paper_tables.config import PaperTable
-
-
-def ensemble_problems(ensemble: Ensemble, configuration: Config) -> Iterator[Problem]:
-    """Yield errors in the ensemble's own settings, with keys relative to the ensemble."""
-    trained = [name for name, entry in configuration.experiments.items() if isinstance(entry, Experiment)]
-    protocols, members = ensemble.protocols, [member_name(member) for member in ensemble.members]
-    if not protocols or len(set(protocols)) != len(protocols):
-        yield ("protocols",), f"{protocols!r}: give at least one, and each only once."
-    for member, (source, seed) in zip(ensemble.members, members, strict=True):
-        yield from unknown_name(("members",), "experiment", source, trained)
-        if members.count((source, seed)) > 1:
-            yield ("members",), f"`{member}` occurs twice."
-        elif seed is None and [name for name, _ in members].count(source) > 1:
-            yield (
-                ("members",),
-                f"`{member}` follows the ensemble's seed, so it can be the same run as another member. Pin its seed "
-                f"too, as in `{source}@0`.",
-            )
-
-
-def ensemble_incompatibilities(ensemble: Ensemble, configuration: Config) -> Iterator[Problem]:
-    """Yield incompatibilities between an ensemble and its members, with keys relative to the ensemble."""
-    datasets: set[str] = set()
-    tasks: set[str | None] = set()
-    for member in ensemble.members:
-        source, seed = member_name(member)
-        experiment = configuration.experiments.get(source)
-        if not isinstance(experiment, Experiment):
-            continue
-        datasets.add(experiment.dataset)
-        task = experiment.objective.task
-        tasks.add(task)
-        if task is not None and not TASKS[task].averages:
-            yield ("members",), f"`{member}` is evaluated with the task `{task}`, whose predictions cannot be averaged."
-        elif task != "classification" and ensemble.average == "logits":
-            yield ("average",), f"`{member}` is evaluated with the task `{task}`, which stores scores but no logits."
-        if experiment.objective.proposes_boxes:
-            yield (
-                ("members",),
-                f"`{member}` predicts its own boxes, but only scores for the same boxes can be averaged.",
-            )
-        if "@" in member and seed not in experiment.seeds:
-            yield ("members",), f"`{member}`: {source} has the seeds {experiment.seeds}."
-        for protocol in ensemble.protocols:
-            if protocol not in experiment.protocols:
-                yield (
-                    ("protocols",),
-                    f"`{protocol}`: the member {source} is evaluated with {', '.join(experiment.protocols)} only.",
-                )
-    if len(datasets) > 1:
-        yield ("members",), "the members are evaluated on different datasets; an ensemble needs one."
-    elif len(tasks) > 1:
-        yield ("members",), "the members are evaluated with different tasks; an ensemble needs one."
-
 
 RULES = frozenset(
     (
@@ -86,168 +32,157 @@ RULES = frozenset(
 """Names of the built-in Snakemake rules."""
 
 
-def ancestors(configuration: Config, name: str) -> list[str]:
+def ancestors(config: Config, name: str) -> list[str]:
     """Return the direct dependencies of ``name`` (teacher, initial weights or members) that are experiments."""
-    experiment = configuration.experiments.get(name)
-    if isinstance(experiment, Ensemble):
-        names = [member_name(member)[0] for member in experiment.members]
-    elif experiment is None:
-        names = []
+    entry = config.experiments[name]
+    if isinstance(entry, Ensemble):
+        names = [member_name(member)[0] for member in entry.members]
     else:
-        sources = (experiment.teacher, experiment.init_from, experiment.flow_init_from)
-        names = [source for source in sources if source is not None]
-    return [source for source in names if source in configuration.experiments]
+        names = list(filter(None, (entry.teacher, entry.init_from, entry.flow_init_from)))
+    return [source for source in names if source in config.experiments]
 
 
-def _cycles(configuration: Config) -> list[list[str]]:
-    """Return each dependency cycle once, rotated to begin with its alphabetically first name."""
-    cycles: dict[tuple[str, ...], list[str]] = {}
-    finished: set[str] = set()
-
-    def visit(name: str, path: list[str]) -> None:
-        if name in path:
-            cycle = path[path.index(name) :]
-            start = cycle.index(min(cycle))
-            cycle = cycle[start:] + cycle[:start]
-            cycles[tuple(cycle)] = cycle
-            return
-        if name in finished:
-            return
-        for source in ancestors(configuration, name):
-            visit(source, [*path, name])
-        finished.add(name)
-
-    for name in sorted(configuration.experiments):
-        visit(name, [])
-    return list(cycles.values())
+def _ensemble_problems(ensemble: Ensemble, config: Config, compatibility: bool) -> Problems:
+    protocols, members = ensemble.protocols, [member_name(member) for member in ensemble.members]
+    if not protocols or len(set(protocols)) != len(protocols):
+        yield "protocols", f"{protocols!r}: give at least one, and each only once."
+    for member, (source, seed) in zip(ensemble.members, members, strict=True):
+        yield from unknown_name("members", "experiment", source, trained_experiments(config))
+        if members.count((source, seed)) > 1:
+            yield "members", f"`{member}` occurs twice."
+        elif seed is None and [name for name, _ in members].count(source) > 1:
+            yield "members", f"`{member}` can be the same run as another member. Pin its seed too, as in `{source}@0`."
+    if compatibility:
+        yield from _member_problems(ensemble, config)
 
 
-def _table_problems(name: str, table: PaperTable, configuration: Config) -> Iterator[Problem]:
-    key = ("tables", name, "rows")
-    for cell in table.cells:
-        if cell.experiment is None:
+def _member_problems(ensemble: Ensemble, config: Config) -> Problems:
+    datasets, tasks = set(), set()
+    for member in ensemble.members:
+        source, seed = member_name(member)
+        experiment = config.experiments.get(source)
+        if not isinstance(experiment, Experiment):
             continue
-        yield from unknown_name(key, "experiment", cell.experiment, configuration.experiments)
-        entry = configuration.experiments.get(cell.experiment)
-        if entry is not None and cell.protocol is not None:
-            yield from unknown_name(key, f"protocol of {cell.experiment}", cell.protocol, entry.protocols)
-    for experiment in (member for pair in table.compare for member in pair):
-        yield from unknown_name(("tables", name, "compare"), "experiment", experiment, table.experiments)
+        datasets.add(experiment.dataset)
+        task = experiment.objective.task
+        tasks.add(task)
+        if task is not None and not TASKS[task].averages:
+            yield "members", f"`{member}` is evaluated with the task `{task}`, whose predictions cannot be averaged."
+        elif task != "classification" and ensemble.average == "logits":
+            yield "average", f"`{member}` is evaluated with the task `{task}`, which stores scores but no logits."
+        if experiment.objective.proposes_boxes:
+            yield "members", f"`{member}` predicts its own boxes, but only scores for the same boxes can be averaged."
+        if "@" in member and seed not in experiment.seeds:
+            yield "members", f"`{member}`: {source} has the seeds {experiment.seeds}."
+        for protocol in ensemble.protocols:
+            if protocol not in experiment.protocols:
+                available = ", ".join(experiment.protocols)
+                yield "protocols", f"`{protocol}`: the member {source} is evaluated with {available} only."
+    if len(datasets) > 1:
+        yield "members", "the members are evaluated on different datasets; an ensemble needs one."
+    elif len(tasks) > 1:
+        yield "members", "the members are evaluated with different tasks; an ensemble needs one."
 
 
-def _subset_problems(configuration: Config, given: Mapping[str, Any]) -> Iterator[Problem]:
+def _subset_problems(config: Config, given: Mapping[str, Any]) -> Problems:
     """Yield errors in datasets that use ``subset_of``. ``given`` is the raw ``datasets`` section."""
-    for name, dataset in configuration.datasets.items():
-        parent = dataset.subset_of
-        if parent is None:
-            if dataset.own_shards:
-                yield ("datasets", name, "own_shards"), "applies only to datasets with `subset_of`."
-            continue
-        parents = {candidate: entry for candidate, entry in configuration.datasets.items() if entry.subset_of is None}
-        yield from unknown_name(("datasets", name, "subset_of"), "whole dataset", parent, parents)
-        for key in given.get(name, {}):
-            if key not in SUBSET_KEYS:
+    parents = [name for name, dataset in config.datasets.items() if dataset.subset_of is None]
+    for name, dataset in config.datasets.items():
+        yield from unknown_name(f"datasets.{name}.subset_of", "whole dataset", dataset.subset_of, parents)
+        if dataset.subset_of is None and dataset.own_shards:
+            yield f"datasets.{name}.own_shards", "applies only to datasets with `subset_of`."
+        for key in given[name]:
+            if dataset.subset_of is not None and key not in SUBSET_KEYS:
+                hint = "Remove it here, or set `subset_of: null` and a format to define an independent dataset."
                 yield (
-                    ("datasets", name, key),
-                    f"{name} is a subset of {parent} and inherits this key. Remove it here, or set `subset_of: null` "
-                    "and a format to define an independent dataset.",
+                    f"datasets.{name}.{key}",
+                    f"{name} is a subset of {dataset.subset_of} and inherits this key. {hint}",
                 )
 
 
-def _problems(configuration: Config) -> Iterator[Problem]:
-    for name, dataset in configuration.datasets.items():
+def _section_problems(config: Config) -> Problems:
+    for name, dataset in config.datasets.items():
+        key = f"datasets.{name}"
         if dataset.is_synthetic != (dataset.synthetic is not None):
-            yield (
-                ("datasets", name, "synthetic"),
-                "a dataset has this section exactly when its format is `synthetic`.",
-            )
+            yield f"{key}.synthetic", "a dataset has this section exactly when its format is `synthetic`."
         if dataset.format == "folder" and any(dataset.annotations.values()):
-            yield (
-                ("datasets", name, "annotations"),
-                "the format `folder` takes classes and subsets from folder names and reads no annotations. Set "
-                "`format: table` to use them.",
-            )
+            yield f"{key}.annotations", "the format `folder` reads no annotations. Set `format: table` to use them."
         if dataset.fps is not None and not FORMATS[dataset.format].folders_of_frames:
-            yield (
-                ("datasets", name, "fps"),
-                f"videos of the format `{dataset.format}` have their own frame rate; remove this key.",
-            )
-    for name, protocol in configuration.protocols.items():
-        if protocol.proposals is not None:
-            yield from unknown_name(
-                ("protocols", name, "proposals"), "proposals", protocol.proposals, configuration.proposals
-            )
-    for name, motion in configuration.motions.items():
-        for key, text in validated(METHODS[motion.method].parameters, motion.parameters)[1]:
-            yield ("motions", name, "parameters", *key), text
-    for name in sorted({RANDOM, IMAGENET} & set(configuration.experiments)):
-        yield ("experiments", name), "this name is reserved for `init_from`. Choose another one."
-    for name, fusion in configuration.fusions.items():
-        yield from ((("fusions", name, key), text) for key, text in fusion.problems(configuration))
-    for section in ("targets", "tables"):
-        for name in sorted(RULES & set(getattr(configuration, section))):
-            yield (section, name), "a rule of the workflow has this name. Choose another one."
-    for section, names in (("targets", configuration.targets), ("tables", configuration.tables)):
+            yield f"{key}.fps", f"videos of the format `{dataset.format}` have their own frame rate; remove this key."
+    for name, protocol in config.protocols.items():
+        yield from unknown_name(f"protocols.{name}.proposals", "proposals", protocol.proposals, config.proposals)
+    for name, motion in config.motions.items():
+        yield from invalid_values(f"motions.{name}.parameters", METHODS[motion.method].parameters, motion.parameters)
+    for name, fusion in config.fusions.items():
+        yield from ((f"fusions.{name}.{key}", text) for key, text in fusion.problems(config))
+    for name in sorted({RANDOM, IMAGENET} & set(config.experiments)):
+        yield f"experiments.{name}", "this name is reserved for `init_from`. Choose another one."
+    try:
+        TopologicalSorter({name: ancestors(config, name) for name in sorted(config.experiments)}).prepare()
+    except CycleError as error:
+        cycle = error.args[1][:0:-1]
+        start = cycle.index(min(cycle))
+        path = " → ".join(cycle[start:] + cycle[: start + 1])
+        yield f"experiments.{cycle[start]}", f"experiments depend on each other in a cycle: {path}."
+
+
+def _target_problems(config: Config) -> Problems:
+    for section, names in (("targets", config.targets), ("tables", config.tables)):
         for name in names:
-            if name == SELECTED:
-                yield (section, name), "this name is reserved for the current selection. Choose another one."
-            if name in configuration.experiments or (section == "tables" and name in configuration.targets):
-                yield (section, name), "an experiment or a target has the same name. Choose another one."
-    for name, table in configuration.tables.items():
-        yield from _table_problems(name, table, configuration)
-    for name, target in configuration.targets.items():
+            if name in RULES or name == SELECTED:
+                yield f"{section}.{name}", "the workflow reserves this name. Choose another one."
+            if name in config.experiments or (section == "tables" and name in config.targets):
+                yield f"{section}.{name}", "an experiment or a target has the same name. Choose another one."
+    for name, table in config.tables.items():
+        key = f"tables.{name}"
+        for cell in table.cells:
+            yield from unknown_name(f"{key}.rows", "experiment", cell.experiment, config.experiments)
+            if entry := config.experiments.get(cell.experiment or ""):
+                yield from unknown_name(f"{key}.rows", f"protocol of {cell.experiment}", cell.protocol, entry.protocols)
+        for experiment in chain.from_iterable(table.compare):
+            yield from unknown_name(f"{key}.compare", "experiment", experiment, table.experiments)
+    for name, target in config.targets.items():
+        key = f"targets.{name}"
         if not (target.experiments or target.tables):
-            yield ("targets", name), "give at least one of its experiments, or a table."
+            yield key, "give at least one of its experiments, or a table."
         for table_name in target.tables:
-            yield from unknown_name(("targets", name, "tables"), "table", table_name, configuration.tables)
+            yield from unknown_name(f"{key}.tables", "table", table_name, config.tables)
         for experiment in target.experiments:
-            yield from unknown_name(
-                ("targets", name, "experiments"), "experiment", experiment, configuration.experiments
-            )
-        for experiment in (member for pair in target.compare for member in pair):
-            yield from unknown_name(("targets", name, "compare"), "experiment", experiment, target.experiments)
-    for name in configuration.select:
-        valid = [*configuration.experiments, *configuration.targets, *configuration.tables]
-        yield from unknown_name(("select",), "experiment, target or table", name, valid)
-    for cycle in _cycles(configuration):
-        chain = " → ".join([*cycle, cycle[0]])
-        yield ("experiments", cycle[0]), f"experiments depend on each other in a cycle: {chain}."
+            yield from unknown_name(f"{key}.experiments", "experiment", experiment, config.experiments)
+        for experiment in chain.from_iterable(target.compare):
+            yield from unknown_name(f"{key}.compare", "experiment", experiment, target.experiments)
+    valid = [*config.experiments, *config.targets, *config.tables]
+    for name in config.select:
+        yield from unknown_name("select", "experiment, target or table", name, valid)
 
 
-def _entry_problems(
-    configuration: Config, networks: Networks | None, names: Iterable[str], compatibility: bool = False
-) -> Iterator[Problem]:
-    """Yield errors in the entries' own settings or, with ``compatibility``, between them and their dependencies."""
+def _entry_problems(config: Config, names: Iterable[str], compatibility: bool) -> Problems:
     for name in names:
-        entry = configuration.experiments[name]
+        entry = config.experiments[name]
         if isinstance(entry, Ensemble):
-            problems = (ensemble_incompatibilities if compatibility else ensemble_problems)(entry, configuration)
+            problems = _ensemble_problems(entry, config, compatibility)
         else:
-            check = experiment_incompatibilities if compatibility else experiment_problems
-            problems = check(entry, configuration, networks)
-        yield from ((("experiments", name, *key), text) for key, text in problems)
+            problems = experiment_problems(entry, config, compatibility)
+        yield from ((f"experiments.{name}.{key}", text) for key, text in problems)
 
 
-def _raise(problems: Iterable[Problem], sources: Sources) -> None:
-    if messages := [f"{sources.origin(key)}: {'.'.join(key)}: {text}" for key, text in problems]:
+def _raise(problems: Iterable[tuple[str, str]], sources: Sources) -> None:
+    if messages := [f"{sources.origin(tuple(key.split('.')))}: {key}: {text}" for key, text in problems]:
         raise combine_errors(messages)
 
 
-def check_experiments(
-    configuration: Config, sources: Sources, networks: Networks, names: Iterable[str], compatibility: bool = False
-) -> None:
+def check_experiments(config: Config, sources: Sources, names: Iterable[str], compatibility: bool = False) -> None:
     """Check the experiments that a command asks for. Raise ``UserError`` with all problems in one message.
 
-    The papers' experiments are checked only then. That saves time on every start, and lets a user shrink one model
-    without updating every experiment that is initialized from it.
+    Built-in experiments are checked only then, so a user can shrink one model without updating every experiment that
+    is initialized from it.
     """
-    _raise(_entry_problems(configuration, networks, names, compatibility), sources)
+    _raise(_entry_problems(config, names, compatibility), sources)
 
 
-def check_references(configuration: Config, sources: Sources, networks: Networks | None = None) -> None:
+def check_references(config: Config, sources: Sources) -> None:
     """Check what pydantic cannot: cross-references, cycles, and the experiments that the user defines or modifies."""
     modified = sources.users_experiments()
-    names = [name for name in configuration.experiments if name in modified]
-    _raise(_subset_problems(configuration, sources.values.get("datasets", {})), sources)
-    own, between = (_entry_problems(configuration, networks, names, compatibility) for compatibility in (False, True))
-    _raise([*_problems(configuration), *own, *between], sources)
+    names = [name for name in config.experiments if name in modified]
+    _raise(_subset_problems(config, sources.values["datasets"]), sources)
+    _raise([*_section_problems(config), *_target_problems(config), *_entry_problems(config, names, True)], sources)

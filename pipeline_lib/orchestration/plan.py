@@ -34,7 +34,6 @@ from pipeline_lib.config.validate import ancestors, check_experiments
 from pipeline_lib.data.datasets.annotation_files import files_below, read_listing
 from pipeline_lib.data.manifest.filters import apply_filter
 from pipeline_lib.data.manifest.schema import ListedVideo
-from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.report.paper_tables.fidelity import as_published, differences
@@ -110,6 +109,7 @@ def load_plan(
     overlays: Iterable[str | Path] = (),
     changes: Mapping[str, Any] | None = None,
     settings: Sequence[str] = (),
+    requested: Iterable[str] | None = None,
 ) -> "Plan":
     """Load and validate a configuration, and plan its jobs.
 
@@ -118,12 +118,10 @@ def load_plan(
         overlays: Additional configuration files. Later ones take precedence.
         changes: Values that override all files.
         settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
+        requested: Load only the built-in experiments that these targets or the configuration need. None loads all.
     """
     base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
-    return Plan(
-        *load(base, [Path(path) for path in overlays], changes, NETWORKS, settings),
-        lambda: load(base, (), None, NETWORKS)[0],
-    )
+    return Plan(*load(base, [Path(path) for path in overlays], changes, settings, requested), lambda: load(base)[0])
 
 
 class Plan:
@@ -231,7 +229,7 @@ class Plan:
         for source in ancestors(self.configuration, name):
             self._check(source)
         if name not in self._checked:
-            check_experiments(self.configuration, self._sources, NETWORKS, [name])
+            check_experiments(self.configuration, self._sources, [name])
             self._checked.add(name)
 
     def _splits(self, name: str) -> list[int]:
@@ -374,7 +372,7 @@ class Plan:
         """List the datasets that a target needs, including those of its teachers and ``init_from`` runs."""
         runs = with_sources(self.runs(*self.experiments_of(name)))
         names = dict.fromkeys(run.experiment for run in runs)
-        check_experiments(self.configuration, self._sources, NETWORKS, names, compatibility=True)
+        check_experiments(self.configuration, self._sources, names, compatibility=True)
         check_starts(runs)
         return list(dict.fromkeys(run.dataset for run in runs))
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.config.training import merged
 from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.utils.errors import UserError
 
 
 def test_overlays_merge_key_by_key_and_replace_lists_the_later_over_the_earlier(
@@ -88,3 +89,26 @@ def test_no_data_set_may_lose_half_of_a_shard(repository: Path, probe: str) -> N
     datasets = load_plan(repository, [], {"datasets": {"mine": mine}}).configuration.datasets
     assert datasets["mine"].max_failed_fraction == 0.05
     assert max(dataset.max_failed_fraction for dataset in datasets.values()) <= 0.1
+
+
+@pytest.mark.parametrize("name", ["demo", "fit", "output/experiments/baseline_demo/1-0/weights.safetensors"])
+def test_a_run_of_ones_own_loads_no_experiment_of_a_paper(repository: Path, name: str) -> None:
+    configuration = load_plan(repository, requested=[name]).configuration
+    assert not configuration.tables
+    assert {getattr(entry, "dataset", "shapes") for entry in configuration.experiments.values()} <= {
+        "synthetic",
+        "shapes",
+    }
+
+
+@pytest.mark.parametrize("name", ["demo_d3d", "distill_k400", "modist_table3", "d3d_hmdb51"])
+def test_a_target_is_the_same_whatever_else_is_loaded(repository: Path, name: str) -> None:
+    assert load_plan(repository, requested=[name]).report(name) == load_plan(repository).report(name)
+
+
+def test_the_configuration_asks_for_experiments_too(repository: Path) -> None:
+    mine = {"extends": "d3d_k400", "teacher": "teacher_k600"}
+    plan = load_plan(repository, changes={"experiments": {"mine": mine}}, requested=())
+    assert plan.run("mine").training.teacher.experiment == "teacher_k600"
+    with pytest.raises(UserError, match="Did you mean `d3d_k400`"):
+        load_plan(repository, changes={"experiments": {"mine": {"extends": "d3d_k40"}}}, requested=())
