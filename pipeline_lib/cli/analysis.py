@@ -2,6 +2,7 @@
 
 import json
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -21,10 +22,6 @@ PlotOutput = Annotated[Path, common.output_option("Image to write (.png, .svg)."
 ClipOutput = Annotated[Path, common.output_option("Image (.png, .svg) or video (.mp4) to write.")]
 Clips = Annotated[str, Option(help="Uniformly spaced clips, or all_frames.")]
 NumColumns = Annotated[int | None, Option(min=1, help="Time steps shown in an image.", show_default="6")]
-FrameOffset = Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")]
-ShortSide = Annotated[int, Option(min=16, help="Downscale frames to this short side.")]
-MaxFrames = Annotated[int | None, Option(min=2, help="Read at most this many frames.", show_default="1 GiB of flow")]
-NormalizeContrast = Annotated[bool, Option("--normalize-contrast", help="Stretch nearly flat frames.")]
 
 
 def _check_scores(path: Path) -> None:
@@ -101,10 +98,7 @@ def features(
 
 
 @analyze.command()
-def retrieval(
-    options: common.RunOptions,
-    protocol: common.Protocol = None,
-) -> None:
+def retrieval(options: common.RunOptions, protocol: common.Protocol = None) -> None:
     """Compute recall@k and k-NN accuracy, with validation videos as queries and training videos as the gallery."""
     from pipeline_lib.cli import stages
 
@@ -122,22 +116,41 @@ def _parse_parameters(text: str) -> dict[str, Any]:
     return parameters
 
 
-def _create_method(
-    option: str, name: str, parameters: dict[str, Any], frame_offset: int, device: common.Device, threads: int | None
-) -> Any:
-    """Create a motion method. ``option`` is the flag that named it."""
-    from pipeline_lib.config.data import Motion
-    from pipeline_lib.config.motions import METHODS
-    from pipeline_lib.motion.base import create_method
-    from pipeline_lib.utils.device import choose_device
+@dataclass(kw_only=True)
+class FlowOptions:
+    """Options of the commands that compute a video's motion."""
 
-    valid = [key for key, method in METHODS.items() if not method.reads_files]
-    if name not in valid:
-        raise UserError(f"{option} {name}: expected one of {', '.join(valid)}.")
-    if frame_offset == 0:
-        raise UserError("--frame-offset must not be 0.")
-    config = Motion(method=name, frame_offset=frame_offset, parameters=parameters)
-    return create_method(config, choose_device(device, without_gpu="warn"), threads or cores())
+    frame_offset: Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")] = 1
+    short_side: Annotated[int, Option(min=16, help="Downscale frames to this short side.")] = 256
+    max_frames: Annotated[int | None, Option(min=2, help="Frames to read at most.", show_default="1 GiB of flow")] = (
+        None
+    )
+    normalize_contrast: Annotated[bool, Option("--normalize-contrast", help="Stretch nearly flat frames.")] = False
+    device: common.Device = "auto"
+    threads: common.Threads = None
+
+    def read(self, video: Path) -> tuple[Any, float]:
+        """Return a video's frames and their rate."""
+        from pipeline_lib.inference.video import read_video
+
+        return read_video(video, self.short_side, self.max_frames, self.normalize_contrast)
+
+    def compute(self, option: str, name: str, parameters: dict[str, Any], frames: Any) -> tuple[Any, Any]:
+        """Return a motion method, which the flag ``option`` named, and its fields for the frames."""
+        from pipeline_lib.config.data import Motion
+        from pipeline_lib.config.motions import METHODS
+        from pipeline_lib.motion.base import create_method
+        from pipeline_lib.motion.visualize import video_motion
+        from pipeline_lib.utils.device import choose_device
+
+        valid = [key for key, method in METHODS.items() if not method.reads_files]
+        if name not in valid:
+            raise UserError(f"{option} {name}: expected one of {', '.join(valid)}.")
+        if self.frame_offset == 0:
+            raise UserError("--frame-offset must not be 0.")
+        config = Motion(method=name, frame_offset=self.frame_offset, parameters=parameters)
+        method = create_method(config, choose_device(self.device, without_gpu="warn"), self.threads or cores())
+        return method, video_motion(method, frames, self.frame_offset)
 
 
 @visualize.command()
@@ -146,28 +159,22 @@ def flow(
     output: Annotated[Path, common.output_option("Video (.mp4) or raw values (.h5) to write.")],
     method: Annotated[str, Option(help="Motion method: tvl1, farneback, raft, frame_difference, …")] = "tvl1",
     parameters: Annotated[str, Option(help="The method's parameters as JSON.")] = "{}",
-    frame_offset: FrameOffset = 1,
-    short_side: ShortSide = 256,
-    max_frames: MaxFrames = None,
-    normalize_contrast: NormalizeContrast = False,
-    device: common.Device = "auto",
-    threads: common.Threads = None,
+    *,
+    options: FlowOptions,
 ) -> None:
     """Compute a video's optical flow and render it next to the frames."""
-    from pipeline_lib.inference.video import read_video
-    from pipeline_lib.motion.visualize import side_by_side, video_motion, write_hdf5, write_video
+    from pipeline_lib.motion.visualize import side_by_side, write_hdf5, write_video
 
     common.check_output(output, (".mp4", ".h5"), [video])
-    frames, fps = read_video(video, short_side, max_frames, normalize_contrast)
-    estimator = _create_method("--method", method, _parse_parameters(parameters), frame_offset, device, threads)
-    fields = video_motion(estimator, frames, frame_offset)
+    frames, fps = options.read(video)
+    estimator, fields = options.compute("--method", method, _parse_parameters(parameters), frames)
     if output.suffix == ".mp4":
-        write_video(output, side_by_side(frames, fields, frame_offset), fps)
+        write_video(output, side_by_side(frames, fields, options.frame_offset), fps)
     else:
         attributes = {
             "method": method,
             "parameters": json.dumps(estimator.parameters, sort_keys=True),
-            "frame_offset": frame_offset,
+            "frame_offset": options.frame_offset,
             "channels": json.dumps(estimator.quantization.channels),
             "unit": estimator.quantization.unit,
             "fps": fps,
@@ -184,12 +191,8 @@ def compare_flow(
     ] = "tvl1,farneback",
     output: Annotated[Path | None, common.output_option("Image to write (.png).")] = None,
     parameters: Annotated[str, Option(help="Parameters as JSON, by method.")] = "{}",
-    frame_offset: FrameOffset = 1,
-    short_side: ShortSide = 256,
-    max_frames: MaxFrames = None,
-    normalize_contrast: NormalizeContrast = False,
-    device: common.Device = "auto",
-    threads: common.Threads = None,
+    *,
+    options: FlowOptions,
 ) -> None:
     """Compare motion methods on a video by their end-point error, and render them side by side."""
     import cv2
@@ -197,9 +200,8 @@ def compare_flow(
 
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.config.motions import METHODS
-    from pipeline_lib.inference.video import read_video
     from pipeline_lib.motion.base import pair_indices
-    from pipeline_lib.motion.visualize import comparison, comparison_image, video_motion
+    from pipeline_lib.motion.visualize import comparison, comparison_image
 
     if output is not None:
         common.check_output(output, (".png",), [video])
@@ -209,18 +211,18 @@ def compare_flow(
     keys = {*names, *(name.partition(":")[0] for name in names)}
     if not all(key in keys and isinstance(value, dict) for key, value in by_method.items()):
         raise UserError(f'--parameters {parameters}: expected parameters by method, such as {{"{names[0]}": {{…}}}}.')
-    frames, _ = read_video(video, short_side, max_frames, normalize_contrast)
+    frames, _ = options.read(video)
     fields, flow_names, flows = [], [], []
     for name in names:
         method, _, mode = name.partition(":")
         values = by_method.get(name, by_method.get(method, {})) | ({"mode": mode} if mode else {})
-        estimator = _create_method("--methods", method, values, frame_offset, device, threads)
-        fields.append(video_motion(estimator, frames, frame_offset))
+        estimator, field = options.compute("--methods", method, values, frames)
+        fields.append(field)
         if METHODS[method].is_flow:
             flow_names.append(name)
-            flows.append(fields[-1])
+            flows.append(field)
         else:
-            size = np.abs(fields[-1])
+            size = np.abs(field)
             print(f"{name}: mean {size.mean():.4f} {estimator.quantization.unit}, p99 {np.percentile(size, 99):.3f}")
     for row in comparison(flow_names, flows) if flows else []:
         print(
@@ -230,7 +232,7 @@ def compare_flow(
         )
     if output is not None:
         middle = len(fields[0]) // 2
-        frame, _ = pair_indices(len(frames), frame_offset)[middle]
+        frame, _ = pair_indices(len(frames), options.frame_offset)[middle]
         image = comparison_image(frames[frame], [field[middle] for field in fields])
         write_bytes(output, cv2.imencode(".png", image[..., ::-1])[1].tobytes())
         errors = f"; second row: end-point error against {flow_names[0]}" if len(flows) > 1 else ""
@@ -343,16 +345,14 @@ def plot(
     from pipeline_lib.config.errors import nearest
     from pipeline_lib.report.build import plots
     from pipeline_lib.report.collect import collect
-    from pipeline_lib.report.compare import PlotInputs
     from pipeline_lib.tasks.plotting import save_figure
 
     known = plots()
     if name not in known:
         raise UserError(f"There is no plot `{name}`. {nearest(name, known)}")
     common.check_output(output, (".png", ".svg"))
-    plan = config.plan
-    target, layout = config.target(target), config.layout
-    figures = known[name].draw(PlotInputs.of(collect(plan.report(target), layout.root)))
+    target = config.target(target)
+    figures = known[name].draw(collect(config.plan.report(target), config.layout.root))
     if not figures:
         raise UserError(f"Cannot plot {name} for {target}: it needs {known[name].needs}.")
     for number, figure in enumerate(figures, 1):

@@ -4,6 +4,7 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -85,7 +86,7 @@ def provenance(
     from pipeline_lib.report.verify import chain_of
 
     chain = chain_of(path)
-    print(json.dumps(chain.as_data(), ensure_ascii=False) if as_json else "\n".join(chain.lines()))
+    print(json.dumps(asdict(chain), ensure_ascii=False) if as_json else "\n".join(chain.lines()))
     return 1 if any("changed since" in problem for problem in chain.problems()) else 0
 
 

@@ -35,16 +35,12 @@ def train(
     return stages.train(run.training, layout.root, output, options.num_workers, overfit)
 
 
-def evaluate(
-    options: common.RunOptions,
-    protocol: common.Protocol = None,
-) -> None:
+def evaluate(options: common.RunOptions, protocol: common.Protocol = None) -> None:
     """Evaluate one trained run: write scores.h5 and metrics.json."""
     from pipeline_lib.cli import stages
 
-    stages.evaluate(
-        options.run.evaluation(options.protocol(protocol)), options.layout.root, options.output, options.num_workers
-    )
+    spec = options.run.evaluation(options.protocol(protocol))
+    stages.evaluate(spec, options.layout.root, options.output, options.num_workers)
 
 
 def export(
@@ -71,9 +67,8 @@ def export(
     if (fused := find_model(Path(experiment))) is not None:
         given = {name: value != getattr(common.WeightsOptions, name) for name, value in vars(options).items()}
         common.reject_options(experiment, no_onnx=not onnx, **given)
-        return _export_fused(
-            fused, output or (Path(experiment) if Path(experiment).is_dir() else fused.parent) / "export"
-        )
+        folder = Path(experiment) if Path(experiment).is_dir() else fused.parent
+        return _export_fused(fused, output or folder / "export")
     layout, run = Layout(options.root), (experiment, options.split, options.seed)
     path = find_weights(layout, *run)
     trained, metadata = load_trained(path, "cpu"), read_metadata(path)
@@ -119,9 +114,8 @@ def list_weights() -> None:
     from pipeline_lib.models.pretrained.sources import SOURCES
 
     for name, source in SOURCES.items():
-        print(
-            f"{name:32}{source.model:24}{'image model' if source.two_dimensional else 'video model':16}{source.about}"
-        )
+        kind = "image model" if source.two_dimensional else "video model"
+        print(f"{name:32}{source.model:24}{kind:16}{source.about}")
 
 
 @weights.command("import")

@@ -1,7 +1,6 @@
 """Configure, run and summarize the workflow."""
 
 import argparse
-import json
 import logging
 import os
 import shlex
@@ -213,31 +212,21 @@ def _format_number(value: float | None) -> str:
 
 def results(
     target: common.Target,
-    runs: Annotated[bool, Option("--runs", help="Print one JSON line per run: metrics, curves, errors.")] = False,
     *,
     config: common.ResultOptions,
 ) -> None:
     """Print a target's results and the path of its report."""
-    from pipeline_lib.report.collect import collect, run_records
-
-    plan = config.plan
-    target, layout = config.target(target), config.layout
-    if runs:
-        for record in run_records(collect(plan.report(target), layout.root)):
-            print(json.dumps(record))
-    else:
-        _print_results(plan, target, layout)
+    _print_results(config.plan, config.target(target), config.layout)
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
     from pipeline_lib.data.manifest.findings import findings_text
     from pipeline_lib.report.collect import collect
-    from pipeline_lib.report.compare import compare
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text
 
     report, page = collect(plan.report(target), layout.root), layout.report(target)
-    tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(compare(report))]
-    checks = [findings_text(dataset.findings, f"Data checks of {dataset.name}") for dataset in report.datasets]
+    tables = [*map(paper_text, paper_views(report)), results_text(report), differences_text(report.comparisons)]
+    checks = [findings_text(dataset.findings, f"Data checks of {name}") for name, dataset in report.datasets.items()]
     print("\n\n".join(filter(None, [*checks, *tables, costs_text(report)])))
     print(f"\nReport: {page}" + ("" if page.is_file() else " (not yet written: `flowdistill run` writes it)"))

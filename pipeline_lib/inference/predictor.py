@@ -19,8 +19,7 @@ from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, StoredVideo, clip_span, stored_stride
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.gradcam.compute import grad_cam
-from pipeline_lib.inference.gradcam.maps import GradCam, Over
+from pipeline_lib.inference.gradcam.compute import GradCam, Over, grad_cam
 from pipeline_lib.inference.video import (
     Frames,
     JpegFlow,

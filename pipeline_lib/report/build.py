@@ -28,72 +28,50 @@ from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
 from pipeline_lib.data.manifest.findings import findings_html
-from pipeline_lib.report.collect import Report, collect
-from pipeline_lib.report.compare import Comparison, PlotInputs, compare, pair_labels, teacher_distances
-from pipeline_lib.report.galleries import (
-    Gallery,
-    MistakeGallery,
-    color_wheel_image,
-    galleries,
-    headlines,
-    mistake_galleries,
-)
+from pipeline_lib.report.collect import Report, collect, primary_column
+from pipeline_lib.report.galleries import Gallery, MistakeGallery, color_wheel_image, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views
 from pipeline_lib.report.parts import Tile, split_tile, verdict_tile
 from pipeline_lib.report.plots import representations, tradeoffs, training
-from pipeline_lib.report.results_table import Table, result_tables
+from pipeline_lib.report.results_table import result_tables
 from pipeline_lib.tasks.files import NUM_NEIGHBORS
 from pipeline_lib.tasks.flow_probe import visualize as predicted_flow
 from pipeline_lib.tasks.plotting import Plot, svg
-from pipeline_lib.tasks.results import Section, load_presentation
+from pipeline_lib.tasks.results import load_presentation
 from pipeline_lib.utils.text import templates
-
-
-def _of_task(task: str) -> list[Plot[PlotInputs]]:
-    """Adapt a task's plots to take the whole report as input."""
-
-    def whole(plot: Plot) -> Plot[PlotInputs]:
-        return replace(plot, draw=lambda material: plot.draw(material.of_task(task)))
-
-    return [whole(plot) for plot in load_presentation(task).plots]
-
-
-def plots() -> dict[str, Plot[PlotInputs]]:
-    """Return the plots by name, in page order."""
-    overview = (
-        tradeoffs.COST,
-        *tradeoffs.CLIP_PLOTS,
-        training.DIFFERENCES,
-        training.LEARNING_GAP,
-        *training.PLOTS,
-    )
-    analysis = (representations.TSNE, representations.TEMPORAL_WEIGHTS)
-    task_plots = [plot for task in TASKS for plot in _of_task(task)]
-    return {plot.name: plot for plot in (*overview, *task_plots, predicted_flow.PLOT, *analysis)}
-
-
-def render_plots(material: PlotInputs) -> dict[str, list[tuple[Markup, str]]]:
-    """Render all applicable plots and return section anchor → (SVG, caption) pairs."""
-    by_section: dict[str, list[tuple[Markup, str]]] = {}
-    for plot in plots().values():
-        for i, rendered in enumerate(plot.draw(material)):
-            by_section.setdefault(plot.place, []).append(
-                (svg(rendered.figure, f"{plot.name} {i}", rendered.title), rendered.caption)
-            )
-    return by_section
-
 
 DATA_FILES = ("page.html.j2", "base.html.j2", "page.css")
 """The page template and style sheet next to this module, included in the code fingerprint."""
 
 
-def _tiles(report: Report, comparisons: list[Comparison]) -> list[Tile]:
+def _of_task(plot: Plot, task: str) -> Plot[Report]:
+    """Adapt a task's plot to take the whole report as input."""
+    return replace(plot, draw=lambda report: plot.draw(report.of_task(task)))
+
+
+def plots() -> dict[str, Plot[Report]]:
+    """Return the plots by name, in page order."""
+    task_plots = [_of_task(plot, task) for task in TASKS for plot in load_presentation(task).plots]
+    ordered = (*tradeoffs.PLOTS, *training.PLOTS, *task_plots, predicted_flow.PLOT, *representations.PLOTS)
+    return {plot.name: plot for plot in ordered}
+
+
+def _render_plots(report: Report) -> dict[str, list[tuple[Markup, str]]]:
+    """Render all applicable plots and return section anchor → (SVG, caption) pairs."""
+    by_section = defaultdict(list)
+    for plot in plots().values():
+        for i, (figure, title, caption) in enumerate(plot.draw(report)):
+            by_section[plot.place].append((svg(figure, f"{plot.name} {i}", title), caption))
+    return by_section
+
+
+def _tiles(report: Report) -> list[Tile]:
     """Answer the first questions: how good the main model is, whether it beats its baseline, and about the split."""
-    tiles = []
-    for result in headlines(report, comparisons)[:1]:
-        column, metrics = load_presentation(result.task).columns[0], result.runs[0].metrics["metrics"]
+    tiles, has_protocols = [], len({result.protocol for result in report.results}) > 1
+    for result in report.headlines[:1]:
+        column, metrics = primary_column(result), result.runs[0].metrics["metrics"]
         detail = f"{result.name} on {result.num_videos} videos of {result.experiment.dataset}"
-        if len({one.protocol for one in report.results}) > 1:
+        if has_protocols:
             detail += f", {result.protocol}"
         if len(result.runs) > 1:
             detail += f"; mean of {len(result.runs)} runs"
@@ -101,42 +79,25 @@ def _tiles(report: Report, comparisons: list[Comparison]) -> list[Tile]:
             detail += "; 95% CI " + " to ".join(column.shown(column.factor * metrics[key]) for key in column.interval)
         score = f"{column.shown(column.factor * result.mean(column.name))} {column.unit}".replace(" %", "%")
         tiles.append(Tile("How good is the model?", f"{score} {column.label}", f"{detail}."))
-    for entry, label in zip(comparisons[:1], pair_labels(comparisons), strict=False):
+    for entry in report.comparisons[:1]:
         if (delta := entry.difference) is not None:
+            label = f"{entry.label}, {entry.first.protocol}" if has_protocols else entry.label
             mean, low, high = map(entry.column.signed, (delta.mean, delta.low, delta.high))
             detail = f"{label}: {mean} {entry.column.unit_of_difference} (95% CI {low} to {high}, over {delta.over})."
             is_taught = entry.first.experiment.stage in ("distill", "finetune") and entry.second.experiment.is_baseline
             sign = {"better": 1, "worse": -1}.get(entry.verdict.split()[0], 0)
             tiles.append(verdict_tile("Did distillation help?" if is_taught else "Is it better?", sign, sign, detail))
-    findings = [finding for dataset in report.datasets for finding in dataset.findings]
+    findings = [finding for dataset in report.datasets.values() for finding in dataset.findings]
     return tiles + ([split_tile(findings)] if any(finding.check == "split" for finding in findings) else [])
 
 
-def _commands(report: Report, comparisons: list[Comparison]) -> list[str]:
+def _commands(report: Report) -> list[str]:
     """Suggest what to run next."""
     models = [
-        one for one in headlines(report, comparisons) if one.task == "classification" and not one.experiment.members
+        result for result in report.headlines if result.task == "classification" and not result.experiment.members
     ]
     predict = [f"flowdistill predict VIDEO --experiment {result.name}" for result in models[:1]]
     return [*predict, f"flowdistill results {report.specification.name}", "flowdistill fit MY_VIDEOS -o run"]
-
-
-def _sections(report: Report) -> list[Section]:
-    """Collect the task-specific sections."""
-    sections = []
-    for task in dict.fromkeys(result.task for result in report.results):
-        sections += load_presentation(task).sections([result for result in report.results if result.task == task])
-    return sections
-
-
-def _legends(report: Report, tables: Sequence[Table]) -> list[str]:
-    """Collect each task's explanation of its table columns."""
-    legends = []
-    for task in dict.fromkeys(result.task for result in report.results):
-        presentation = load_presentation(task)
-        names = {column.name for table in tables if table.task == task for column in table.columns}
-        legends.append(presentation.legend([column for column in presentation.columns if column.name in names]))
-    return legends
 
 
 def shown_artifacts(report: Report, shown: Sequence[Gallery], mistakes: Sequence[MistakeGallery] = ()) -> list[Path]:
@@ -180,35 +141,29 @@ def page(
     mistakes: Sequence[MistakeGallery] = (),
 ) -> str:
     """Render the report as HTML, with the motion galleries ``shown`` and the provenance ``record`` embedded."""
-    comparisons = compare(report)
     versions, provenance = _provenance(report.layout, shown_artifacts(report, shown, mistakes))
-    tables = result_tables(report)
-    tasks = dict.fromkeys(result.task for result in report.results)
-    headline = " or ".join(load_presentation(task).columns[0].label for task in tasks)
-    distances = teacher_distances(report)
-    num_classes = {dataset.name: len(dataset.classes) for dataset in report.datasets}
+    tables, sections, legends, headlines = result_tables(report), [], [], []
+    for task in dict.fromkeys(result.task for result in report.results):
+        presentation = load_presentation(task)
+        columns = {column for table in tables if table.task == task for column in table.columns}
+        legends.append(presentation.legend([column for column in presentation.columns if column in columns]))
+        sections += presentation.sections(report.of_task(task).results)
+        headlines.append(presentation.columns[0].label)
     template = templates(__package__, DATA_FILES).get_template("page.html.j2")
     return template.render(
-        title=report.specification.title,
-        notes=report.specification.notes,
-        tiles=_tiles(report, comparisons),
-        commands=_commands(report, comparisons),
+        report=report,
+        tiles=_tiles(report),
+        commands=_commands(report),
         papers=paper_views(report),
         tables=tables,
-        legends=_legends(report, tables),
-        headline=headline,
-        sections=_sections(report),
-        plots=render_plots(PlotInputs(report, comparisons)),
-        num_classes=num_classes,
-        comparisons=comparisons,
-        distances=distances,
-        distance_names=list(dict.fromkeys(name for row in distances for name in row.distance or {})),
-        retrievals=report.retrievals,
+        legends=legends,
+        headline=" or ".join(headlines),
+        sections=sections,
+        plots=_render_plots(report),
         num_neighbors=NUM_NEIGHBORS,
         galleries=shown,
         mistakes=mistakes,
         wheel=color_wheel_image() if shown else None,
-        datasets=report.datasets,
         findings_html=findings_html,
         versions=versions,
         origins=provenance,
@@ -225,7 +180,7 @@ def write_report(specification: ReportSpec, root: Path, output: Path) -> Report:
     """Write the HTML report atomically unless it is up to date, and return its data."""
     with Stage("report", REPORT, output) as stage:
         report = collect(specification, root)
-        motion_galleries, mistakes = galleries(report), mistake_galleries(report, compare(report))
+        motion_galleries, mistakes = galleries(report), mistake_galleries(report)
         inputs = {path: content_digest(path) for path in shown_artifacts(report, motion_galleries, mistakes)}
         versions = distribution_versions(
             ["jinja2", "matplotlib", "numpy", "pillow", "scipy", "opencv-contrib-python-headless"]

@@ -1,12 +1,15 @@
-"""Loading of a report's data from the small artifacts of its experiments."""
+"""Load a report's data from the small artifacts of its experiments, and compare the experiments."""
 
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
-import numpy as np
+import pandas as pd
 
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
@@ -16,40 +19,14 @@ from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
 from pipeline_lib.data.manifest.findings import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.tasks.differences import MIN_RUNS, Difference
 from pipeline_lib.tasks.files import read_metrics
-from pipeline_lib.tasks.results import EvaluatedRun, Result, load_presentation
+from pipeline_lib.tasks.results import Column, EvaluatedRun, Result, TaskResults, load_presentation, runs_by_split
+from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
-NUM_REJECTS_LISTED = 60
-
-
-@dataclass(frozen=True)
-class Curve:
-    """The training log of one run: steps, and each logged quantity per step (NaN where not logged)."""
-
-    steps: np.ndarray
-    values: dict[str, np.ndarray]
-    split: int = 1
-    seed: int = 0
-
-    def logged(self, name: str) -> dict[int, float]:
-        """Return step → value for the steps at which ``name`` was logged."""
-        if name not in self.values:
-            return {}
-        finite = np.isfinite(self.values[name])
-        return dict(zip(self.steps[finite].tolist(), self.values[name][finite].tolist(), strict=True))
-
-
-@dataclass(frozen=True)
-class Retrieval:
-    """Nearest-neighbor retrieval metrics of an experiment, one entry per run."""
-
-    experiment: ReportedExperiment
-    records: list[Mapping[str, Any]]
-
-    def mean(self, figure: str) -> float:
-        """Return the mean of a metric over runs."""
-        return float(np.mean([run["metrics"][figure] for run in self.records]))
+TrainingLog: TypeAlias = dict[str, pd.Series]
+"""Logged quantity → its finite values, indexed by step."""
 
 
 @dataclass
@@ -64,12 +41,50 @@ class DatasetSummary:
     reasons: list[tuple[str, str, int]]
     """(status, reason, count) of the unusable videos."""
     rejects: list[tuple[str, str, str, str]]
-    """(id, subset, status, reason) of up to ``NUM_REJECTS_LISTED`` unusable videos."""
-    num_rejects: int
+    """(id, subset, status, reason) of each unusable video."""
     split: int = 1
     groups: dict[str, str] = field(default_factory=dict)
     """Video id → group, for the videos that have one."""
     findings: list[Finding] = field(default_factory=list)
+
+
+def primary_column(result: Result) -> Column:
+    """Return the metric by which a result is ranked and compared."""
+    return load_presentation(result.task).columns[0]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The difference first − second on the common videos, or the reason why it cannot be computed."""
+
+    first: Result
+    second: Result
+    difference: Difference | None
+    problem: str = ""
+
+    @property
+    def label(self) -> str:
+        """``first − second``."""
+        return f"{self.first.name} − {self.second.name}"
+
+    @property
+    def column(self) -> Column:
+        """The compared metric."""
+        return primary_column(self.first)
+
+    @property
+    def verdict(self) -> str:
+        """Whether the difference is significant, and in which direction."""
+        if self.difference is None:
+            return "not comparable"
+        if self.difference.num_videos <= self.difference.num_splits:
+            return "too few videos"
+        if self.difference.low <= 0 <= self.difference.high:
+            return "not significant"
+        direction = "better" if (self.difference.low > 0) == self.column.rising else "worse"
+        # With too few runs the CI omits run-to-run variance, so it says nothing about the methods in general.
+        has_few_runs = min(self.difference.num_first, self.difference.num_second) < MIN_RUNS
+        return f"{direction} in these runs" if has_few_runs else direction
 
 
 @dataclass
@@ -78,204 +93,179 @@ class Report:
 
     specification: ReportSpec
     layout: Layout
-    results: list[Result]
-    curves: dict[str, list[Curve]]
-    datasets: list[DatasetSummary]
-    trainings: dict[str, dict[str, Any]]
+    results: list[Result] = field(default_factory=list)
+    datasets: dict[str, DatasetSummary] = field(default_factory=dict)
+    logs: dict[str, list[TrainingLog]] = field(default_factory=dict)
+    """Experiment → the training log of each run."""
+    trainings: dict[str, dict[str, Any]] = field(default_factory=dict)
     """``experiment/split-seed`` → metadata of the weights file."""
-    retrievals: list[Retrieval] = field(default_factory=list)
+    retrievals: list[Result] = field(default_factory=list)
+    """Nearest-neighbor retrieval metrics."""
     inputs: list[Path] = field(default_factory=list)
     """The files that were read."""
 
     def result(self, name: str, protocol: str | None = None) -> Result | None:
         """Return an experiment's result under ``protocol`` (default: its first), or None."""
+        return next((item for item in self.results if item.name == name and protocol in (None, item.protocol)), None)
+
+    def first_run(self, name: str) -> str | None:
+        """Return the key in ``trainings`` of an experiment's first run, or None if it has no weights."""
+        return next((run for run in self.trainings if run.startswith(f"{name}/")), None)
+
+    @cached_property
+    def comparisons(self) -> list[Comparison]:
+        """The specification's pairs of experiments, each compared under all protocols that they share."""
+        protocols = dict.fromkeys(result.protocol for result in self.results)
+        comparisons = []
+        for names, protocol in product(self.specification.pairs, protocols):
+            first, second = (self.result(name, protocol) for name in names)
+            if first is not None and second is not None:
+                comparisons.append(_compare(first, second, self.datasets[first.experiment.dataset].groups))
+        return comparisons
+
+    @property
+    def pairs(self) -> list[tuple[Result, Result]]:
+        """The pairs of results that were compared successfully."""
+        return [(entry.first, entry.second) for entry in self.comparisons if entry.difference is not None]
+
+    @property
+    def headlines(self) -> list[Result]:
+        """One result per dataset: the first one compared, or else the best."""
+        by_dataset: dict[str, Result] = {}
+        for first, _ in self.pairs:
+            by_dataset.setdefault(first.experiment.dataset, first)
         for result in self.results:
-            if result.name == name and protocol in (None, result.protocol):
-                return result
-        return None
+            if result.experiment.dataset not in by_dataset:
+                by_dataset[result.experiment.dataset] = _best(self.alike(result))
+        return list(by_dataset.values())
 
-    def groups(self, result: Result) -> dict[str, str]:
-        """Return video id → group for a result's dataset."""
-        return next((dataset.groups for dataset in self.datasets if dataset.name == result.experiment.dataset), {})
+    def alike(self, result: Result) -> list[Result]:
+        """Return the results that have the task, dataset and protocol of ``result``."""
+        key = (result.task, result.experiment.dataset, result.protocol)
+        return [other for other in self.results if (other.task, other.experiment.dataset, other.protocol) == key]
+
+    def of_task(self, task: str) -> TaskResults:
+        """Select the results and pairs of one task."""
+        results = [result for result in self.results if result.task == task]
+        return TaskResults(results, [pair for pair in self.pairs if pair[0].task == task])
 
 
-def read_curve(path: Path, split: int, seed: int) -> Curve | None:
-    """Read a training log, or return None if it is missing or empty."""
-    if not path.is_file():
-        return None
+def _best(results: list[Result]) -> Result:
+    """Return the result with the best primary metric."""
+    column = primary_column(results[0])
+    return (max if column.rising else min)(results, key=lambda result: result.mean(column.name))
+
+
+def _compare(first: Result, second: Result, groups: dict[str, str]) -> Comparison:
+    if first.task != second.task:
+        return Comparison(first, second, None, f"{first.name} and {second.name} are evaluated with different tasks.")
+    presentation, per_split = load_presentation(first.task), []
+    try:
+        for first_runs, second_runs in runs_by_split(first, second):
+            paired = [run.seed for run in first_runs] == [run.seed for run in second_runs]
+            files = [[run.predictions for run in runs] for runs in (first_runs, second_runs)]
+            per_split.append(presentation.difference(files[0], files[1], (first.name, second.name), paired, groups))
+        return Comparison(first, second, Difference.of_splits(per_split))
+    except UserError as error:
+        return Comparison(first, second, None, str(error))
+
+
+def read_log(path: Path) -> TrainingLog:
+    """Read and verify a training log."""
+    logged: dict[str, dict[int, float]] = defaultdict(dict)
     with corruption_named(path, "the training that writes it has not run"):
         content = path.read_bytes()
         check_beside(path.with_name(WEIGHTS), path, content)
-        lines = [entry for entry in map(parse_json, content.decode().splitlines()) if "step" in entry]
-        names = sorted({name for entry in lines for name, value in entry.items() if isinstance(value, int | float)})
-        values = {name: np.array([float(entry.get(name, np.nan)) for entry in lines]) for name in names}
-        steps = np.array([entry["step"] for entry in lines], dtype=np.int64)
-    values.pop("step", None)
-    return Curve(steps, values, split, seed) if lines else None
-
-
-def _plain_reason(reason: str) -> str:
-    """Strip the details from a rejection reason, so that equal causes are counted together."""
-    return reason.split(":")[0].strip() or "no reason recorded"
-
-
-def _rejected_later(folders: Iterable[Path]) -> dict[str, str]:
-    """Return id → reason for the videos that were rejected after the manifest accepted them."""
-    rejected: dict[str, str] = {}
-    for folder in folders:
-        for path in sorted(folder.glob("*.h5")):
-            shard = Shard(path)
-            rejected = shard.rejected | rejected
-            shard.close()
-    return rejected
+        for entry in map(parse_json, content.decode().splitlines()):
+            for name, value in entry.items():
+                if "step" in entry and name != "step" and isinstance(value, int | float) and math.isfinite(value):
+                    logged[name][int(entry["step"])] = value
+        return {name: pd.Series(values, dtype=float) for name, values in logged.items()}
 
 
 def read_dataset(
-    layout: Layout, name: str, places: Collection[tuple[str, str | None]] = (), split: int = 1
+    layout: Layout, name: str, formats: Collection[tuple[str, str | None]] = (), split: int = 1
 ) -> DatasetSummary:
-    """Summarize a dataset's counts and rejected videos from its manifest and shards.
-
-    Args:
-        layout: layout of the output root.
-        name: dataset name.
-        places: (frame format, motion or None) pairs in use. Deleted shards contribute no rejections.
-        split: official split.
-    """
+    """Summarize a dataset from its manifest, and from the shards that exist of these (frame format, motion) pairs."""
     summary = read_summary(layout.summary(name))
     hint = f"the manifest of {name} has to be built first"
     table = read_table(layout.manifest(name), ["id", f"subset_{split}", "group", "status", "reason"], hint).to_pandas()
-    shard_dataset = shard_owner(layout, name)
-    folders = {layout.frames(shard_dataset, frame_format, "x").parent: None for frame_format, _ in places}
-    folders |= {layout.motion(shard_dataset, frames, motion, "x").parent: None for frames, motion in places if motion}
-    late_reasons = table["id"].map(_rejected_later(folders))
-    is_late = late_reasons.notna() & (table["status"] == "accepted")
+    table = table.rename(columns={f"subset_{split}": "subset"}).sort_values("id")
+
+    owner = shard_owner(layout, name)
+    folders = [layout.frames(owner, frames, "x").parent for frames, _ in formats]
+    folders += [layout.motion(owner, frames, motion, "x").parent for frames, motion in formats if motion]
+    rejected: dict[str, str] = {}
+    for folder in dict.fromkeys(folders):
+        for path in sorted(folder.glob("*.h5")):
+            rejected = Shard(path).rejected | rejected
+    is_late = table["id"].isin(list(rejected)) & (table["status"] == "accepted")
     table["status"] = table["status"].mask(is_late, "rejected")
-    table["reason"] = table["reason"].mask(is_late, late_reasons)
-    subset = table[f"subset_{split}"]
-    counts = {
-        subset_name: {
-            status: int(((subset == subset_name) & (table["status"] == status)).sum())
-            for status in ("accepted", "rejected", "missing")
-        }
-        for subset_name in dict.fromkeys(["train", "validation", *sorted(set(subset) - {""})])
-    }
-    unusable = table[table["status"] != "accepted"].sort_values("id")
-    reason_counts = Counter(
-        (str(status), _plain_reason(str(reason)))
-        for status, reason in zip(unusable["status"], unusable["reason"], strict=True)
-    )
-    columns = (unusable["id"], subset[unusable.index], unusable["status"], unusable["reason"])
-    rejects = [
-        (str(id), str(subset_name), str(status), str(reason))
-        for id, subset_name, status, reason in zip(*columns, strict=True)
-    ]
-    grouped = table[table["group"] != ""]
+    table["reason"] = table["reason"].mask(is_late, table["id"].map(rejected))
+
+    totals = Counter(zip(table["subset"], table["status"], strict=True))
+    subsets = ["train", "validation", *sorted(set(table["subset"]) - {""})]
+    statuses = ("accepted", "rejected", "missing")
+    unusable = table.loc[table["status"] != "accepted", ["id", "subset", "status", "reason"]]
+    rejects = list(unusable.itertuples(index=False, name=None))
+    # The details of a reason follow a colon.
+    causes = Counter((status, reason.split(":")[0].strip() or "no reason recorded") for _, _, status, reason in rejects)
     return DatasetSummary(
         name,
         summary.digest,
         summary.classes,
-        counts,
-        sorted(
-            ((status, reason, count) for (status, reason), count in reason_counts.items()),
-            key=lambda row: (-row[2], row),
-        ),
-        rejects[:NUM_REJECTS_LISTED],
-        len(rejects),
-        split,
-        dict(zip(grouped["id"], grouped["group"], strict=True)),
-        read_findings(layout.manifest_folder(name)),
+        counts={subset: {status: totals[subset, status] for status in statuses} for subset in subsets},
+        reasons=[(status, reason, count) for (status, reason), count in causes.most_common()],
+        rejects=rejects,
+        split=split,
+        groups={id: group for id, group in zip(table["id"], table["group"], strict=True) if group},
+        findings=read_findings(layout.manifest_folder(name)),
     )
 
 
 def collect(specification: ReportSpec, root: Path) -> Report:
     """Load a report's data from the output root. Raise ``UserError`` if an evaluation is missing."""
     layout = Layout(root)
-    results: list[Result] = []
-    curves: dict[str, list[Curve]] = {}
-    trainings: dict[str, dict[str, Any]] = {}
-    datasets: dict[str, DatasetSummary] = {}
-    retrievals: list[Retrieval] = []
-    inputs: list[Path] = []
+    report = Report(specification, layout)
     for experiment in specification.experiments:
-        for protocol in experiment.protocols:
-            runs = []
-            for split in experiment.splits:
-                for seed in experiment.seeds:
-                    run_id = (experiment.name, split, seed, protocol)
-                    inputs += [layout.scores(*run_id), layout.metrics(*run_id)]
-                    runs.append(
-                        EvaluatedRun(split, seed, read_metrics(layout.metrics(*run_id)), layout.scores(*run_id))
-                    )
-            # Unlabeled subsets have no metrics.
-            if all(run.metrics["metrics"] for run in runs):
-                results.append(Result(experiment, protocol, runs))
-        if experiment.retrieval is not None:
-            paths = [
-                layout.retrieval(experiment.name, split, seed, experiment.retrieval)
-                for split in experiment.splits
-                for seed in experiment.seeds
-            ]
-            inputs += paths
-            retrievals.append(Retrieval(experiment, [read_metrics(path, "recall_at_1") for path in paths]))
-        first_run = (experiment.name, experiment.splits[0], experiment.seeds[0])
-        if experiment.features is not None:
-            inputs.append(layout.features(*first_run, experiment.features))
-        if experiment.dataset not in datasets:
-            inputs += [layout.summary(experiment.dataset), layout.manifest(experiment.dataset)]
-            formats = {
-                (other.frame_format, other.motion): None
-                for other in specification.experiments
-                if other.dataset == experiment.dataset and other.frame_format is not None
-            }
-            datasets[experiment.dataset] = read_dataset(layout, experiment.dataset, formats, experiment.splits[0])
-        if experiment.members:
-            continue
-        for split in experiment.splits:
-            for seed in experiment.seeds:
-                training = (experiment.name, split, seed)
-                log, weights = layout.training_log(*training), layout.weights(*training)
-                curve = read_curve(log, split, seed)
-                if curve is not None:
-                    inputs.append(log)
-                    curves.setdefault(experiment.name, []).append(curve)
-                if weights.is_file():
-                    inputs.append(weights)
-                    trainings[f"{experiment.name}/{split}-{seed}"] = read_metadata(weights)
-    return Report(specification, layout, results, curves, list(datasets.values()), trainings, retrievals, inputs)
+        _add_evaluations(report, experiment)
+        _add_trainings(report, experiment)
+        if (dataset := experiment.dataset) not in report.datasets:
+            report.inputs += [layout.summary(dataset), layout.manifest(dataset)]
+            users = [other for other in specification.experiments if other.dataset == dataset]
+            formats = [(other.frame_format, other.motion) for other in users if other.frame_format]
+            report.datasets[dataset] = read_dataset(layout, dataset, formats, experiment.splits[0])
+    return report
 
 
-def run_records(report: Report) -> Iterator[dict[str, Any]]:
-    """Yield one dict per experiment, protocol, split and seed, in report order.
+def _add_evaluations(report: Report, experiment: ReportedExperiment) -> None:
+    layout, name, run_ids = report.layout, experiment.name, list(product(experiment.splits, experiment.seeds))
+    for protocol in experiment.protocols:
+        runs = []
+        for run_id in run_ids:
+            scores, metrics = layout.scores(name, *run_id, protocol), layout.metrics(name, *run_id, protocol)
+            runs.append(EvaluatedRun(*run_id, read_metrics(metrics), scores))
+            report.inputs += [scores, metrics]
+        # Unlabeled subsets have no metrics.
+        if all(run.metrics["metrics"] for run in runs):
+            report.results.append(Result(experiment, protocol, runs))
+    if experiment.retrieval is not None:
+        paths = {run_id: layout.retrieval(name, *run_id, experiment.retrieval) for run_id in run_ids}
+        runs = [EvaluatedRun(*run_id, read_metrics(path, "recall_at_1"), path) for run_id, path in paths.items()]
+        report.retrievals.append(Result(experiment, experiment.retrieval, runs))
+        report.inputs += paths.values()
+    if experiment.features is not None:
+        report.inputs.append(layout.features(name, *run_ids[0], experiment.features))
 
-    Besides these four keys it has ``manifest`` (digest), ``num_videos``, ``metrics`` (the task's columns, with
-    fractions in [0, 1]) and ``curves`` (validation metric → step → value). Classifiers add ``mistaken`` (sorted ids of
-    misclassified videos) and, if the dataset has groups, ``groups`` (name → [correct, wrong] counts).
-    """
-    for result in report.results:
-        presentation, groups = load_presentation(result.task), report.groups(result)
-        logs = {(curve.split, curve.seed): curve for curve in report.curves.get(result.name, [])}
-        for run in result.runs:
-            log, num_videos = logs.get((run.split, run.seed)), int(run.metrics["num_videos"])
-            columns = [column.name for column in presentation.columns if column.is_informative(run.metrics)]
-            row = {
-                "experiment": result.name,
-                "protocol": result.protocol,
-                "split": run.split,
-                "seed": run.seed,
-                "manifest": run.metrics["manifest"],
-                "num_videos": num_videos,
-                "metrics": {name: run.figure(name) for name in columns},
-                "curves": {},
-            }
-            if log is not None:
-                row["curves"] = {name: log.logged(name) for name in log.values if name.startswith("validation_")}
-            mistakes = presentation.mistakes(run.predictions, num_videos)
-            if mistakes.num_videos:
-                row["mistaken"] = sorted(mistake.id for mistake in mistakes.most_confident)
-                if groups:
-                    correct, wrong = (
-                        Counter(groups[id] for id in ids if id in groups)
-                        for ids in (presentation.recognized(run.predictions, list(groups)), row["mistaken"])
-                    )
-                    row["groups"] = {name: [correct[name], wrong[name]] for name in sorted(correct | wrong)}
-            yield row
+
+def _add_trainings(report: Report, experiment: ReportedExperiment) -> None:
+    if experiment.members:
+        return
+    layout, name = report.layout, experiment.name
+    for split, seed in product(experiment.splits, experiment.seeds):
+        if (log := layout.training_log(name, split, seed)).is_file():
+            report.logs.setdefault(name, []).append(read_log(log))
+            report.inputs.append(log)
+        if (weights := layout.weights(name, split, seed)).is_file():
+            report.trainings[f"{name}/{split}-{seed}"] = read_metadata(weights)
+            report.inputs.append(weights)

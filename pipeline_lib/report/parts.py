@@ -3,7 +3,7 @@
 import base64
 import io
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from PIL import Image
@@ -56,8 +56,14 @@ class Mistake(NamedTuple):
     def animation(self) -> str:
         """The clip as an animated WebP data URL that plays in real time."""
         assert self.video is not None
-        frames, file = self.video.frames[:: -(-len(self.video.frames) // MAX_FRAMES)], io.BytesIO()
+        frames = self.video.frames[:: -(-len(self.video.frames) // MAX_FRAMES)]
         first, *others = map(Image.fromarray, frames)
         duration = round(1000 * self.video.seconds / len(frames))
-        first.save(file, "WEBP", save_all=True, append_images=others, duration=duration, loop=0, quality=70)
-        return f"data:image/webp;base64,{base64.b64encode(file.getvalue()).decode()}"
+        return data_url(first, "webp", save_all=True, append_images=others, duration=duration, loop=0, quality=70)
+
+
+def data_url(image: Image.Image, file_format: str, **options: Any) -> str:
+    """Encode an image for the ``src`` attribute. ``options`` are those of Pillow's encoder."""
+    file = io.BytesIO()
+    image.save(file, file_format, **options)
+    return f"data:image/{file_format};base64,{base64.b64encode(file.getvalue()).decode()}"

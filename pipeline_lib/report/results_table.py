@@ -4,235 +4,20 @@ Time and memory, from the sidecars, vary between runs. The page must be reproduc
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import product
+from statistics import fmean
 from typing import Any
 
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config.job_specs import PrintedNumbers, ReportedExperiment
-from pipeline_lib.report.collect import Report
-from pipeline_lib.report.compare import Comparison
+from pipeline_lib.report.collect import Comparison, Report
 from pipeline_lib.tasks.results import Column, Result, load_presentation, signed
 from pipeline_lib.utils.text import text_table
 
-COST_HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "validation", "evaluation")
-
-
-@dataclass(frozen=True)
-class Cost:
-    """Compute cost of one experiment. Values that no sidecar provides are None.
-
-    Attributes:
-        name: experiment name.
-        num_runs: training runs that have a sidecar.
-        num_listed: training runs in the report; 0 for ensembles and for models evaluated without training.
-        seconds: mean wall time of a training run.
-        machine: training hardware, e.g. ``1 × NVIDIA H100`` or ``2 CPU threads``.
-        hours: total GPU hours, or CPU time in core hours, of all runs.
-        unit: ``GPU h`` or ``core h``.
-        gigabytes: peak memory of rank 0 in GiB: GPU memory, or RAM when training on the CPU.
-        validation: fraction of the training time spent on validation.
-        evaluation_seconds: total wall time of all evaluations.
-    """
-
-    name: str
-    num_runs: int
-    num_listed: int
-    seconds: float | None
-    machine: str
-    hours: float | None
-    unit: str
-    gigabytes: float | None
-    validation: float | None
-    evaluation_seconds: float | None
-
-    @property
-    def cells(self) -> tuple[str, ...]:
-        """The table row, in the order of ``HEADER``."""
-        runs = str(self.num_runs) if self.num_runs == self.num_listed else f"{self.num_runs} of {self.num_listed}"
-        return (
-            self.name,
-            runs if self.num_listed else "–",
-            _duration(self.seconds),
-            self.machine or "–",
-            "–" if self.hours is None else f"{self.hours:.3g} {self.unit}",
-            "–" if self.gigabytes is None else f"{self.gigabytes:.1f} GiB",
-            "–" if self.validation is None else f"{100 * self.validation:.1f} %",
-            _duration(self.evaluation_seconds),
-        )
-
-
-def _duration(seconds: float | None) -> str:
-    """Format a duration as ``45 s``, ``3:20 min`` or ``12:05 h``."""
-    if seconds is None:
-        return "–"
-    if seconds < 59.5:
-        return f"{seconds:.0f} s"
-    minutes, rest = divmod(round(seconds), 60)
-    return f"{minutes}:{rest:02d} min" if minutes < 60 else f"{minutes // 60}:{minutes % 60:02d} h"
-
-
-def _machine(sidecar: dict[str, Any], specification: dict[str, Any]) -> tuple[str, str]:
-    """Return a run's hardware label and the cost unit."""
-    stats = sidecar["figures"]
-    processes = int(stats.get("processes", 1))
-    if str(stats.get("device", "")).startswith("cuda"):
-        return f"{processes} × {sidecar.get('gpu', 'GPU')}", "GPU h"
-    threads = processes * int(specification.get("hardware", {}).get("num_threads", 1))
-    return f"{threads} CPU thread{'s' if threads > 1 else ''}", "core h"
-
-
-def _evaluation_seconds(report: Report, name: str) -> float | None:
-    runs = [run for result in report.results if result.name == name for run in result.runs]
-    seconds = [_whole_seconds(sidecar) for run in runs if "seconds" in (sidecar := read_sidecar(run.predictions))]
-    return sum(seconds) if seconds else None
-
-
-def _whole_seconds(sidecar: dict[str, Any]) -> float:
-    """Return an evaluation's wall time, extrapolated from the last job if it was resumed."""
-    seconds, stats = float(sidecar["seconds"]), sidecar.get("figures", {})
-    videos, resumed = (stats.get(name, 0) for name in ("videos", "resumed_videos"))
-    return seconds * videos / (videos - resumed) if resumed < videos else seconds
-
-
-def costs(report: Report) -> list[Cost]:
-    """Compute the cost of each experiment, in report order."""
-    rows = []
-    for experiment in report.specification.experiments:
-        run_ids = [] if experiment.members else [(s, k) for s in experiment.splits for k in experiment.seeds]
-        sidecars, machines, num_listed = [], [], 0
-        for split, seed in run_ids:
-            specification = report.trainings.get(f"{experiment.name}/{split}-{seed}", {}).get("specification", {})
-            if specification.get("recipe", {}).get("steps") == 0:
-                continue
-            num_listed += 1
-            sidecar = read_sidecar(report.layout.weights(experiment.name, split, seed))
-            if sidecar.get("figures"):
-                sidecars.append(sidecar)
-                machines.append(_machine(sidecar, specification))
-        seconds = [float(sidecar["figures"].get("training_seconds", sidecar["seconds"])) for sidecar in sidecars]
-        memory = [
-            float(sidecar["figures"]["peak_gigabytes"])
-            for sidecar in sidecars
-            if "peak_gigabytes" in sidecar["figures"]
-        ]
-        phases = [dict(sidecar["figures"].get("seconds", {})) for sidecar in sidecars]
-        total = sum(sum(timing.values()) for timing in phases)
-        rows.append(
-            Cost(
-                name=experiment.name,
-                num_runs=len(sidecars),
-                num_listed=num_listed,
-                seconds=sum(seconds) / len(seconds) if seconds else None,
-                machine=", ".join(dict.fromkeys(label for label, _ in machines)),
-                hours=_hours([sidecar["figures"] for sidecar in sidecars], seconds, {unit for _, unit in machines}),
-                unit=machines[0][1] if machines else "",
-                gigabytes=max(memory, default=None),
-                validation=sum(timing.get("validation", 0.0) for timing in phases) / total if total else None,
-                evaluation_seconds=_evaluation_seconds(report, experiment.name),
-            )
-        )
-    return rows
-
-
-def _hours(figures: Sequence[dict[str, Any]], seconds: Sequence[float], units: set[str]) -> float | None:
-    """Return the hours that GPUs were held, or the CPU time. None if it is unknown or the runs mix both units."""
-    if units == {"GPU h"}:
-        return sum(time * int(run.get("processes", 1)) for time, run in zip(seconds, figures, strict=True)) / 3600
-    if units == {"core h"} and all("cpu_seconds" in run for run in figures):
-        return sum(float(run["cpu_seconds"]) for run in figures) / 3600
-    return None
-
-
-def costs_text(report: Report) -> str:
-    """Format the cost table for the terminal, or return "" if there are no sidecars."""
-    rows = costs(report)
-    if all(row.seconds is None and row.evaluation_seconds is None for row in rows):
-        return ""
-    table = text_table(COST_HEADER, [row.cells for row in rows], left=(0, 3))
-    return f"time (training: of one run), cost (of all runs) and memory, as measured\n{table}"
-
-
+NONE = "–"
 MODALITIES = {"rgb": "RGB", "flow": "Flow"}
-
-
-def decimals(reported: float) -> int:
-    """Return the number of decimals (1 or 2) of a reported value, so that ours can be formatted to match."""
-    return min(2, max(1, len(f"{reported:g}".partition(".")[2])))
-
-
-def _format_reported(number: float) -> str:
-    return f"{number:.{decimals(number)}f}"
-
-
-@dataclass(frozen=True)
-class Row:
-    """One row of the results table. Metrics are in the display units of their columns."""
-
-    name: str
-    description: str
-    modality: str
-    network: str
-    init_from: str
-    """Initial weights, or empty for an ensemble."""
-    figures: dict[str, float]
-    spread: dict[str, float | None]
-    intervals: dict[str, tuple[float, float]]
-    """Single-run CI of each metric that has one."""
-    num_runs: int
-    num_videos: int
-    num_listed: int
-    paper_source: str
-    paper: dict[str, float]
-    marks: list[str]
-    """Footnote marks for differences from the paper's setup."""
-    manifest_marks: list[str]
-    """Footnote marks for being evaluated on different videos than the first row."""
-    best: bool = False
-    paper_lines: list[str] = field(default_factory=list)
-    """Further reported metrics, with their labels."""
-
-    @property
-    def compared(self) -> str | None:
-        """The metric compared with the paper, which is the first one it reports."""
-        return next(iter(self.paper), None)
-
-    @property
-    def reported(self) -> str:
-        """The reported value of the compared metric, or "" if there is none."""
-        return "" if self.compared is None else _format_reported(self.paper[self.compared])
-
-    @property
-    def difference(self) -> str:
-        """Our value minus the reported one, or a dash if either is missing."""
-        if self.compared is None or math.isnan(self.figures[self.compared]):
-            return "–"
-        reported = self.paper[self.compared]
-        return signed(self.figures[self.compared] - reported, decimals(reported))
-
-
-@dataclass(frozen=True)
-class Table:
-    """The rows of one dataset under one protocol."""
-
-    task: str
-    dataset: str
-    protocol: str
-    columns: tuple[Column, ...]
-    manifests: list[str]
-    rows: list[Row]
-    notes: list[tuple[str, str]] = field(default_factory=list)
-    """Footnotes as (mark, text)."""
-
-    @property
-    def labels(self) -> dict[str, str]:
-        """Metric name → label."""
-        return {column.name: column.label for column in self.columns}
-
-    @property
-    def has_paper(self) -> bool:
-        """Whether any row has a reported value."""
-        return any(row.paper for row in self.rows)
 
 
 def modality_label(modality: str) -> str:
@@ -245,182 +30,178 @@ def input_suffix(modality: str) -> str:
     return "" if modality == "rgb" else f" on {modality_label(modality).replace('Flow', 'flow')}"
 
 
+def decimals(reported: float) -> int:
+    """Return the number of decimals (1 or 2) of a reported value, so that ours can be formatted to match."""
+    return min(2, max(1, len(f"{reported:g}".partition(".")[2])))
+
+
 def reported_for(experiment: ReportedExperiment, protocol: str) -> list[PrintedNumbers]:
     """Return the reported numbers for an experiment and protocol. The first entry is used for comparison."""
     return [reported for reported in experiment.reported if reported.protocol == protocol]
 
 
-def differences_from_paper(result: Result, reported: PrintedNumbers | None) -> list[str]:
-    """List how a result deviates from the paper: table notes, configuration and unusable videos."""
-    reasons = [*([reported.differs] if reported is not None and reported.differs else []), *result.experiment.differs]
-    counts = result.counts
-    unusable = counts.get("listed", 0) - counts.get("evaluated", 0)
-    if unusable > 0:
-        late_rejects = counts.get("rejected_later", 0)
-        detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
-        reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
-    return reasons
+class Footnotes(dict[str, int]):
+    """Footnote text → its number."""
+
+    def mark(self, text: str) -> int:
+        """Add a footnote unless it exists, and return its number."""
+        return self.setdefault(text, len(self) + 1)
+
+    def mark_deviations(self, result: Result, known: str | None) -> list[int]:
+        """Add a footnote if a result deviates from the paper: as is ``known``, by its config or by unusable videos."""
+        reasons = [*filter(None, [known]), *result.experiment.differs]
+        counts = result.counts
+        if (unusable := counts.get("listed", 0) - counts.get("evaluated", 0)) > 0:
+            late_rejects = counts.get("rejected_later", 0)
+            detail = f", {late_rejects} of them found by frames or motion" if late_rejects > 0 else ""
+            reasons.append(f"{unusable} of {counts['listed']} listed videos could not be evaluated{detail}")
+        return [self.mark(f"Differs from the paper: {'; '.join(reasons)}.")] if reasons else []
+
+    def lines(self) -> list[str]:
+        """Format the footnotes for the terminal."""
+        return [f"[{number}] {text}" for text, number in self.items()]
 
 
-class Marks:
-    """Numbered footnotes, deduplicated by text. ``notes`` maps each mark to its text."""
+def with_marks(text: str, marks: Iterable[int]) -> str:
+    """Append footnote numbers to a terminal cell."""
+    return text + "".join(f" [{mark}]" for mark in marks)
 
-    def __init__(self) -> None:
-        self.notes: dict[str, str] = {}
 
-    def mark(self, reasons: Sequence[str]) -> list[str]:
-        """Return the footnote mark for these deviations, or an empty list if there are none."""
-        if not reasons:
-            return []
-        text = "Differs from the paper: " + "; ".join(reasons) + "."
-        mark = next((mark for mark, other in self.notes.items() if other == text), f"{len(self.notes) + 1}")
-        self.notes[mark] = text
-        return [mark]
+@dataclass
+class Row:
+    """A result as a table row. Its methods return formatted cells, which are empty if they do not apply."""
+
+    result: Result
+    columns: tuple[Column, ...]
+    papers: list[PrintedNumbers]
+    """The papers' tables that report one of the columns. Ours is compared with the first."""
+    marks: list[int] = field(default_factory=list)
+    """Footnotes on being evaluated on other videos than the first row."""
+    paper_marks: list[int] = field(default_factory=list)
+    """Footnotes on differences from the paper's setup."""
+    best: bool = False
+
+    @property
+    def modality(self) -> str:
+        """The model's input."""
+        return modality_label(self.result.experiment.modality)
+
+    def mean(self, column: Column) -> str:
+        """Format a metric's mean over runs."""
+        return column.shown(column.factor * self.result.mean(column.name))
+
+    def spread(self, column: Column) -> str:
+        """Format a metric's standard deviation over runs."""
+        std = self.result.spread(column.name)
+        return "" if std is None else f"± {column.shown(column.factor * std)}"
+
+    def interval(self, column: Column) -> str:
+        """Format a metric's CI in the first run."""
+        metrics = self.result.runs[0].metrics["metrics"]
+        return "–".join(column.shown(column.factor * metrics[key]) for key in column.interval or () if key in metrics)
+
+    def _reported(self, paper: PrintedNumbers) -> list[str]:
+        values = [(column, paper.figures[column.name]) for column in self.columns if column.name in paper.figures]
+        return [f"{column.label} {value:.{decimals(value)}f}" for column, value in values]
+
+    @property
+    def reported(self) -> str:
+        """The paper's first metric, with its label unless it is the table's primary one."""
+        return self._reported(self.papers[0])[0].removeprefix(f"{self.columns[0].label} ") if self.papers else ""
+
+    @property
+    def also_reported(self) -> list[str]:
+        """The paper's other metrics, then the numbers of other tables that differ from its own."""
+        paper, *others = self.papers
+        others = [other for other in others if other.figures != paper.figures]
+        return self._reported(paper)[1:] + [f"{other.source}: {', '.join(self._reported(other))}" for other in others]
+
+    @property
+    def difference(self) -> str:
+        """Our value minus ``reported``."""
+        figures = self.papers[0].figures
+        column = next(column for column in self.columns if column.name in figures)
+        difference = column.factor * self.result.mean(column.name) - figures[column.name]
+        return NONE if math.isnan(difference) else signed(difference, decimals(figures[column.name]))
+
+
+@dataclass(frozen=True)
+class Table:
+    """The rows of one dataset under one protocol."""
+
+    task: str
+    dataset: str
+    protocol: str
+    columns: tuple[Column, ...]
+    manifests: list[str]
+    rows: list[Row]
+    footnotes: Footnotes
+
+    @property
+    def has_paper(self) -> bool:
+        """Whether any row has a reported value."""
+        return any(row.papers for row in self.rows)
 
 
 def result_tables(report: Report) -> list[Table]:
     """Build one table per dataset and protocol, with rows in the order of the specification."""
-    tables = []
-    keys = dict.fromkeys((result.task, result.experiment.dataset, result.protocol) for result in report.results)
-    for task, dataset, protocol in keys:
-        results = [r for r in report.results if (r.task, r.experiment.dataset, r.protocol) == (task, dataset, protocol)]
-        columns = _shown_columns(load_presentation(task).columns, results)
-        headline, names = columns[0].name, {column.name: column.label for column in columns}
-        manifests = list(dict.fromkeys(run.metrics["manifest"] for result in results for run in result.runs))
-        splits = [list(split_ids) for split_ids in dict.fromkeys(tuple(result.splits) for result in results)]
-        footnotes, notes = Marks(), {}
-        rows = []
-        # Rank only rows with the same manifest and splits as the first. The others get a footnote.
-        ranked = [r for r in results if not math.isnan(r.mean(headline))]
-        comparable = [r for r in ranked if all(run.metrics["manifest"] == manifests[0] for run in r.runs)]
-        comparable = [r for r in comparable if r.splits == results[0].splits]
-        best = max if columns[0].rising else min
-        best_value = best((result.mean(headline) for result in comparable), default=None)
-        for result in results:
-            all_reported = reported_for(result.experiment, result.protocol)
-            reported = [entry for entry in all_reported if any(column.name in entry.figures for column in columns)]
-            paper = {c.name: reported[0].figures[c.name] for c in columns if reported and c.name in reported[0].figures}
-            marks = footnotes.mark(differences_from_paper(result, reported[0])) if reported else []
-            manifest_marks = []
-            for position in sorted({manifests.index(run.metrics["manifest"]) for run in result.runs} - {0}):
-                mark = f"m{position}"
-                notes[mark] = (
-                    f"Evaluated on another manifest ({manifests[position][:12]}) than the first row "
-                    f"({manifests[0][:12]}), so the videos differ."
-                )
-                manifest_marks.append(mark)
-            if result.splits != results[0].splits:
-                current, base = (", ".join(map(str, other.splits)) for other in (result, results[0]))
-                mark = f"s{splits.index(result.splits)}"
-                notes[mark] = (
-                    f"Evaluated on other splits ({current}) than the first row ({base}): these are different videos."
-                )
-                manifest_marks.append(mark)
-            first = result.runs[0].metrics["metrics"]
-            rows.append(
-                Row(
-                    name=result.name,
-                    description=result.experiment.description,
-                    modality=modality_label(result.experiment.modality),
-                    network=result.experiment.model or f"{len(result.experiment.members)} networks",
-                    init_from=result.experiment.init_from or "",
-                    figures={column.name: column.factor * result.mean(column.name) for column in columns},
-                    spread={
-                        column.name: None if (std := result.spread(column.name)) is None else column.factor * std
-                        for column in columns
-                    },
-                    intervals={
-                        column.name: (
-                            column.factor * first[column.interval[0]],
-                            column.factor * first[column.interval[1]],
-                        )
-                        for column in columns
-                        if column.interval is not None and column.interval[0] in first
-                    },
-                    num_runs=len(result.runs),
-                    num_videos=result.num_videos,
-                    num_listed=result.counts.get("listed", 0),
-                    paper_source=reported[0].source if reported else "",
-                    paper=paper,
-                    marks=marks,
-                    manifest_marks=manifest_marks,
-                    best=len(comparable) > 1 and result in comparable and result.mean(headline) == best_value,
-                    paper_lines=[
-                        *(f"{names[name]} {_format_reported(value)}" for name, value in list(paper.items())[1:]),
-                        *(_also(entry, names) for entry in reported[1:] if entry.figures != reported[0].figures),
-                    ],
-                )
-            )
-        tables.append(
-            Table(task, dataset, protocol, columns, manifests, rows, [*footnotes.notes.items(), *notes.items()])
-        )
-    return tables
+    return [_table(results) for result in report.results if (results := report.alike(result))[0] is result]
 
 
-def _shown_columns(columns: Sequence[Column], results: Sequence[Result]) -> tuple[Column, ...]:
-    """Keep the columns that are informative for some result or reported by a paper."""
-    reported = {
-        name
-        for result in results
-        for numbers in reported_for(result.experiment, result.protocol)
-        for name in numbers.figures
-    }
-    metrics = [run.metrics for result in results for run in result.runs]
-    return tuple(
+def _table(results: Sequence[Result]) -> Table:
+    first, runs = results[0], [run for result in results for run in result.runs]
+    papers = [reported_for(result.experiment, result.protocol) for result in results]
+    reported = {name for entries in papers for entry in entries for name in entry.figures}
+    columns = tuple(
         column
-        for column in columns
-        if column.name in reported or any(column.is_informative(run_metrics) for run_metrics in metrics)
+        for column in load_presentation(first.task).columns
+        if column.name in reported or any(column.is_informative(run.metrics) for run in runs)
     )
-
-
-def _also(reported: PrintedNumbers, labels: dict[str, str]) -> str:
-    """Format the numbers reported in another table."""
-    values = ", ".join(
-        f"{labels[name]} {_format_reported(value)}" for name, value in reported.figures.items() if name in labels
-    )
-    return f"{reported.source}: {values}"
+    footnotes, rows = Footnotes(), []
+    for result, entries in zip(results, papers, strict=True):
+        row = Row(result, columns, [entry for entry in entries if any(c.name in entry.figures for c in columns)])
+        for manifest in sorted({run.metrics["manifest"] for run in result.runs} - {first.manifest}):
+            text = f"another manifest ({manifest[:12]}) than the first row ({first.manifest[:12]})"
+            row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
+        if result.splits != first.splits:
+            splits, first_splits = (", ".join(map(str, other.splits)) for other in (result, first))
+            text = f"other splits ({splits}) than the first row ({first_splits})"
+            row.marks.append(footnotes.mark(f"Evaluated on {text}, so the videos differ."))
+        if row.papers:
+            row.paper_marks = footnotes.mark_deviations(result, row.papers[0].differs)
+        rows.append(row)
+    # Rank only rows with the same videos as the first.
+    ranked = [(row, mean) for row in rows if not row.marks and not math.isnan(mean := row.result.mean(columns[0].name))]
+    for row, mean in ranked if len(ranked) > 1 else ():
+        row.best = mean == (max if columns[0].rising else min)(value for _, value in ranked)
+    manifests = list(dict.fromkeys(run.metrics["manifest"] for run in runs))
+    return Table(first.task, first.experiment.dataset, first.protocol, columns, manifests, rows, footnotes)
 
 
 def results_text(report: Report) -> str:
     """Format the results tables for the terminal."""
-    parts = []
-    for table in result_tables(report):
-        columns = [column for column in table.columns if column.reported]
-        init_header = ["init_from"] if any(row.init_from for row in table.rows) else []
-        header = [
-            "experiment",
-            "input",
-            *init_header,
-            *(column.label if column.unit == "%" else column.with_unit for column in columns),
-            "videos",
-        ]
-        if table.has_paper:
-            header.append("paper")
-        rows = []
-        for row in table.rows:
-            cells = [
-                row.name + "".join(f" [{mark}]" for mark in row.manifest_marks),
-                row.modality,
-                *([row.init_from.partition(" (")[0] or "–"] if init_header else []),
-            ]
-            for column in columns:
-                std = row.spread[column.name]
-                value = column.shown(row.figures[column.name])
-                cells.append(value if std is None else f"{value} ± {column.shown(std)}")
-            cells.append(str(row.num_videos))
-            if table.has_paper:
-                prefix = "" if row.compared in (None, columns[0].name) else f"{table.labels[row.compared or '']} "
-                cells.append(
-                    prefix + row.reported + ("".join(f" [{mark}]" for mark in row.marks) if row.reported else "")
-                )
-            rows.append(cells)
-        manifests = ", ".join(manifest[:12] for manifest in table.manifests)
-        plural = "s" if len(table.manifests) > 1 else ""
-        unit = "percent; " if columns[0].unit == "%" else ""
-        title = f"{table.dataset}, protocol {table.protocol} ({unit}manifest{plural} {manifests})"
-        notes = [f"[{mark}] {text}" for mark, text in table.notes]
-        parts.append("\n".join([title, text_table(header, rows, left=range(2 + len(init_header))), *notes]))
-    return "\n\n".join(parts)
+    return "\n\n".join(map(_table_text, result_tables(report)))
+
+
+def _table_text(table: Table) -> str:
+    rows = table.rows
+    cells = {"experiment": [with_marks(row.result.name, row.marks) for row in rows]}
+    cells["input"] = [row.modality for row in rows]
+    if any(row.result.experiment.init_from for row in rows):
+        cells["init_from"] = [(row.result.experiment.init_from or NONE).partition(" (")[0] for row in rows]
+    left = range(len(cells))
+    for column in table.columns:
+        if column.reported:
+            header = column.label if column.unit == "%" else column.with_unit
+            cells[header] = [f"{row.mean(column)} {row.spread(column)}".strip() for row in rows]
+    cells["videos"] = [str(row.result.num_videos) for row in rows]
+    if table.has_paper:
+        cells["paper"] = [with_marks(row.reported, row.paper_marks) for row in rows]
+    manifests = "manifest" + "s" * (len(table.manifests) > 1) + " " + ", ".join(name[:12] for name in table.manifests)
+    unit = "percent; " if table.columns[0].unit == "%" else ""
+    title = f"{table.dataset}, protocol {table.protocol} ({unit}{manifests})"
+    body = text_table(list(cells), zip(*cells.values(), strict=True), left)
+    return "\n".join([title, body, *table.footnotes.lines()])
 
 
 def differences_text(comparisons: Sequence[Comparison]) -> str:
@@ -438,3 +219,73 @@ def differences_text(comparisons: Sequence[Comparison]) -> str:
             f"({delta.num_videos} videos): {entry.verdict}"
         )
     return "\n".join(lines)
+
+
+COST_HEADER = ("experiment", "runs", "training", "on", "cost", "memory", "validation", "evaluation")
+
+
+def costs_text(report: Report) -> str:
+    """Format the cost table for the terminal, or return "" if there are no sidecars."""
+    rows = [cost_cells(report, experiment) for experiment in report.specification.experiments]
+    if not any("training" in row or "evaluation" in row for row in rows):
+        return ""
+    table = text_table(COST_HEADER, [[row.get(name, NONE) for name in COST_HEADER] for row in rows], left=(0, 3))
+    return f"time (training: of one run), cost (of all runs) and memory, as measured\n{table}"
+
+
+def cost_cells(report: Report, experiment: ReportedExperiment) -> dict[str, str]:
+    """Format an experiment's compute cost by ``COST_HEADER`` column, omitting what no sidecar provides.
+
+    ``cost`` is the hours that GPUs were held, or the CPU time. ``memory`` is rank 0's peak, on the GPU if it has one.
+    ``validation`` is its fraction of the training time, and ``evaluation`` the wall time of all evaluations.
+    """
+    cells = {"experiment": experiment.name}
+    predictions = [
+        run.predictions for result in report.results if result.name == experiment.name for run in result.runs
+    ]
+    if evaluations := [sidecar for sidecar in map(read_sidecar, predictions) if "seconds" in sidecar]:
+        cells["evaluation"] = _duration(sum(map(_evaluation_seconds, evaluations)))
+    runs, machines, num_listed = [], [], 0
+    for split, seed in product(experiment.splits, experiment.seeds):
+        spec = report.trainings.get(f"{experiment.name}/{split}-{seed}", {}).get("specification", {})
+        if experiment.members or spec.get("recipe", {}).get("steps") == 0:
+            continue
+        num_listed += 1
+        sidecar = read_sidecar(report.layout.weights(experiment.name, split, seed))
+        if sidecar.get("figures"):
+            run = {"training_seconds": sidecar["seconds"], "processes": 1, "device": "cpu"} | sidecar["figures"]
+            threads = run["processes"] * spec.get("hardware", {}).get("num_threads", 1)
+            cpus = f"{threads} CPU thread" + "s" * (threads > 1)
+            machines.append(cpus if run["device"] == "cpu" else f"{run['processes']} × {sidecar.get('gpu', 'GPU')}")
+            runs.append(run)
+    if num_listed:
+        cells["runs"] = str(num_listed) if len(runs) == num_listed else f"{len(runs)} of {num_listed}"
+    if not runs:
+        return cells
+    cells["training"] = _duration(fmean(run["training_seconds"] for run in runs))
+    cells["on"] = ", ".join(dict.fromkeys(machines))
+    if all(run["device"] != "cpu" for run in runs):
+        cells["cost"] = f"{sum(run['training_seconds'] * run['processes'] for run in runs) / 3600:.3g} GPU h"
+    elif all(run["device"] == "cpu" and "cpu_seconds" in run for run in runs):
+        cells["cost"] = f"{sum(run['cpu_seconds'] for run in runs) / 3600:.3g} core h"
+    if memory := [run["peak_gigabytes"] for run in runs if "peak_gigabytes" in run]:
+        cells["memory"] = f"{max(memory):.1f} GiB"
+    phases = [run.get("seconds", {}) for run in runs]
+    if total := sum(sum(timing.values()) for timing in phases):
+        cells["validation"] = f"{100 * sum(timing.get('validation', 0) for timing in phases) / total:.1f} %"
+    return cells
+
+
+def _evaluation_seconds(sidecar: dict[str, Any]) -> float:
+    """Return an evaluation's wall time, extrapolated from the last job if it was resumed."""
+    seconds, stats = float(sidecar["seconds"]), sidecar.get("figures", {})
+    videos, resumed = (stats.get(name, 0) for name in ("videos", "resumed_videos"))
+    return seconds * videos / (videos - resumed) if resumed < videos else seconds
+
+
+def _duration(seconds: float) -> str:
+    """Format a duration as ``45 s``, ``3:20 min`` or ``12:05 h``."""
+    if seconds < 59.5:
+        return f"{seconds:.0f} s"
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes}:{rest:02d} min" if minutes < 60 else f"{minutes // 60}:{minutes % 60:02d} h"

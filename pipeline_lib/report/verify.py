@@ -14,11 +14,11 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from multiprocessing import get_context
 from pathlib import Path
-from typing import Any
+from typing import Literal, TypeAlias
 
 from pipeline_lib.artifacts.layout import (
     MANIFEST,
@@ -53,7 +53,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
 NUM_NAMED = 5
-"""Maximum number of a folder's files to name in a message."""
+"""Maximum number of files to name in a message."""
 
 # What a folder's chain begins with.
 HEADS = (METRICS, RETRIEVAL, SCORES, WEIGHTS, SUMMARY, SYNTHETIC)
@@ -77,22 +77,16 @@ class Link:
     inputs: list["Link"] = field(default_factory=list)
     record: Record = field(default_factory=dict)
 
-    def lines(self) -> list[str]:
+    def lines(self, depth: int = 0, shown: set[tuple[str, ...]] | None = None) -> list[str]:
         """Format the tree as indented text, showing repeated branches once."""
-        return self._lines(0, set())
-
-    def _lines(self, depth: int, shown: set[tuple[str, ...]]) -> list[str]:
+        shown = shown or set()
         indent = "  " * depth + ("└ " if depth else "")
         head = f"{indent}{self.name}" + (f"   !! {self.state}" if self.state else "")
         if (self.name, *self.facts) in shown:
             return [f"{head} (as above)"]
         shown.add((self.name, *self.facts))
         body = [" " * len(indent) + "  " + fact for fact in self.facts]
-        return [head, *body, *(line for link in self.inputs for line in link._lines(depth + 1, shown))]
-
-    def as_data(self) -> dict[str, Any]:
-        """Return the tree as plain data."""
-        return asdict(self)
+        return [head, *body, *(line for link in self.inputs for line in link.lines(depth + 1, shown))]
 
     def problems(self) -> list[str]:
         """Describe every missing or changed input."""
@@ -149,8 +143,8 @@ def _matching(place: Path) -> list[Path]:
     return sorted(place.parent.glob(place.name)) if "*" in place.name else [place] if place.is_file() else []
 
 
-def _names(keys: Sequence[str]) -> str:
-    return ", ".join(Path(key).name for key in keys[:NUM_NAMED]) + (" …" if len(keys) > NUM_NAMED else "")
+def _some(names: Sequence[object]) -> str:
+    return ", ".join(map(str, names[:NUM_NAMED])) + (" …" if len(names) > NUM_NAMED else "")
 
 
 class Chain:
@@ -225,16 +219,15 @@ class Chain:
             name = Path(name).with_name(f"*{Path(name).suffix}").as_posix()
         if not there and not self.layout.owns(key):
             return Link(name, [f"sha256 {value}", "not on this machine"])
-        changed = [
-            key for key, matches in files.items() if matches and expected[key] not in ("", self._digest(key, matches))
-        ]
-        missing = [key for key, matches in files.items() if not matches]
-        if several:
-            states = [
-                f"{word}: {_names(keys)}" for word, keys in (("changed since", changed), ("missing", missing)) if keys
-            ]
-        else:
-            states = [f"changed since (it was {value[:16]})"] * bool(changed) + ["missing"] * bool(missing)
+        changed, missing = [], []
+        for key, matches in files.items():
+            if not matches:
+                missing.append(Path(key).name)
+            elif expected[key] not in ("", self._digest(key, matches)):
+                changed.append(Path(key).name)
+        states = [f"missing: {_some(missing)}"] if missing else []
+        if changed:
+            states.insert(0, f"changed since: {_some(changed)}" if several else f"changed since (it was {value[:16]})")
         return self.link(name, there, "; ".join(states)) if there else Link(name, state="missing")
 
     def _digest(self, key: str, paths: Sequence[Path]) -> str:
@@ -269,58 +262,44 @@ _MADE_TOGETHER = {SUMMARY: [MANIFEST], SCORES: [METRICS], WEIGHTS: [TRAINING_LOG
 """Expected companion files by artifact name, used when the sidecar is missing."""
 
 
-@dataclass(frozen=True)
-class Finding:
-    """A corrupt or missing file, and what is wrong with it."""
-
-    path: Path
-    what: str
+Status: TypeAlias = Literal["intact", "corrupt", "missing", "unreadable", "unchecked"]
+"""``missing`` files are those that other artifacts refer to. ``unchecked`` ones have no checksum."""
 
 
 @dataclass
 class Verification:
-    """The result of ``verify``.
+    """The result of ``verify``: each file's status and what is wrong with it."""
 
-    Attributes:
-        num_files: Number of files checked.
-        num_bytes: Their total size.
-        damaged: Corrupt files.
-        missing: Files that other artifacts refer to but that do not exist.
-        unreadable: Files with I/O errors.
-        unknown: Files without any checksum.
-    """
+    files: dict[Path, tuple[Status, str]]
 
-    num_files: int = 0
-    num_bytes: int = 0
-    damaged: list[Finding] = field(default_factory=list)
-    missing: list[Finding] = field(default_factory=list)
-    unreadable: list[str] = field(default_factory=list)
-    unknown: list[Path] = field(default_factory=list)
+    def paths(self, *statuses: Status) -> list[Path]:
+        """List the files that have one of these statuses, sorted."""
+        return sorted(path for path, (status, _) in self.files.items() if status in statuses)
 
     @property
     def is_sound(self) -> bool:
         """Whether no file is corrupt, missing or unreadable."""
-        return not (self.damaged or self.missing or self.unreadable)
+        return not self.paths("corrupt", "missing", "unreadable")
 
     def lines(self) -> list[str]:
         """Format the findings as text."""
+        corrupt, missing, unreadable = self.paths("corrupt"), self.paths("missing"), self.paths("unreadable")
         lines = []
-        for title, findings in (("corrupt", self.damaged), ("missing", self.missing)):
-            if findings:
-                lines.append(f"{title}:")
-                lines += [f"  {one.path}: {one.what}" for one in findings]
-        if self.unreadable:
-            lines += ["not read because of I/O errors:", *(f"  {text}" for text in self.unreadable)]
-        if self.damaged:
-            lines.append("delete the corrupt files, then run your target again:")
-            lines.append(f"  rm -- {shlex.join(str(finding.path) for finding in self.damaged)}")
-        lines.append(
-            f"{self.num_files} files ({self.num_bytes / 1000000000.0:.2f} GB) checked: {len(self.damaged)} corrupt, "
-            f"{len(self.missing)} missing" + (f", {len(self.unreadable)} not read" if self.unreadable else "")
-        )
-        if self.unknown:
-            names = ", ".join(str(path) for path in self.unknown[:3]) + (" …" if len(self.unknown) > 3 else "")
-            lines.append(f"{len(self.unknown)} files have no checksum, and are not checked: {names}")
+        for title, paths in (("corrupt", corrupt), ("missing", missing)):
+            lines += [f"{title}:", *(f"  {path}: {self.files[path][1]}" for path in paths)] if paths else []
+        if unreadable:
+            lines += ["not read because of I/O errors:", *(f"  {self.files[path][1]}" for path in unreadable)]
+        if corrupt:
+            lines += [
+                "delete the corrupt files, then run your target again:",
+                f"  rm -- {shlex.join(map(str, corrupt))}",
+            ]
+        checked = self.paths("intact", "corrupt")
+        gigabytes = sum(path.stat().st_size for path in checked if path.exists()) / 1e9
+        summary = f"{len(checked)} files ({gigabytes:.2f} GB) checked: {len(corrupt)} corrupt, {len(missing)} missing"
+        lines.append(summary + (f", {len(unreadable)} not read" if unreadable else ""))
+        if unchecked := self.paths("unchecked"):
+            lines.append(f"{len(unchecked)} files have no checksum, and are not checked: {_some(unchecked)}")
         return lines
 
 
@@ -328,11 +307,8 @@ def root_of(folder: Path) -> Path:
     """Return the output root that is or contains ``folder``."""
     parts = folder.absolute().parts
     inside = [position for position, name in enumerate(parts) if name in Layout.rooms() and position]
-    return (
-        Path(*parts[: inside[-1]])
-        if inside and not any((folder / room).is_dir() for room in Layout.rooms())
-        else folder
-    )
+    is_root = not inside or any((folder / room).is_dir() for room in Layout.rooms())
+    return folder if is_root else Path(*parts[: inside[-1]])
 
 
 def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
@@ -360,27 +336,22 @@ def _check_checkpoint(path: Path) -> None:
         raise CorruptFileError(path, "it does not match its checksum; training resumes from the previous checkpoint")
 
 
-def check_file(root: Path, path: Path, expected: str | None) -> tuple[str, str] | None:
-    """Verify one file, against the SHA-256 ``expected`` if that is known.
-
-    Returns:
-        None if the file is intact. Otherwise ``corrupt``, ``unreadable`` or ``unknown``, and the reason.
-    """
+def check_file(root: Path, path: Path, expected: str | None) -> tuple[Status, str]:
+    """Verify one file, against the SHA-256 ``expected`` if that is known. Return its status and the reason."""
     checker = _checker(root, path)
     try:
         if expected is not None and file_digest(path) == expected:
-            return None
-        if checker is None and expected is None:
-            return "unknown", ""
+            return "intact", ""
+        # After a mismatch, the embedded checksums say where the corruption is.
         if checker is not None:
             checker(path)
     except CorruptFileError as error:
         return "corrupt", error.what
     except (UserError, OSError) as error:
         return "unreadable", str(error)
-    if expected is None:
-        return None
-    return "corrupt", "it does not match the SHA-256 in its sidecar"
+    if expected is not None:
+        return "corrupt", "it does not match the SHA-256 in its sidecar"
+    return "unchecked" if checker is None else "intact", ""
 
 
 def _files(folder: Path) -> Iterator[Path]:
@@ -395,8 +366,7 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
     digests: dict[Path, str] = {}
     companions: dict[Path, str] = {}
     for path in paths:
-        is_sidecar = path.name.endswith(_SIDECAR)
-        if is_sidecar or path.name == SYNTHETIC:
+        if path.name.endswith(_SIDECAR) or path.name == SYNTHETIC:
             try:
                 named = read_sealed_json(path).get("files", {})
             except UserError:
@@ -404,9 +374,8 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
             # What a dataset says of its videos is kept where its sidecar is left out.
             for name, value in named.items():
                 digests.setdefault(path.parent / name, str(value))
-        elif path.name in _MADE_TOGETHER and "downloads" not in path.parts[-3:-1]:
-            weights_only = "imported" in path.parts
-            for name in [] if weights_only else _MADE_TOGETHER[path.name]:
+        elif path.name in _MADE_TOGETHER and "downloads" not in path.parts[-3:-1] and "imported" not in path.parts:
+            for name in _MADE_TOGETHER[path.name]:
                 companions[path.with_name(name)] = f"it belongs to {path.name}"
     for path in digests:
         companions.setdefault(path, "a stage has written it")
@@ -423,29 +392,13 @@ def verify(folder: Path, num_workers: int) -> Verification:
         # Of a wrong folder "0 corrupt, 0 missing" would mislead.
         raise UserError(f"{folder}: it contains no artifacts; give the output root, or a folder below it.")
     digests, companions = _expected(paths)
-    verification = Verification()
+    files: dict[Path, tuple[Status, str]] = {}
     with Progress("verify", len(paths), "files") as progress:
-        for path, result in _results(root, paths, digests, num_workers):
+        # The largest first, so that the last process does not begin with a file of gigabytes.
+        for path, result in _results(root, sorted(paths, key=os.path.getsize, reverse=True), digests, num_workers):
+            files[path] = result
             progress.advance()
-            if result is None or result[0] == "corrupt":
-                verification.num_files += 1
-                verification.num_bytes += path.stat().st_size if path.exists() else 0
-            if result is None:
-                continue
-            kind, what = result
-            if kind == "corrupt":
-                verification.damaged.append(Finding(path, what))
-            elif kind == "unreadable":
-                verification.unreadable.append(what)
-            else:
-                verification.unknown.append(path)
-    for path, what in companions.items():
-        if not path.exists():
-            verification.missing.append(Finding(path, what))
-    for findings in (verification.damaged, verification.missing):
-        findings.sort(key=lambda one: one.path)
-    verification.unknown.sort()
-    return verification
+    return Verification(files | {path: ("missing", why) for path, why in companions.items() if not path.exists()})
 
 
 def _is_artifact(root: Path, path: Path) -> bool:
@@ -459,26 +412,19 @@ def _is_artifact(root: Path, path: Path) -> bool:
 
 def _results(
     root: Path, paths: Sequence[Path], digests: Mapping[Path, str], num_workers: int
-) -> Iterator[tuple[Path, tuple[str, str] | None]]:
+) -> Iterator[tuple[Path, tuple[Status, str]]]:
     """Check files in worker processes, because a library may crash on corrupt data."""
-    # The largest first, so that the last process does not begin with a file of gigabytes.
-    waiting = sorted(paths, key=lambda path: (-path.stat().st_size, path))
-    context = get_context("forkserver")
-    done: set[Path] = set()
+    waiting = set(paths)
     try:
-        with ProcessPoolExecutor(max(1, min(num_workers, len(waiting))), mp_context=context) as pool:
-            futures = {pool.submit(check_file, root, path, digests.get(path)): path for path in waiting}
+        with ProcessPoolExecutor(max(1, min(num_workers, len(paths))), get_context("forkserver")) as pool:
+            futures = {pool.submit(check_file, root, path, digests.get(path)): path for path in paths}
             for future in as_completed(futures):
-                result = future.result()
-                done.add(futures[future])
-                yield futures[future], result
+                yield futures[future], future.result()
+                waiting.remove(futures[future])
     except BrokenProcessPool:
-        for path in waiting:
-            if path in done:
-                continue
-            try:
-                with ProcessPoolExecutor(1, mp_context=context) as pool:
-                    result = pool.submit(check_file, root, path, digests.get(path)).result()
-            except BrokenProcessPool:
-                result = "corrupt", "the process that read it crashed"
-            yield path, result
+        if len(paths) == 1:
+            yield paths[0], ("corrupt", "the process that read it crashed")
+            return
+        # A process for each remaining file shows which one it was.
+        for path in sorted(waiting):
+            yield from _results(root, [path], digests, 1)

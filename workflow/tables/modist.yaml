@@ -391,7 +391,9 @@ modist_figure3:
   description: "Where linear classifiers on MoDist's and on RGB-only features look (Grad-CAM), on UCF101"
   columns: {}
   rows:
-    - {label: MoDist, experiment: modist_ucf101_linear, command: visualize plot gradcam modist_figure3}
+    - label: MoDist
+      experiment: modist_ucf101_linear
+      command: "visualize gradcam VIDEO --experiment modist_ucf101_linear --compare-to rgb_only_ucf101_linear --output gradcam.png"
     - {label: RGB-only, experiment: rgb_only_ucf101_linear}
   compare:
     - [modist_ucf101_linear, rgb_only_ucf101_linear]

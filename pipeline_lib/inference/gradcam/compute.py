@@ -9,7 +9,8 @@ linear classifier.
 """
 
 from collections.abc import Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Literal, TypeAlias
 
 import numpy as np
 import torch
@@ -23,7 +24,6 @@ from pipeline_lib.data.loading.eval_clips import ProtocolClips
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, PADDING
 from pipeline_lib.evaluation.evaluate import TrainedNetwork
-from pipeline_lib.inference.gradcam.maps import GradCam, Over
 from pipeline_lib.models.base import LOGITS, HookedNetwork, StagedNetwork, TwoStreams, VideoNetwork
 from pipeline_lib.tasks.base import video_outputs
 from pipeline_lib.tasks.classification.metrics import softmax
@@ -33,16 +33,48 @@ from pipeline_lib.utils.errors import UserError
 MIN_MAP_SIZE = 4
 """Minimum feature map height and width of the default layer, if any layer is that large."""
 
+Over: TypeAlias = Literal["space", "space_time"]
+"""Dimensions over which gradients are averaged. ``space`` gives each time step its own channel weights."""
+
+
+@dataclass(frozen=True)
+class GradCam:
+    """Grad-CAM maps for the clips of one video, with the corresponding frames.
+
+    Attributes:
+        experiment: Name of the experiment.
+        endpoint: Target layer.
+        class_name: Explained class.
+        probability: Softmax probability of the class, averaged over clips.
+        maps: Non-negative float32 (clips, T, H, W) at frame resolution, in logit units divided by the number of
+            positions in the layer. Only relative values within one model are meaningful.
+        frames: uint8 (clips, T, H, W, 3) RGB input crops. For a flow model, the frames that correspond to the flow.
+        seconds: float64 (clips, T) frame timestamps, NaN for padding.
+    """
+
+    experiment: str
+    endpoint: str
+    class_name: str
+    probability: float
+    maps: np.ndarray
+    frames: np.ndarray
+    seconds: np.ndarray
+
+    @property
+    def shares(self) -> np.ndarray:
+        """The maps normalized to [0, 1] by their maximum, as float32. All-zero maps stay zero."""
+        largest = float(self.maps.max())
+        return self.maps / largest if largest > 0 else self.maps
+
+    def moments(self, count: int) -> list[tuple[int, int]]:
+        """Return up to ``count`` evenly spaced (clip, frame) indices, skipping padding."""
+        present = np.argwhere(np.isfinite(self.seconds))
+        indices = np.linspace(0, len(present) - 1, min(count, len(present))).round().astype(int)
+        return [(int(clip), int(frame)) for clip, frame in present[indices]]
+
 
 def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, label: int, over: Over) -> Tensor | None:
-    """Compute the Grad-CAM map of a class at the resolution of a layer.
-
-    Args:
-        network: Model in eval mode. Its weights may be frozen, and backpropagation stops at ``endpoint``.
-        clip_BCTHW: Float clips of shape (B, C, T, H, W).
-        endpoint: Name of a layer with a spatiotemporal output.
-        label: Class index.
-        over: Dimensions over which gradients are averaged.
+    """Compute the Grad-CAM map of class ``label`` at a layer. Backpropagation stops there, and weights may be frozen.
 
     Returns:
         Non-negative float32 maps of shape (B, T', H', W'), or None if the logit does not depend on the layer.
@@ -113,36 +145,15 @@ def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side
     return [wanted]
 
 
-def _label(trained: TrainedNetwork, class_name: str | None, probabilities: np.ndarray) -> int:
-    """Return the index of ``class_name``, or of the top-1 class if it is None."""
-    if class_name is None:
-        return int(np.argmax(probabilities))
-    if class_name not in trained.classes:
-        raise UserError(f"{trained.name} has no class `{class_name}`. {nearest(class_name, trained.classes)}")
-    return trained.classes.index(class_name)
-
-
 def grad_cam(
     trained: TrainedNetwork,
     index: ClipIndex,
     protocol: EvalConfig,
-    class_name: str | None = None,
-    endpoint: str | None = None,
-    over: Over = "space",
-    row: int = 0,
+    class_name: str | None,
+    layer: str | None,
+    over: Over,
 ) -> GradCam:
-    """Compute Grad-CAM for one video, in float32.
-
-    Args:
-        trained: A trained classifier.
-        index: Clip index with the video's frames, and its flow if the model takes flow.
-        protocol: Evaluation protocol that defines the clips.
-        class_name: Class to explain. Defaults to the top-1 prediction.
-        endpoint: Target layer. Defaults to the deepest layer that affects the logit and whose feature map has a height
-            and width of at least ``MIN_MAP_SIZE``.
-        over: Dimensions over which gradients are averaged.
-        row: Position of the video in ``index``.
-    """
+    """Compute Grad-CAM in float32 for the only video of ``index``; see ``Predictor.gradcam``."""
     if trained.config.task != TASK.name:
         raise UserError(
             f"{trained.name} has no trained classifier, which Grad-CAM needs. Use an experiment that fine-tunes it or "
@@ -153,15 +164,16 @@ def grad_cam(
         raise UserError(
             f"{trained.name} is a two-stream model. Run Grad-CAM on the experiments that initialize its streams."
         )
+    if class_name is not None and class_name not in trained.classes:
+        raise UserError(f"{trained.name} has no class `{class_name}`. {nearest(class_name, trained.classes)}")
     modality = trained.config.modality
     # One clip per pass: activations saved for backward need much more memory than plain evaluation.
-    clips = ProtocolClips(index, protocol, trained.sampling, [modality], [row], clips_per_pass=1)
-    requests = clips.of(row)
-    first = requests[0]
-    candidates = _candidates(network, endpoint, first.num_frames, first.crop)
+    clips = ProtocolClips(index, protocol, trained.sampling, [modality], [0], clips_per_pass=1)
+    requests = clips.of(0)
+    candidates = _candidates(network, layer, requests[0].num_frames, requests[0].crop)
     (video,) = video_outputs(clips, trained.computed(TASK.forward(network, modality)), trained.device)
     probabilities = softmax(torch.stack(list(video.outputs)).numpy()).mean(axis=0)
-    label = _label(trained, class_name, probabilities)
+    label = int(np.argmax(probabilities)) if class_name is None else trained.classes.index(class_name)
 
     def maps_at(name: str) -> Sequence[Tensor | None]:
         def forward(batch: dict[str, Tensor]) -> list[Tensor | None]:
@@ -188,11 +200,8 @@ def grad_cam(
         )
     reader = ClipReader(index, ["rgb"])
     frames = np.concatenate([reader.read([request])["rgb"].numpy() for request in requests])
-    stored = index.video(row)
-    fps = stored.fps or DEFAULT_FPS
+    stored = index.video(0)
     frame_indices = np.stack([request.indices(stored.num_frames) for request in requests])
-    if protocol.reverse:
-        frame_indices = frame_indices[:, ::-1]
     return GradCam(
         experiment=trained.name,
         endpoint=name,
@@ -200,7 +209,5 @@ def grad_cam(
         probability=float(probabilities[label]),
         maps=np.stack([np.zeros(frames.shape[1:4], np.float32) if cam is None else cam.numpy() for cam in maps]),
         frames=frames,
-        seconds=np.where(frame_indices == PADDING, np.nan, frame_indices / fps),
-        fps=fps,
-        over=over,
+        seconds=np.where(frame_indices == PADDING, np.nan, frame_indices / (stored.fps or DEFAULT_FPS)),
     )

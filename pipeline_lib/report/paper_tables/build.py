@@ -3,156 +3,100 @@
 import importlib
 import json
 import math
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cache
+from typing import NamedTuple
 
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.registry import streams
 from pipeline_lib.report.collect import Report
 from pipeline_lib.report.paper_tables.config import METRICS, Cell, PaperTable, TableRow
-from pipeline_lib.report.results_table import Marks, decimals, differences_from_paper
-from pipeline_lib.tasks.results import Result, load_presentation, signed
+from pipeline_lib.report.results_table import NONE, Footnotes, decimals, with_marks
+from pipeline_lib.tasks.results import load_presentation, signed
 from pipeline_lib.utils.text import text_table
 
-NONE = "–"
 
-
-@dataclass(frozen=True)
-class PaperCell:
+class PaperCell(NamedTuple):
     """One formatted cell. Fields that do not apply are empty."""
 
     reported: str = ""
     ours: str = ""
     difference: str = ""
-    marks: tuple[str, ...] = ()
+    marks: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True)
-class PaperLine:
-    """One table row."""
-
-    label: str
-    experiments: str
-    """Our experiments for this row, or the reason why there are none."""
-    has_ours: bool
-    cells: list[PaperCell]
-
-
-@dataclass
-class PaperView:
+class PaperView(NamedTuple):
     """A formatted table."""
 
-    source: str
-    description: str
-    heads: list[str]
-    lines: list[PaperLine]
-    notes: list[tuple[str, str]] = field(default_factory=list)
-    """Footnotes as (mark, text)."""
+    table: PaperTable
+    headers: list[str]
+    rows: list[tuple[TableRow, list[PaperCell]]]
+    footnotes: Footnotes
 
 
-@lru_cache(maxsize=256)
-def _counted(name: str, options: str, num_frames: int, side: int, num_classes: int, modality: str) -> dict[str, float]:
+@cache
+def _count(name: str, options: str, num_frames: int, side: int, num_classes: int, modality: str) -> dict[str, float]:
     # Import by name to keep model code out of the report's fingerprint. New weights trigger a rebuild anyway.
-    complexity = importlib.import_module("pipeline_lib.report.paper_tables.complexity")
-    counts = [
-        complexity.count(
-            name,
-            num_frames,
-            side,
-            num_classes=num_classes,
-            in_channels=2 if stream == "flow" else 3,
-            counting="weights",
-            options=json.loads(options),
-        )
-        for stream in streams(modality)
-    ]
-    return {
-        "parameters_m": sum(count.parameters for count in counts) / 1e6,
-        "gmacs": sum(count.gmacs for count in counts),
-    }
+    count = importlib.import_module("pipeline_lib.report.paper_tables.complexity").count
+    settings = {"num_classes": num_classes, "counting": "weights", "options": json.loads(options)}
+    channels = [2 if stream == "flow" else 3 for stream in streams(modality)]
+    counts = [count(name, num_frames, side, in_channels=in_channels, **settings) for in_channels in channels]
+    return {"parameters_m": sum(item.parameters for item in counts) / 1e6, "gmacs": sum(item.gmacs for item in counts)}
 
 
-def model_cost(experiment: ReportedExperiment, num_classes: int) -> dict[str, float]:
+def model_cost(report: Report, experiment: ReportedExperiment) -> dict[str, float]:
     """Return the model's parameters (millions) and GMACs per clip, or an empty dict for an ensemble."""
     if experiment.network is None or experiment.clip is None:
         return {}
     options = json.dumps(experiment.network.options, sort_keys=True)
-    return _counted(experiment.network.name, options, *experiment.clip, num_classes, experiment.modality)
+    num_classes = len(report.datasets[experiment.dataset].classes)
+    return _count(experiment.network.name, options, *experiment.clip, num_classes, experiment.modality)
 
 
-def _measured(report: Report, cell: Cell, metric: str) -> tuple[float, float | None, Result | None] | None:
-    """Return our value in the paper's unit, its standard deviation over runs, and its result."""
+def _cell(report: Report, cell: Cell, metric: str, footnotes: Footnotes) -> PaperCell:
     experiment = next((entry for entry in report.specification.experiments if entry.name == cell.experiment), None)
-    if experiment is None:
-        return None
-    result = report.result(experiment.name, cell.protocol)
-    if metric in ("parameters_m", "gmacs"):
-        num_classes = next(
-            (len(dataset.classes) for dataset in report.datasets if dataset.name == experiment.dataset), 400
-        )
-        value = model_cost(experiment, num_classes).get(metric)
-        return None if value is None else (value, None, result)
-    if result is None:
-        return None
-    column = next((entry for entry in load_presentation(result.task).columns if entry.name == metric), None)
-    if column is None or math.isnan(result.mean(metric)):
-        return None
-    std = result.spread(metric)
-    return column.factor * result.mean(metric), None if std is None else column.factor * std, result
-
-
-def _cell(report: Report, cell: Cell, metric: str, marks: Callable[[Result, TableRow], list[str]]) -> PaperCell:
+    result = report.result(cell.experiment or "", cell.protocol)
+    value, std = math.nan, None
+    if experiment is not None and metric in ("parameters_m", "gmacs"):
+        value = model_cost(report, experiment).get(metric, math.nan)
+    elif result is not None:
+        factor = {column.name: column.factor for column in load_presentation(result.task).columns}.get(metric, math.nan)
+        value, std = factor * result.mean(metric), result.spread(metric)
+        std = std and factor * std
     precision = 1 if cell.reported is None else decimals(cell.reported)
     reported = NONE if cell.reported is None else f"{cell.reported:.{precision}f}"
-    measurement = _measured(report, cell, metric)
-    if measurement is None:
+    if math.isnan(value):
         return PaperCell(reported)
-    value, std, result = measurement
     ours = f"{value:.{precision}f}" + ("" if std is None else f" ± {std:.{precision}f}")
     difference = "" if cell.reported is None else signed(value - cell.reported, precision)
-    return PaperCell(reported, ours, difference, () if result is None else tuple(marks(result, cell.row)))
-
-
-def paper_view(report: Report, table: PaperTable) -> PaperView:
-    """Format a paper's table with the results available in the report."""
-    footnotes = Marks()
-
-    def marks(result: Result, row: TableRow) -> list[str]:
-        reasons = differences_from_paper(result, None)
-        return footnotes.mark([*([row.differs] if row.differs else []), *reasons])
-
-    lines = []
-    for row in table.rows:
-        cells = {cell.column: cell for cell in table.cells if cell.row is row}
-        row_cells = [
-            _cell(report, cells[name], row.metric or column.metric, marks) if name in cells else PaperCell()
-            for name, column in table.columns.items()
-        ]
-        lines.append(PaperLine(row.label, row.standing(), bool(row.ours), row_cells))
-    headers = [_head(column.label, column.metric) for column in table.columns.values()]
-    return PaperView(table.source, table.description, headers, lines, list(footnotes.notes.items()))
-
-
-def _head(label: str, metric: str) -> str:
-    unit = METRICS[metric][0]
-    return label if unit in label or unit == "%" else f"{label} ({unit})"
+    marks = footnotes.mark_deviations(result, cell.row.differs) if result else ()
+    return PaperCell(reported, ours, difference, tuple(marks))
 
 
 def paper_views(report: Report) -> list[PaperView]:
-    """Format all paper tables that the report requests."""
-    return [paper_view(report, table) for table in report.specification.tables.values()]
+    """Format the papers' tables that the report requests, with the results that it has."""
+    views = []
+    for table in report.specification.tables.values():
+        view = PaperView(table, [], [], Footnotes())
+        for column in table.columns.values():
+            unit = METRICS[column.metric][0]
+            view.headers.append(column.label if unit in column.label or unit == "%" else f"{column.label} ({unit})")
+        for row in table.rows:
+            cells = dict.fromkeys(table.columns, PaperCell())
+            for cell in table.cells:
+                if cell.row is row:
+                    metric = row.metric or table.columns[cell.column].metric
+                    cells[cell.column] = _cell(report, cell, metric, view.footnotes)
+            view.rows.append((row, list(cells.values())))
+        views.append(view)
+    return views
 
 
 def paper_text(view: PaperView) -> str:
     """Format a table for the terminal, with cells as ``reported / ours``."""
     rows = []
-    for line in view.lines:
-        cells = []
-        for cell in line.cells:
-            ours = cell.ours + "".join(f" [{mark}]" for mark in cell.marks)
-            cells.append(f"{cell.reported} / {ours}" if cell.ours else cell.reported)
-        rows.append([line.label, *cells, line.experiments])
-    title = f"{view.source}: {view.description} (the paper's / ours)"
-    table = text_table(["", *view.heads, "ours"], rows, left=(0, len(view.heads) + 1))
-    return "\n".join([title, table, *(f"[{mark}] {text}" for mark, text in view.notes)])
+    for row, cells in view.rows:
+        texts = [with_marks(" / ".join(filter(None, (cell.reported, cell.ours))), cell.marks) for cell in cells]
+        rows.append([row.label, *texts, row.standing()])
+    title = f"{view.table.source}: {view.table.description} (the paper's / ours)"
+    table = text_table(["", *view.headers, "ours"], rows, left=(0, len(view.headers) + 1))
+    return "\n".join([title, table, *view.footnotes.lines()])

@@ -1,7 +1,7 @@
 """Parameter counts and MACs of all models, compared with the published numbers."""
 
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch.utils.flop_counter import FlopCounterMode
@@ -13,35 +13,16 @@ from pipeline_lib.training.build_model import build_model
 Counting = Literal["all", "weights"]
 
 
-@dataclass(frozen=True)
-class Count:
-    """Size and cost of a model for one clip.
-
-    Attributes:
-        parameters: Number of trainable parameters. With ``counting="weights"``, only kernels and weight matrices.
-        gmacs: GMACs of one forward pass (convolutions, linear layers and attention only).
-        shape: Input shape (C, T, H, W).
-    """
+class Count(NamedTuple):
+    """A model's number of parameters, and the GMACs of its convolutions, linear layers and attention for one clip."""
 
     parameters: int
     gmacs: float
-    shape: tuple[int, int, int, int]
 
 
 @dataclass(frozen=True)
 class Row:
-    """One row of the complexity table.
-
-    Attributes:
-        name: Registered model name.
-        num_frames: Clip length.
-        side: Input height and width in pixels.
-        options: Overrides of the model's options.
-        counting: Which parameters the published count includes.
-        paper: Published values, keyed by ``parameters_m`` (millions), ``parameters`` or ``gmacs``.
-        source: Paper and table that report them.
-        note: Caveat about the comparison.
-    """
+    """The arguments of ``count`` for a model, and what ``source`` reports for it."""
 
     name: str
     num_frames: int
@@ -49,6 +30,7 @@ class Row:
     options: dict[str, Any] = field(default_factory=dict)
     counting: Counting = "all"
     paper: dict[str, float] = field(default_factory=dict)
+    """Published values, keyed by ``parameters_m`` (millions), ``parameters`` or ``gmacs``."""
     source: str = ""
     note: str = ""
 
@@ -56,8 +38,7 @@ class Row:
 _VISION = "torchvision"
 _NOT_REPRODUCED = "no variant known to us gives the paper's figures exactly"
 _RELEASED = "TF-slim's released network, which D3D used; the paper's is"
-_TRAN = "R(2+1)D, Table 2"
-# Parameters in millions. The paper reports one count for both 8- and 16-frame clips; R2D's stem matches 8 frames.
+# R(2+1)D's parameters in millions. It reports one count for 8- and 16-frame clips; R2D's stem matches 8 frames.
 _TABLE_2: dict[str, float] = {
     "r2d_18": 11.4,
     "f_r2d_18": 11.4,
@@ -72,69 +53,38 @@ _TABLE_2: dict[str, float] = {
     "rmc5_18": 27.9,
     "r2plus1d_18": 33.3,
 }
+_I3D: dict[str, float] = {"parameters_m": 12.06, "gmacs": 107.89}
 _S3D: dict[str, float] = {"parameters_m": 8.77, "gmacs": 66.38}
 _S3DG: dict[str, float] = {"parameters_m": 11.56, "gmacs": 71.38}
 _XIE = "S3D-G, Table 2"
+_BRANCH_2 = "the paper counted a 1×1×1 second convolution in branch 2 and no normalization"
+_FOOTNOTE_5 = f"before footnote 5; {_NOT_REPRODUCED}"
 _COMPARED: tuple[Row, ...] = (
     Row("torchvision/s3d", 16, 224, paper={"parameters": 8_320_048, "gmacs": 17.979}, source=_VISION),
-    # torchvision reports 40.697 GMACs for r3d_18 at 16×112².
     Row("torchvision/r3d_18", 16, 112, paper={"parameters": 33_371_472, "gmacs": 40.697}, source=_VISION),
     Row("torchvision/mc3_18", 16, 112, paper={"parameters": 11_695_440, "gmacs": 43.343}, source=_VISION),
     Row("torchvision/r2plus1d_18", 16, 112, paper={"parameters": 31_505_325, "gmacs": 40.519}, source=_VISION),
     Row("torchvision/mvit_v2_s", 16, 224, paper={"parameters": 34_537_744, "gmacs": 64.224}, source=_VISION),
     Row("torchvision/swin3d_t", 16, 224, paper={"parameters": 28_158_070, "gmacs": 43.882}, source=_VISION),
-    Row(
-        "i3d",
-        64,
-        224,
-        options={"branch_2_kernel": 1},
-        counting="weights",
-        paper={"parameters_m": 12.06, "gmacs": 107.89},
-        source=_XIE,
-        note="the paper counted a 1×1×1 second convolution in branch 2 and no normalization",
-    ),
-    Row(
-        "i3d",
-        64,
-        224,
-        paper={"parameters_m": 12.06, "gmacs": 107.89},
-        source=_XIE,
-        note="the network as DeepMind published it, which is trained here",
-    ),
+    Row("i3d", 64, 224, {"branch_2_kernel": 1}, counting="weights", paper=_I3D, source=_XIE, note=_BRANCH_2),
+    Row("i3d", 64, 224, paper=_I3D, source=_XIE, note="the network as DeepMind published it, which is trained here"),
     Row("i2d", 64, 224),
     Row("s3d_paper", 64, 224, paper=_S3D, source=_XIE, note=_NOT_REPRODUCED),
-    Row(
-        "s3d_paper",
-        64,
-        224,
-        options={"temporal_branches": 2},
-        paper=_S3D,
-        source=_XIE,
-        note=f"before footnote 5; {_NOT_REPRODUCED}",
-    ),
+    Row("s3d_paper", 64, 224, {"temporal_branches": 2}, paper=_S3D, source=_XIE, note=_FOOTNOTE_5),
     Row("s3d_slim", 64, 224, paper=_S3D, source=_XIE, note=f"{_RELEASED} s3d_paper; {_NOT_REPRODUCED}"),
     Row("s3dg_paper", 64, 224, paper=_S3DG, source=_XIE, note=_NOT_REPRODUCED),
     Row("s3dg_slim", 64, 224, paper=_S3DG, source=_XIE, note=f"{_RELEASED} s3dg_paper; {_NOT_REPRODUCED}"),
     Row("nl_s3dg", 64, 224),
     Row("fast_s3d", 64, 224, paper={"gmacs": 43.47}, source="S3D-G, section 4.4", note=_NOT_REPRODUCED),
-    *(
-        Row(
-            name,
-            8,
-            112,
-            counting="weights",
-            paper={"parameters_m": millions},
-            source=_TRAN,
-            note="the nearest count known to us, 0.05 M below" if name == "mc5_18" else "",
-        )
-        for name, millions in _TABLE_2.items()
-    ),
 )
 
 
 def rows() -> list[Row]:
     """Return the rows with published numbers, then all other models at their family's usual input size."""
     table = list(_COMPARED)
+    for name, millions in _TABLE_2.items():
+        paper, note = {"parameters_m": millions}, "the nearest count known to us, 0.05 M below" * (name == "mc5_18")
+        table.append(Row(name, 8, 112, counting="weights", paper=paper, source="R(2+1)D, Table 2", note=note))
     listed = {row.name for row in table}
     for name, entry in catalog.NETWORKS.items():
         # The size of `hub` depends on a download.
@@ -169,7 +119,7 @@ def count(
     min_ndim = 2 if counting == "weights" else 0
     parameters = sum(p.numel() for p in network.parameters() if p.dim() >= min_ndim)
     # FlopCounterMode counts one MAC as two FLOPs.
-    return Count(parameters, counter.get_total_flops() / 2e9, (in_channels, num_frames, side, side))
+    return Count(parameters, counter.get_total_flops() / 2e9)
 
 
 def describe(row: Row) -> dict[str, Any]:
@@ -179,7 +129,7 @@ def describe(row: Row) -> dict[str, Any]:
     return {
         "name": row.name,
         "options": row.options,
-        "input": "×".join(map(str, counts.shape)),
+        "input": f"3×{row.num_frames}×{row.side}×{row.side}",
         "parameters": counts.parameters,
         "gmacs": round(counts.gmacs, 3),
         "counting": row.counting,

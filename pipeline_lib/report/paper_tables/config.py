@@ -124,16 +124,11 @@ class PaperTable(Section):
 
     @model_validator(mode="after")
     def _columns_exist(self) -> "PaperTable":
-        for name, column in self.columns.items():
-            if column.metric not in METRICS:
-                raise ValueError(
-                    f"columns: {name}: there is no metric {column.metric!r}; known are {', '.join(METRICS)}"
-                )
+        metrics = [(f"columns: {name}", column.metric) for name, column in self.columns.items()]
+        for key, metric in metrics + [(f"rows: {row.label}", row.metric) for row in self.rows if row.metric]:
+            if metric not in METRICS:
+                raise ValueError(f"{key}: there is no metric {metric!r}; known are {', '.join(METRICS)}")
         for row in self.rows:
-            if row.metric not in (None, *METRICS):
-                raise ValueError(
-                    f"rows: {row.label}: there is no metric {row.metric!r}; known are {', '.join(METRICS)}"
-                )
             unknown = sorted({*row.reported, *row.experiments} - set(self.columns))
             if unknown:
                 raise ValueError(f"rows: {row.label}: there is no column {unknown[0]!r}")

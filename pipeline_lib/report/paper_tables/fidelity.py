@@ -67,22 +67,10 @@ _LOGGING_KEYS = (
 )
 # Dataset keys for file locations and validation rather than for the choice of videos.
 _LOCATION_KEYS = (
-    *(
-        "annotations",
-        "videos",
-        "replacements",
-        "num_shards",
-        "subset_of",
-        "own_shards",
-        "group_pattern",
-        "infer_groups",
-        "probe",
-        "on_decode_error",
-        "probe_timeout_seconds",
-    ),
+    *("annotations", "videos", "replacements", "num_shards", "subset_of", "own_shards"),
+    *("group_pattern", "infer_groups", "probe", "probe_timeout_seconds", "on_decode_error"),
     *("max_reject_fraction", "min_frames", "min_short_side"),
 )
-_START = "init_from"
 
 
 def as_published(configuration: Config) -> Config:
@@ -108,14 +96,11 @@ def settings(run: Run) -> dict[str, Any]:
         return dict(_flat(values | {"members": list(run.entry.members), "average": run.entry.average}))
     experiment, training = run.trained, run.training
     recipe = training.recipe.model_dump(mode="json", exclude=set(_LOGGING_KEYS))
+    dataset = configuration.datasets[experiment.dataset].model_dump(mode="json", exclude=set(_LOCATION_KEYS))
     values |= {
         "dataset": experiment.dataset,
         "splits": experiment.splits,
-        "datasets": {
-            experiment.dataset: configuration.datasets[experiment.dataset].model_dump(
-                mode="json", exclude=set(_LOCATION_KEYS)
-            )
-        },
+        "datasets": {experiment.dataset: dataset},
         "frame_format": configuration.frame_formats[experiment.frame_format].model_dump(mode="json"),
         "motion": None if training.motion_kind is None else training.motion_kind.model_dump(mode="json"),
         "modality": experiment.modality,
@@ -127,15 +112,13 @@ def settings(run: Run) -> dict[str, Any]:
         "flow_init_from": experiment.flow_init_from,
     }
     # An upstream run is compared separately, so only its name matters here.
-    values[_START] = experiment.init_from if run.init_from is not None else run.first_weights
+    values["init_from"] = experiment.init_from if run.init_from is not None else run.first_weights
     return dict(_flat(values))
 
 
 def _text(key: str, ours: Any, published: Any) -> str:
-    if key == _START and ours == RANDOM:
-        return "random first weights, the paper starts from ImageNet's"
-    if key == _START:
-        return f"starts from {ours}"
+    if key == "init_from":
+        return "random first weights, the paper starts from ImageNet's" if ours == RANDOM else f"starts from {ours}"
     return f"{key.removeprefix('recipe.')} {_short(ours)} instead of {_short(published)}"
 
 
@@ -147,16 +130,17 @@ def _short(value: Any) -> str:
 
 def direct_differences(run: Run, published: Config) -> list[str]:
     """Describe how ``run`` differs from its published configuration, ignoring its dependencies."""
-    actual = settings(
-        Run(run.experiment, run.split, run.seed, run.configuration.model_copy(update={"debug_scale": 1.0}))
-    )
     if run.experiment not in published.experiments:
         return []
-    expected = settings(Run(run.experiment, run.split, run.seed, published))
+    run_id, full_scale = (
+        (run.experiment, run.split, run.seed),
+        run.configuration.model_copy(update={"debug_scale": 1.0}),
+    )
+    actual, expected = settings(Run(*run_id, full_scale)), settings(Run(*run_id, published))
     differing = [key for key in dict.fromkeys([*actual, *expected]) if actual.get(key) != expected.get(key)]
     if isinstance(run.entry, Experiment) and run.imagenet is None:
         # Model options that only the pretrained weights require are not a separate difference.
-        start = Run(run.experiment, run.split, run.seed, published).imagenet
+        start = Run(*run_id, published).imagenet
         implied = () if start is None else tuple(f"model.options.{name}" for name in start.options)
         differing = [key for key in differing if key not in implied]
     texts = [_text(key, actual.get(key), expected.get(key)) for key in differing]

@@ -5,10 +5,10 @@ ignore the temporal dimension" while higher ones spread over the offsets (captio
 convolutions of separable models are instead initialized to the identity, which is nonzero only at offset 0.
 """
 
+import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,7 +22,8 @@ from pipeline_lib.artifacts.records import WEIGHTS_MAKER, read_weights_file
 from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named
 from pipeline_lib.artifacts.tables import column_names, read_table
 from pipeline_lib.config.errors import nearest
-from pipeline_lib.report.compare import PlotInputs
+from pipeline_lib.report.collect import Report
+from pipeline_lib.report.plots import add_panels
 from pipeline_lib.tasks.files import MAP
 from pipeline_lib.tasks.plotting import COLORS, INK, MARKERS, STYLE, Plot, RenderedPlot
 from pipeline_lib.utils.errors import UserError
@@ -30,7 +31,11 @@ from pipeline_lib.utils.errors import UserError
 MAX_GROUPS = 10
 """Maximum number of groups with their own color and marker. The paper has ten."""
 OTHERS = "other classes"
-TSNE_COLUMNS = 4
+MAX_COLUMNS = 4
+QUANTILES = (0.025, 0.25, 0.5, 0.75, 0.975)
+"""Quantiles of the box plot, whiskers included. The paper does not specify its whiskers."""
+NUM_LAYERS = 4
+"""Default number of layers, as in the paper."""
 _MAKER = "the command `features` and the rule of that name make it"
 
 
@@ -39,8 +44,8 @@ class Map(NamedTuple):
 
     experiment: str
     endpoint: str
-    places: np.ndarray
-    groups: list[str | None]
+    points: np.ndarray
+    groups: np.ndarray
 
 
 def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str | None:
@@ -53,16 +58,14 @@ def group_of(labels: Sequence[str], groups: Mapping[str, Sequence[str]]) -> str 
     return None
 
 
-def maps(material: PlotInputs) -> dict[str, list[Map]]:
+def maps(report: Report) -> dict[str, list[Map]]:
     """Return dataset → the embeddings of its experiments, in layer order."""
-    by_dataset: dict[str, list[Map]] = {}
-    specification, layout = material.report.specification, material.report.layout
+    by_dataset: dict[str, list[Map]] = defaultdict(list)
+    specification, layout = report.specification, report.layout
     for experiment in specification.experiments:
         if experiment.features is None:
             continue
-        path = layout.features(
-            experiment.name, str(experiment.splits[0]), str(experiment.seeds[0]), experiment.features
-        )
+        path = layout.features(experiment.name, experiment.splits[0], experiment.seeds[0], experiment.features)
         columns = [name for name in column_names(path, _MAKER) if name.startswith(MAP)]
         table = read_table(path, ["labels", *columns], _MAKER)
         labels = table["labels"].to_pylist()
@@ -72,63 +75,41 @@ def maps(material: PlotInputs) -> dict[str, list[Map]]:
             groups = {name: [name] for name, _ in sorted(counts.most_common(MAX_GROUPS))}
             if len(counts) > MAX_GROUPS:
                 groups[OTHERS] = ["*"]
-        video_groups = [group_of(video_labels, groups) for video_labels in labels]
+        video_groups = np.array([group_of(video_labels, groups) for video_labels in labels], dtype=object)
         for name in columns:
             points = np.array([point or (np.nan, np.nan) for point in table[name].to_pylist()])
-            by_dataset.setdefault(experiment.dataset, []).append(
-                Map(experiment.name, name.removeprefix(MAP), points, video_groups)
-            )
+            by_dataset[experiment.dataset].append(Map(experiment.name, name.removeprefix(MAP), points, video_groups))
     return by_dataset
 
 
-def _tsne_panel(axes: Axes, one: Map, groups: Sequence[str]) -> None:
-    rest = [row for row, name in enumerate(one.groups) if name == OTHERS]
-    if rest:
-        axes.plot(*one.places[rest].T, ".", color="0.8", markersize=2, markeredgewidth=0, label=OTHERS)
+def _tsne_panel(axes: Axes, embedding: Map, groups: Sequence[str]) -> None:
+    if len(rest := embedding.points[embedding.groups == OTHERS]):
+        axes.plot(*rest.T, ".", color="0.8", markersize=2, markeredgewidth=0, label=OTHERS)
+    size = 5 if len(embedding.points) < 500 else 2.5
     for i, group in enumerate(groups):
-        rows = [row for row, name in enumerate(one.groups) if name == group]
-        axes.plot(
-            *one.places[rows].T,
-            MARKERS[i % len(MARKERS)],
-            color=COLORS[i % len(COLORS)],
-            markersize=5 if len(one.places) < 500 else 2.5,
-            markeredgewidth=0,
-            label=group,
-        )
-    axes.set_title(f"{one.experiment}\n{one.endpoint}", fontsize=9, fontweight="normal")
+        points, color = embedding.points[embedding.groups == group], COLORS[i % len(COLORS)]
+        axes.plot(*points.T, MARKERS[i % len(MARKERS)], color=color, markersize=size, markeredgewidth=0, label=group)
+    axes.set_title(f"{embedding.experiment}\n{embedding.endpoint}", fontsize=9, fontweight="normal")
     # t-SNE axes have no meaning.
-    axes.set_xticks([])
-    axes.set_yticks([])
-    for spine in axes.spines.values():
-        spine.set_visible(True)
+    axes.set(xticks=[], yticks=[])
+    axes.spines[:].set_visible(True)
 
 
-def draw_tsne(material: PlotInputs) -> list[RenderedPlot]:
+@mpl.rc_context(STYLE)
+def draw_tsne(report: Report) -> list[RenderedPlot]:
     """Plot one figure per dataset, with a panel per experiment and layer."""
     plots = []
-    for dataset, embeddings in maps(material).items():
-        groups = sorted(
-            {group for embedding in embeddings for group in embedding.groups if group not in (None, OTHERS)}
-        )
+    for dataset, embeddings in maps(report).items():
+        groups = sorted({group for embedding in embeddings for group in embedding.groups} - {None, OTHERS})
         # Fit the first experiment's layers in one row.
-        columns = min(
-            TSNE_COLUMNS,
-            len(embeddings),
-            max(2, sum(embedding.experiment == embeddings[0].experiment for embedding in embeddings)),
-        )
-        rows = -(-len(embeddings) // columns)
-        with mpl.rc_context(STYLE):
-            legend = 0.2 * -(-len(groups) // (2 * columns))
-            figure = Figure(figsize=(2.9 * columns, 3.0 * rows + 0.2 + legend), layout="constrained")
-            grid = figure.subplots(rows, columns, squeeze=False)
-            for axes in grid.flat[len(embeddings) :]:
-                axes.set_visible(False)
-            for axes, embedding in zip(grid.flat, embeddings, strict=False):
-                _tsne_panel(axes, embedding, groups)
-            handles, labels = grid[0, 0].get_legend_handles_labels()
-            figure.legend(
-                handles, labels, loc="outside lower center", ncols=min(len(groups), 2 * columns), markerscale=1.5
-            )
+        num_layers = sum(embedding.experiment == embeddings[0].experiment for embedding in embeddings)
+        columns = min(MAX_COLUMNS, len(embeddings), max(2, num_layers))
+        height = 3.0 * math.ceil(len(embeddings) / columns) + 0.2 * (1 + math.ceil(len(groups) / (2 * columns)))
+        figure = Figure(figsize=(2.9 * columns, height), layout="constrained")
+        for axes, embedding in zip(add_panels(figure, len(embeddings), columns), embeddings, strict=True):
+            _tsne_panel(axes, embedding, groups)
+        legend = figure.axes[0].get_legend_handles_labels()
+        figure.legend(*legend, loc="outside lower center", ncols=min(len(groups), 2 * columns), markerscale=1.5)
         caption = (
             f"t-SNE of pooled features on {dataset}. Nearby videos have similar features; axes and long distances "
             "have no meaning."
@@ -137,18 +118,7 @@ def draw_tsne(material: PlotInputs) -> list[RenderedPlot]:
     return plots
 
 
-TSNE = Plot("tsne", "inside", "an experiment that names endpoints under `features`", draw_tsne)
-
-
-QUANTILES = (0.025, 0.25, 0.5, 0.75, 0.975)
-"""Quantiles of the box plot, whiskers included. The paper does not specify its whiskers."""
-SHOWN = 4
-"""Default number of layers, as in the paper."""
-COLUMNS = 4
-
-
-@dataclass(frozen=True)
-class LayerWeights:
+class LayerWeights(NamedTuple):
     """Weight statistics of one convolution by temporal offset.
 
     Attributes:
@@ -187,14 +157,10 @@ def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
             continue
         length = tensor.shape[2]
         values = np.moveaxis(tensor.astype(np.float64), 2, 0).reshape(length, -1)
-        layers.append(
-            LayerWeights(
-                layer=name.removesuffix(".weight").removesuffix(".conv").removeprefix("stages."),
-                offsets=tuple(range(-((length - 1) // 2), length // 2 + 1)),
-                quantiles=np.quantile(values, QUANTILES, axis=1).T,
-                spread=np.sqrt((values**2).mean(axis=1)),
-            )
-        )
+        layer = name.removesuffix(".weight").removesuffix(".conv").removeprefix("stages.")
+        offsets = tuple(range(-((length - 1) // 2), length // 2 + 1))
+        quantiles, spread = np.quantile(values, QUANTILES, axis=1).T, np.sqrt((values**2).mean(axis=1))
+        layers.append(LayerWeights(layer, offsets, quantiles, spread))
     if not layers:
         raise UserError("this network has no temporal convolution: no kernel is longer than one frame.")
     return layers
@@ -203,7 +169,7 @@ def temporal_weights(tensors: Mapping[str, np.ndarray]) -> list[LayerWeights]:
 def chosen(layers: Sequence[LayerWeights], names: Sequence[str] | None) -> list[LayerWeights]:
     """Select layers by name, or evenly spaced ones by default. Raise ``UserError`` for an unknown name."""
     if names is None:
-        indices = np.linspace(0, len(layers) - 1, min(SHOWN, len(layers))).round().astype(int)
+        indices = np.linspace(0, len(layers) - 1, min(NUM_LAYERS, len(layers))).round().astype(int)
         return [layers[i] for i in indices]
     if list(names) == ["all"]:
         return list(layers)
@@ -216,10 +182,7 @@ def chosen(layers: Sequence[LayerWeights], names: Sequence[str] | None) -> list[
 
 def _panel(axes: Axes, entry: LayerWeights) -> None:
     """Plot one box per offset, with whiskers at the 2.5th and 97.5th percentiles."""
-    boxes = [
-        {"whislo": low, "q1": first, "med": median, "q3": third, "whishi": high}
-        for low, first, median, third, high in entry.quantiles
-    ]
+    boxes = [dict(zip(("whislo", "q1", "med", "q3", "whishi"), row, strict=True)) for row in entry.quantiles]
     lines = {"color": INK, "linewidth": 0.8}
     axes.bxp(
         boxes,
@@ -242,45 +205,37 @@ def _panel(axes: Axes, entry: LayerWeights) -> None:
     axes.tick_params(labelsize=9)
 
 
+@mpl.rc_context(STYLE)
 def make_figure(networks: Mapping[str, Sequence[LayerWeights]]) -> Figure:
     """Plot one panel per layer, grouped by model name."""
-    columns = min(COLUMNS, max(map(len, networks.values())))
-    rows = [-(-len(layers) // columns) for layers in networks.values()]
-    with mpl.rc_context(STYLE):
-        height = 2.4 * sum(rows) + 0.5 * len(rows)
-        figure = Figure(figsize=(2.7 * columns + 0.4, height), layout="constrained")
-        subfigures = figure.subfigures(len(rows), 1, height_ratios=rows, squeeze=False)[:, 0]
-        for subfigure, num_rows, (name, layers) in zip(subfigures, rows, networks.items(), strict=True):
-            subfigure.suptitle(name, fontsize=11)
-            grid = subfigure.subplots(num_rows, columns, squeeze=False)
-            for axes in grid.flat[len(layers) :]:
-                axes.set_visible(False)
-            for axes, entry in zip(grid.flat, layers, strict=False):
-                _panel(axes, entry)
-            for axes in grid[:, 0]:
-                axes.set_ylabel("weight")
-            for axes in grid[-1]:
-                axes.set_xlabel("offset in time, frames")
+    columns = min(MAX_COLUMNS, max(map(len, networks.values())))
+    rows = [math.ceil(len(layers) / columns) for layers in networks.values()]
+    figure = Figure(figsize=(2.7 * columns + 0.4, 2.4 * sum(rows) + 0.5 * len(rows)), layout="constrained")
+    subfigures = figure.subfigures(len(rows), 1, height_ratios=rows, squeeze=False)[:, 0]
+    for subfigure, (name, layers) in zip(subfigures, networks.items(), strict=True):
+        subfigure.suptitle(name, fontsize=11)
+        panels = add_panels(subfigure, len(layers), columns, xlabel="offset in time, frames")
+        for axes, entry in zip(panels, layers, strict=True):
+            _panel(axes, entry)
+        for axes in panels[::columns]:
+            axes.set_ylabel("weight")
     return figure
 
 
-def draw_temporal_weights(material: PlotInputs) -> list[RenderedPlot]:
-    """Plot a few layers of the two models in the report's first comparison."""
-    report = material.report
-    first = [result.name for pair in material.pairs[:1] for result in pair]
+def draw_temporal_weights(report: Report) -> list[RenderedPlot]:
+    """Plot a few layers of the two models in the report's first comparison, or else of its first model."""
+    compared = [result.name for pair in report.pairs[:1] for result in pair]
     networks: dict[str, list[LayerWeights]] = {}
-    for name in [*first, *(run.partition("/")[0] for run in report.trainings)]:
-        run = next((run for run in report.trainings if run.partition("/")[0] == name), None)
-        if run is None or name in networks or len(networks) == max(len(first), 1):
+    for name in dict.fromkeys([*compared, *(experiment.name for experiment in report.specification.experiments)]):
+        if (run := report.first_run(name)) is None or len(networks) == max(len(compared), 1):
             continue
         try:
-            layers = read_layers(report.layout.start(run))
+            networks[name] = chosen(read_layers(report.layout.start(run)), None)
         except CorruptFileError:
             raise
         except UserError:
             # The model has no temporal convolution.
             continue
-        networks[name] = chosen(layers, None)
     if not networks:
         return []
     caption = (
@@ -290,4 +245,7 @@ def draw_temporal_weights(material: PlotInputs) -> list[RenderedPlot]:
     return [RenderedPlot(make_figure(networks), "Weights by temporal offset", caption)]
 
 
-TEMPORAL_WEIGHTS = Plot("temporal-weights", "inside", "a network with a convolution over time", draw_temporal_weights)
+PLOTS = (
+    Plot("tsne", "inside", "an experiment that names endpoints under `features`", draw_tsne),
+    Plot("temporal-weights", "inside", "a network with a convolution over time", draw_temporal_weights),
+)

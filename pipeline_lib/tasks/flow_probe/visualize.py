@@ -17,7 +17,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.motion.color_wheel import flow_to_rgb
-from pipeline_lib.report.compare import PlotInputs
+from pipeline_lib.report.collect import Report
 from pipeline_lib.tasks.flow_probe.presentation import short_name
 from pipeline_lib.tasks.flow_probe.scores import FlowScores, PredictedFlow
 from pipeline_lib.tasks.plotting import FILE_STYLE, STYLE, Plot, RenderedPlot, save_figure
@@ -101,13 +101,11 @@ def best_layer(results: list[Result]) -> tuple[str, list[Result]]:
     return min(by_layer.items(), key=lambda item: min(result.mean("end_point_error") for result in item[1]))
 
 
-def draw(material: PlotInputs) -> list[RenderedPlot]:
+def draw(report: Report) -> list[RenderedPlot]:
     """Plot frames, reference flow and predictions for the first videos of each dataset."""
     plots = []
     # Predicting flow is trivial for models with flow input.
-    probes = [
-        result for result in material.report.results if result.task == "flow" and result.experiment.modality == "rgb"
-    ]
+    probes = [result for result in report.results if result.task == "flow" and result.experiment.modality == "rgb"]
     for dataset, protocol in dict.fromkeys((result.experiment.dataset, result.protocol) for result in probes):
         group = [result for result in probes if (result.experiment.dataset, result.protocol) == (dataset, protocol)]
         endpoint, best = best_layer(group)

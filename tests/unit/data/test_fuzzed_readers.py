@@ -24,7 +24,7 @@ from pipeline_lib.data.manifest.matching import FileIndex, match
 from pipeline_lib.data.manifest.schema import ListedVideo, manifest_schema
 from pipeline_lib.models.pretrained.checkpoint_files import read_checkpoint
 from pipeline_lib.orchestration.estimate import Limits
-from pipeline_lib.report.collect import read_curve
+from pipeline_lib.report.collect import read_log
 from pipeline_lib.tasks.files import read_metrics
 from pipeline_lib.utils.errors import UserError
 
@@ -247,7 +247,7 @@ FILES: dict[str, tuple[str, Callable[[Path], object], tuple[bytes, ...]]] = {
     "metrics": ("metrics.json", read_metrics, (plain(sealed({"metrics": {"video_top1": 1.0}, "experiment": "e"})),)),
     "training log": (
         "metrics.jsonl",
-        lambda path: read_curve(path, 1, 0),
+        read_log,
         (lines('{"step": 1, "total": 2.5}', '{"step": 2, "total": 2.0, "rate": 0.1}'),),
     ),
     "record": ("a.json", read_record, (plain({"provenance": {"content": "c", "inputs": {}}}),)),

@@ -64,8 +64,8 @@ def report(tmp_path_factory: pytest.TempPathFactory) -> Report:
 
 def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) -> None:
     (view,) = paper_views(report)
-    quoted, ours, missing = view.lines
-    assert (quoted.experiments, quoted.cells[0].reported, quoted.cells[0].ours) == (
+    (quoted, quoted_cells), (_, cells), (missing, _) = view.rows
+    assert (quoted.standing(), quoted_cells[0].reported, quoted_cells[0].ours) == (
         "quoted: Wang et al. 2016",
         "73.9",
         "",
@@ -73,32 +73,32 @@ def test_a_tables_rows_stand_as_printed_with_ours_beside_them(report: Report) ->
     result = report.result("baseline")
     assert result is not None
     mean, spread = 100 * result.mean("video_top1"), 100 * (result.spread("video_top1") or 0.0)
-    assert ours.cells[0].ours == f"{mean:.1f} ± {spread:.1f}"
-    assert ours.cells[0].difference == f"{mean - 74.0:+.1f}".replace("-", "−")
-    assert missing.experiments == "not yet: needs action detection"
+    assert cells[0].ours == f"{mean:.1f} ± {spread:.1f}"
+    assert cells[0].difference == f"{mean - 74.0:+.1f}".replace("-", "−")
+    assert missing.standing() == "not yet: needs action detection"
 
 
 def test_parameters_are_counted_from_the_experiments_own_network(report: Report) -> None:
     model = training_specification("baseline").model
-    num_classes = len(report.datasets[0].classes)
+    num_classes = len(report.datasets["tiny"].classes)
     expected = count(model.name, 8, 32, num_classes=num_classes, counting="weights", options=model.options)
     (view,) = paper_views(report)
-    assert view.lines[1].cells[1].reported == "11.56"
-    assert view.lines[1].cells[1].ours == f"{expected.parameters / 1e6:.2f}"
-    assert view.heads == ["Top-1", "Params (M)", "Training (h)"]
+    assert view.rows[1][1][1].reported == "11.56"
+    assert view.rows[1][1][1].ours == f"{expected.parameters / 1e6:.2f}"
+    assert view.headers == ["Top-1", "Params (M)", "Training (h)"]
     # Artifacts hold no time, so that ours is not shown.
-    assert (view.lines[1].cells[2].reported, view.lines[1].cells[2].ours) == ("3.0", "")
+    assert (view.rows[1][1][2].reported, view.rows[1][1][2].ours) == ("3.0", "")
 
 
 def test_what_differs_is_marked_and_said(report: Report) -> None:
     (view,) = paper_views(report)
-    assert view.lines[1].cells[0].marks == ("1",)
-    ((mark, note),) = view.notes
+    assert view.rows[1][1][0].marks == (1,)
+    ((note, mark),) = view.footnotes.items()
     assert (mark, note.split("; ")[:2]) == (
-        "1",
+        1,
         ["Differs from the paper: another head", "a trial of 0.1 of the steps"],
     )
-    assert view.lines[0].cells[0].marks == ()
+    assert view.rows[0][1][0].marks == ()
 
 
 def test_the_table_is_on_the_page_and_in_the_terminal(report: Report, tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 import dataclasses
 from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import matplotlib as mpl
@@ -13,20 +12,18 @@ import pytest
 from matplotlib.container import ErrorbarContainer
 from matplotlib.figure import Figure
 from report_tree import reported
-from scipy.stats import ttest_rel
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.inference.gradcam.maps import GradCam
-from pipeline_lib.inference.gradcam.plots import Row
+from pipeline_lib.inference.gradcam.compute import GradCam
+from pipeline_lib.inference.gradcam.plots import images_at, overlay
 from pipeline_lib.report.build import plots
-from pipeline_lib.report.collect import Curve, DatasetSummary, Report
-from pipeline_lib.report.compare import Comparison, PlotInputs
+from pipeline_lib.report.collect import Comparison, DatasetSummary, Report
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.report.plots import representations, training
+from pipeline_lib.report.plots import representations
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, family, num_clips
 from pipeline_lib.report.results_table import input_suffix
 from pipeline_lib.tasks.classification import presentation as of_classes
@@ -54,8 +51,8 @@ def result(one: ReportedExperiment, protocol: str, *shares: float) -> Result:
 
 def report(*results: Result) -> Report:
     specification = ReportSpec(name="x", title="x", experiments=[], protocols=PROTOCOLS)
-    tiny = DatasetSummary("tiny", "d", ["a", "b", "c"], {}, [], [], 0)
-    return Report(specification, Layout(Path()), list(results), {}, [tiny], {})
+    tiny = DatasetSummary("tiny", "d", ["a", "b", "c"], {}, [], [])
+    return Report(specification, Layout(Path()), list(results), {"tiny": tiny})
 
 
 def network(name: str, length: int = 8, **options: object) -> ReportedExperiment:
@@ -76,13 +73,14 @@ def test_networks_of_a_family_are_a_line_from_the_cheapest_to_the_dearest() -> N
     }
     dearest = found["mc*_18"][-1]
     assert dearest.gmacs == pytest.approx(count("mc5_18", 8, 32, num_classes=3, counting="weights").gmacs)
-    assert (dearest.share, dearest.spread) == pytest.approx((60.0, 100 * np.std([0.5, 0.7], ddof=1)))
-    (drawn,) = draw_cost(PlotInputs(report(*results), []))
+    (drawn,) = draw_cost(report(*results))
     bars = [one for one in drawn.figure.axes[0].containers if isinstance(one, ErrorbarContainer)]
     assert [len(one.lines[0].get_xydata()) for one in bars] == [2, 1]
+    (_, low), (_, high) = bars[0].lines[2][0].get_segments()[-1]
+    assert ((low + high) / 2, (high - low) / 2) == pytest.approx((60.0, 100 * np.std([0.5, 0.7], ddof=1)))
     # Clips of another length, or one network under two names, are nothing to compare.
-    assert draw_cost(PlotInputs(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5)), [])) == []
-    assert draw_cost(PlotInputs(report(results[0], results[0]), [])) == []
+    assert draw_cost(report(results[0], result(network("r3d_18", 16), "clips_1", 0.5))) == []
+    assert draw_cost(report(results[0], results[0])) == []
 
 
 def test_networks_of_one_kind_are_told_apart_by_what_they_see() -> None:
@@ -95,7 +93,7 @@ def test_accuracy_over_the_number_of_clips_is_of_protocols_that_differ_in_it_alo
     evaluated = report(*(result(one, name, share) for name, share in shares.items()))
     lines = by_number(evaluated)
     assert list(lines["r3d_18_8f"]) == [1, 5, 10]
-    (drawn,) = num_clips(PlotInputs(evaluated, []))
+    (drawn,) = num_clips(evaluated)
     videos, clips = (one.lines[0].get_xydata() for one in drawn.figure.axes[0].containers)
     np.testing.assert_allclose(videos, [[1, 50], [5, 60], [10, 70]])
     np.testing.assert_allclose(clips, [[1, 25], [5, 30], [10, 35]])
@@ -214,48 +212,19 @@ def test_of_many_classes_the_table_has_those_that_differ_or_the_worst_of_one_exp
     assert [row["name"] for row in both["rows"]] == [f"c{place:02d}" for place in range(20, 60)]
 
 
-def curves_of(shares: np.ndarray, split: int = 1, steps: tuple[int, ...] = (10, 20, 30)) -> list[Curve]:
-    return [Curve(np.array(steps), {"validation_top1": own}, split, seed) for seed, own in enumerate(shares)]
-
-
-def test_a_lead_has_the_interval_of_a_paired_t_test_and_splits_count_alike() -> None:
-    ours, theirs = np.random.default_rng(0).uniform(0.4, 0.6, (2, 5, 3))
-    found = training.leads(curves_of(ours), curves_of(theirs)[::-1])
-    expected = ttest_rel(ours, theirs).confidence_interval()
-    assert np.allclose([[found[step].low, found[step].high] for step in (10, 20, 30)], np.transpose(expected))
-    both = training.leads(curves_of(ours) + curves_of(ours[:3] + 0.1, 2), curves_of(theirs) + curves_of(ours, 2))
-    assert both[20].mean == pytest.approx((found[20].mean + 0.1) / 2)
-
-
-def test_leads_are_drawn_of_several_seeds_with_one_schedule() -> None:
-    shares = np.array([[0.2, 0.4, 0.6], [0.3, 0.5, 0.7], [0.3, 0.5, 0.6]])
-    curves = {
-        "student": curves_of(shares + [0.25, 0.1, 0.0]),
-        "baseline": curves_of(shares),
-        "two": curves_of(shares[:2]),
-        "longer": curves_of(shares, steps=(20, 40, 60)),
-    }
-    first, *others = (result(reported(name, "train_baseline"), "clips_1", 0.5) for name in (*curves, "ensemble"))
-    compared = [Comparison(first, other, Difference(0, 0, 0, 10)) for other in others]
-    (drawn,) = plots()["leads"].draw(PlotInputs(dataclasses.replace(report(), curves=curves), compared))
-    (axes,) = drawn.figure.axes
-    assert axes.get_title("left") == "student\n− baseline"
-    assert np.allclose(axes.lines[0].get_xydata(), [[10, 25], [20, 10], [30, 0]])
-
-
 @pytest.mark.slow
 def test_two_networks_show_the_same_frame_of_a_looped_clip() -> None:
     """A video of two frames in a clip of six: each time comes three times, with maps of its own."""
     random = np.random.default_rng(0)
     first, second = (
         GradCam(name, "Mixed_5c", "run", 0.5, random.random((1, 6, 4, 4), np.float32),
-                np.full((1, 6, 4, 4, 3), 99, np.uint8), np.array([[0.0, 0.1] * 3]), 10.0, "clip")
+                np.full((1, 6, 4, 4, 3), 99, np.uint8), np.array([[0.0, 0.1] * 3]))
         for name in ("ours", "theirs")
     )  # fmt: skip
-    row = Row("theirs", second, True)
-    assert all(np.array_equal(row.beside(first, 0, frame), row.at(0, frame)) for frame in range(6))
+    heatmaps = [overlay(second.frames[0, frame], second.shares[0, frame]) for frame in range(6)]
+    assert all(np.array_equal(images_at([first, second], 0, frame)[2], heatmaps[frame]) for frame in range(6))
     shorter = dataclasses.replace(first, seconds=first.seconds[:, :2])
-    assert np.array_equal(row.beside(shorter, 0, 1), row.at(0, 1))
+    assert np.array_equal(images_at([shorter, second], 0, 1)[2], heatmaps[1])
 
 
 @pytest.mark.slow
@@ -270,7 +239,7 @@ def test_on_a_map_of_many_classes_every_video_is_drawn(tmp_path: Path) -> None:
     )
     write_table(layout.features("net", "1", "0", "two"), table, {})
     asked = ReportSpec(name="x", title="x", experiments=[one], protocols=PROTOCOLS)
-    (drawn,) = representations.draw_tsne(SimpleNamespace(report=SimpleNamespace(specification=asked, layout=layout)))  # type: ignore[arg-type]
+    (drawn,) = representations.draw_tsne(Report(asked, layout))
     lines = drawn.figure.axes[0].lines
     assert sum(len(line.get_xdata()) for line in lines) == 5 * count
     assert lines[0].get_label() == "other classes" and len(lines) == 11

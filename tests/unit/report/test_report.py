@@ -26,8 +26,7 @@ from pipeline_lib.config.job_specs import (
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.report.build import _tiles, page, write_report
-from pipeline_lib.report.collect import Curve, Report, collect, run_records
-from pipeline_lib.report.compare import compare, mean_distance, pair_labels, teacher_distances
+from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
 from pipeline_lib.report.verify import chain_of
 from pipeline_lib.tasks.classification import presentation
@@ -155,22 +154,18 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
 
 def test_paper_numbers_are_marked_with_what_differs(tree: Layout) -> None:
     (table,) = result_tables(collect(SPECIFICATION, tree.root))
-    rows = {row.name: row for row in table.rows}
-    assert rows["d3d"].paper == {"video_top1": 75.9}
-    assert rows["d3d"].marks == ["1"]
-    assert table.notes == [
-        (
-            "1",
-            "Differs from the paper: random first weights; 2 of 10 listed videos could not be evaluated.",
-        )
-    ]
-    assert rows["baseline"].num_runs == 2
-    assert rows["baseline"].spread["video_top1"] is not None
-    assert rows["teacher"].marks == []
+    rows = {row.result.name: row for row in table.rows}
+    assert rows["d3d"].reported == "75.9"
+    assert rows["d3d"].paper_marks == [1]
+    note = "Differs from the paper: random first weights; 2 of 10 listed videos could not be evaluated."
+    assert table.footnotes == {note: 1}
+    assert len(rows["baseline"].result.runs) == 2
+    assert rows["baseline"].spread(table.columns[0]).startswith("± ")
+    assert rows["teacher"].paper_marks == []
     assert rows["rgb_flow"].modality == "RGB + Flow"
     shortened = of_one("distill", [printed("D3D, Table 2", differs="synthetic videos", video_top1=75.9)])
-    assert result_tables(collect(shortened, tree.root))[0].rows[0].compared == "video_top1"
-    ((_, note),) = result_tables(collect(shortened, tree.root))[0].notes
+    assert result_tables(collect(shortened, tree.root))[0].rows[0].reported == "75.9"
+    (note,) = result_tables(collect(shortened, tree.root))[0].footnotes
     assert note.startswith("Differs from the paper: synthetic videos; ")
 
 
@@ -195,9 +190,9 @@ def test_an_experiment_of_several_tables_shows_each_tables_number(tree: Layout) 
     numbers = [printed("S3D-G, Table 2", video_top1=71.1), printed("D3D, Table 2", video_top1=70.6)]
     report = collect(of_one("distill", numbers), tree.root)
     (row,) = result_tables(report)[0].rows
-    assert (row.paper_source, row.paper, row.paper_lines) == (
+    assert (row.papers[0].source, row.reported, row.also_reported) == (
         "S3D-G, Table 2",
-        {"video_top1": 71.1},
+        "71.1",
         ["D3D, Table 2: Video@1 70.6"],
     )
     # The number, its own table, then the other one's.
@@ -209,10 +204,10 @@ def test_every_figure_of_a_paper_is_shown(tree: Layout) -> None:
     report = collect(of_one("train_baseline", numbers), tree.root)
     (row,) = result_tables(report)[0].rows
     text = text_of(page(report))
-    assert row.compared == "video_top5"
+    assert row.reported == "Video@5 99.1"
     assert "Video@5 99.1" in text
     assert "Clip@1 52.8" in text
-    assert f"{row.figures['video_top5'] - 99.1:+.1f}".replace("-", "−") in text
+    assert f"{100 * row.result.mean('video_top5') - 99.1:+.1f}".replace("-", "−") in text
     assert "Video@5 99.1 [1]" in results_text(report)
 
 
@@ -221,11 +216,11 @@ def test_an_error_in_pixels_is_compared_with_as_many_decimals_as_the_paper_print
     figures = {"end_point_error": 2.413, "end_point_error_zeros": 2.6}
     run = EvaluatedRun(1, 0, {"task": "flow", "manifest": "m", "num_videos": 9, "metrics": figures}, Path())
     specification = ReportSpec(name="x", title="x", experiments=[probe])
-    report = Report(specification, Layout(Path()), [Result(probe, "one_clip", [run])], {}, [], {})
+    report = Report(specification, Layout(Path()), [Result(probe, "one_clip", [run])])
     ((row,),) = (table.rows for table in result_tables(report))
     # Table 1 begins with the error of no motion, which is not what a probe is about.
-    assert (row.compared, row.reported, row.difference) == ("end_point_error", "2.08", "+0.33")
-    assert row.paper_lines[0] == "D3D, Table 1: No motion 2.92"
+    assert (row.reported, row.difference) == ("2.08", "+0.33")
+    assert row.also_reported[0] == "D3D, Table 1: No motion 2.92"
     assert results_text(report).endswith(" 2.08")
 
 
@@ -245,18 +240,18 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     write_sealed_json(metrics, json.loads(metrics.read_text()) | {"manifest": "f" * 64})
     report = collect(SPECIFICATION, layout.root)
     (table,) = result_tables(report)
-    rows = {row.name: row for row in table.rows}
-    assert {name: row.manifest_marks for name, row in rows.items() if row.manifest_marks} == {"d3d": ["m1"]}
+    rows = {row.result.name: row for row in table.rows}
+    assert {name: row.marks for name, row in rows.items() if row.marks} == {"d3d": [1]}
     # In the terminal and on the page, at the name: also where no paper's number stands in the row.
     for shown in (results_text(report), text_of(page(report))):
-        assert re.search(r"d3d ?\[?m1\b", shown), shown[:2000]
+        assert re.search(r"d3d ?\[?1\b", shown), shown[:2000]
     without = SPECIFICATION.model_copy(
         update={"experiments": [e.model_copy(update={"reported": []}) for e in SPECIFICATION.experiments]}
     )
-    assert "d3d [m1]" in results_text(collect(without, layout.root))
+    assert "d3d [1]" in results_text(collect(without, layout.root))
     assert not rows["d3d"].best and f"manifests {table.manifests[0][:12]}, ffffffffffff" in results_text(report)
-    assert any("another manifest (ffffffffffff)" in text for _, text in table.notes)
-    entry = next(entry for entry in compare(report) if entry.first.name == "d3d")
+    assert any("another manifest (ffffffffffff)" in text for text in table.footnotes)
+    entry = next(entry for entry in report.comparisons if entry.first.name == "d3d")
     assert entry.difference is None
     assert "different manifests" in entry.problem
     assert "different manifests" in text_of(page(report))
@@ -264,20 +259,7 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     assert "different manifests" in capsys.readouterr().err
 
 
-def test_the_record_of_a_run_has_its_own_curve_and_all_its_mistakes(tree: Layout) -> None:
-    report = collect(SPECIFICATION, tree.root)
-    values = {"total": np.array([2.0, 1.0]), "validation_top1": np.array([np.nan, 0.5])}
-    report.curves = {"baseline": [Curve(np.array([10, 20]), values, seed=1)]}
-    records = json.loads(json.dumps(list(run_records(report))))
-    assert [record["curves"] for record in records] == [{}, {}, {"validation_top1": {"20": 0.5}}, {}, {}]
-    for record in records:
-        scores = ScoreFile(tree.scores(*(record[key] for key in ("experiment", "split", "seed", "protocol"))))
-        wrong = [video.id for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True) if not right]
-        assert wrong and record["mistaken"] == sorted(wrong)
-        assert record["metrics"]["video_top1"] == pytest.approx(1 - len(wrong) / record["num_videos"])
-
-
-def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
+def test_differences_follow_the_groups_of_the_manifest(tree: Layout, tmp_path: Path) -> None:
     layout = Layout(tmp_path / "output")
     shutil.copytree(tree.root, layout.root)
     path = layout.manifest(SPECIFICATION.experiments[0].dataset)
@@ -285,12 +267,6 @@ def test_differences_and_records_follow_the_groups_of_the_manifest(tree: Layout,
     groups = {id: f"video{place // 2}" for place, id in enumerate(table["id"].to_pylist())}
     write_table(path, table.set_column(table.column_names.index("group"), "group", [list(groups.values())]))
     report = collect(SPECIFICATION, layout.root)
-    for record in run_records(report):
-        scores = ScoreFile(layout.scores(*(record[key] for key in ("experiment", "split", "seed", "protocol"))))
-        expected = {groups[video.id]: [0, 0] for video in scores.videos}
-        for video, right in zip(scores.videos, Evaluation(scores).correct, strict=True):
-            expected[groups[video.id]][not right] += 1
-        assert record["groups"] == expected
     assert "groups of videos" in text_of(page(report))
     assert "groups of videos" not in text_of(page(collect(SPECIFICATION, tree.root)))
 
@@ -302,8 +278,8 @@ def test_rows_of_other_splits_are_marked_and_not_ranked(tree: Layout) -> None:
     assert result_tables(report)[0].rows[2].best
     student.runs = [dataclasses.replace(run, split=2) for run in student.runs]
     (table,) = result_tables(report)
-    assert [row.name for row in table.rows if row.manifest_marks] == ["d3d"] and not table.rows[2].best
-    assert "d3d [s1]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
+    assert [row.result.name for row in table.rows if row.marks] == ["d3d"] and not table.rows[2].best
+    assert "d3d [1]" in results_text(report) and "other splits (2) than the first row (1)" in results_text(report)
 
 
 def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tmp_path: Path) -> None:
@@ -314,27 +290,25 @@ def test_what_is_evaluated_in_two_ways_says_everywhere_in_which(tree: Layout, tm
         shutil.copytree(folder, folder.with_name("reversed"))
     experiments = [one.model_copy(update={"protocols": ["two_clips", "reversed"]}) for one in SPECIFICATION.experiments]
     report = collect(SPECIFICATION.model_copy(update={"experiments": experiments}), layout.root)
-    comparisons = compare(report)
-    assert pair_labels(comparisons)[:2] == ["d3d − baseline, two_clips", "d3d − baseline, reversed"]
-    assert pair_labels(comparisons[::2]) == ["d3d − baseline", "rgb_flow − baseline"]
     content = page(report)
     tiles = re.findall(r'<div class="tile">.*?</div>', content, re.DOTALL)
     assert "two_clips" in tiles[0] and "two_clips" in tiles[1] and "videos only" in tiles[1]
     matrices = re.findall(r"<h3>.*?</h3>", content.partition('id="confusion"')[2].partition("</details")[0], re.DOTALL)
     assert len(matrices) == len(set(matrices)) == 8
     text = text_of(content)
-    assert "d3d teacher two_clips" in text and "d3d teacher reversed" in text
+    assert "d3d baseline two_clips" in text and "d3d baseline reversed" in text
 
 
 def test_tiles_do_not_rank_one_data_set_against_another(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
+    report.comparisons = []
     names = [result.name for result in report.results]
     for result in report.results[1:]:
         result.experiment = result.experiment.model_copy(update={"dataset": "easier"})
         result.runs[0].metrics["metrics"]["video_top1"] = 1.0
         result.runs = result.runs[:1] * 2
     report.results[0].runs = report.results[0].runs[:1]
-    detail = _tiles(report, [])[0].detail
+    detail = _tiles(report)[0].detail
     assert detail.startswith(f"{names[0]} ") and "easier" not in detail
 
 
@@ -381,18 +355,9 @@ def test_numbers_on_color_are_readable_in_both_themes() -> None:
             assert (high + 0.05) / (low + 0.05) > 3.5
 
 
-def test_default_comparisons_and_distances(tree: Layout) -> None:
+def test_default_comparisons(tree: Layout) -> None:
     report = collect(SPECIFICATION, tree.root)
-    assert [entry.label for entry in compare(report)] == ["d3d − baseline", "rgb_flow − baseline"]
-    rows = {row.student: row for row in teacher_distances(report)}
-    # One teacher has taught all seeds: the two runs of the baseline count, too.
-    assert {name: row.distance and row.distance["Clips"] for name, row in rows.items()} == {"d3d": 16, "baseline": 32}
-
-
-def test_the_distance_from_a_teacher_is_the_mean_over_all_runs() -> None:
-    runs = [{"Mean squared error": 4.412, "Clips": 59}, {"Mean squared error": 1.0, "Clips": 53}]
-    assert mean_distance(runs[:1]) == runs[0]
-    assert mean_distance(runs) == {"Mean squared error": 2.71, "Clips": 112}
+    assert [entry.label for entry in report.comparisons] == ["d3d − baseline", "rgb_flow − baseline"]
 
 
 def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
@@ -400,10 +365,12 @@ def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     report = collect(unprinted, tree.root)
     (table,) = result_tables(report)
     # Three classes: the five most probable ones hold every label.
-    assert "video_top5" not in table.labels and "Video@5" not in results_text(report) + text_of(page(report))
+    assert "video_top5" not in [column.name for column in table.columns] and "Video@5" not in results_text(
+        report
+    ) + text_of(page(report))
     (run,) = report.results[0].runs
     report.results[0].runs = [dataclasses.replace(run, metrics={**run.metrics, "num_classes": 6})]
-    assert "video_top5" in result_tables(report)[0].labels
+    assert "video_top5" in [column.name for column in result_tables(report)[0].columns]
 
 
 def test_a_row_without_a_figure_that_others_have_shows_a_dash(tree: Layout) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import h5py
 import numpy as np
+import pandas as pd
 import pytest
 from matplotlib.text import Text
 from report_tree import SPECIFICATION, copy_folder, text_of
@@ -20,11 +21,10 @@ from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.fit.model import read_clips
 from pipeline_lib.report.build import page, write_report
-from pipeline_lib.report.collect import Curve, collect, read_curve
-from pipeline_lib.report.compare import compare
+from pipeline_lib.report.collect import TrainingLog, collect, read_log
 from pipeline_lib.report.galleries import color_wheel_image, galleries, mistake_galleries, motion_to_rgb
 from pipeline_lib.report.plots.training import errors, losses, smoothed
-from pipeline_lib.report.results_table import costs, costs_text
+from pipeline_lib.report.results_table import cost_cells, costs_text
 from pipeline_lib.tasks.classification.comparison import recognized
 from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot
@@ -38,10 +38,10 @@ def test_flow_images_show_the_stored_flow(tree: Layout) -> None:
     assert len({strip.labels for strip in gallery.strips}) == 3
     strip = next(strip for strip in gallery.strips if strip.id == "v08")
     # u = 18 and v = −20 of 127 steps to 20 px.
-    assert strip.longest == pytest.approx(np.hypot(18, 20) * 20 / 127, rel=0.02)
+    assert strip.max_magnitude == pytest.approx(np.hypot(18, 20) * 20 / 127, rel=0.02)
     right = motion_to_rgb(np.stack([np.full((4, 4), 5.0), np.zeros((4, 4))]), 5.0)
     assert right[0, 0].tolist() == pytest.approx([255, 0, 0], abs=12)
-    assert color_wheel_image().uri.startswith("data:image/png;base64,")
+    assert color_wheel_image().startswith("data:image/png;base64,")
 
 
 def test_without_shards_there_are_no_images_but_a_page(tree: Layout, tmp_path: Path) -> None:
@@ -71,8 +71,7 @@ def wrong_videos(path: Path) -> list[tuple[float, str, str, str]]:
 
 def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_path: Path) -> None:
     report = collect(SPECIFICATION, tree.root)
-    comparisons = compare(report)
-    (gallery,) = mistake_galleries(report, comparisons)
+    (gallery,) = mistake_galleries(report)
     scores = tree.scores("d3d", "1", "0", "two_clips")
     wrong = wrong_videos(scores)
     assert wrong and gallery.result.name == "d3d"
@@ -95,7 +94,7 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     for folder in ("manifests", "evaluations", "experiments"):
         copy_folder(tree, copy, folder)
     without = collect(SPECIFICATION, copy.root)
-    bare = page(without, mistakes=mistake_galleries(without, compare(without)))
+    bare = page(without, mistakes=mistake_galleries(without))
     assert "image/webp" not in bare and wrong[0][1] in text_of(bare)
 
 
@@ -121,18 +120,18 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
 
     write_sidecars(60.0)
     write_report(SPECIFICATION, layout.root, output)
-    rows = {row.name: row for row in costs(collect(SPECIFICATION, layout.root))}
+    report = collect(SPECIFICATION, layout.root)
+    teacher, baseline, student, ensemble = (cost_cells(report, entry) for entry in SPECIFICATION.experiments)
     # Two runs of 60 and 120 seconds on two GPUs are 360 seconds of one.
-    assert rows["baseline"].hours == pytest.approx(0.1)
-    assert " ".join(rows["baseline"].cells[:7]) == "baseline 2 1:30 min 2 × NVIDIA H100 0.1 GPU h 4.5 GiB 25.0 %"
-    assert rows["d3d"].cells[2:6] == ("1:30 min", "2 CPU threads", "0.02 core h", "–")
-    assert rows["d3d"].cells[7] == "20 s"
-    assert rows["teacher"].cells[1:6] == ("0 of 1", "–", "–", "–", "–")
-    assert rows["rgb_flow"].cells[1] == "–" and rows["rgb_flow"].evaluation_seconds is not None
+    expected = {"runs": "2", "training": "1:30 min", "on": "2 × NVIDIA H100", "cost": "0.1 GPU h"}
+    assert baseline.items() >= (expected | {"memory": "4.5 GiB", "validation": "25.0 %"}).items()
+    expected = {"runs": "1", "training": "1:30 min", "on": "2 CPU threads", "cost": "0.02 core h"}
+    assert student == expected | {"experiment": "d3d", "evaluation": "20 s"}
+    assert teacher["runs"] == "0 of 1" and teacher.keys() == {"experiment", "runs", "evaluation"}
+    assert ensemble.keys() == {"experiment", "evaluation"}
     # A network that is used as it is has no training whose cost could be missing.
-    as_it_is = collect(SPECIFICATION, layout.root)
-    as_it_is.trainings["teacher/1-0"]["specification"]["recipe"]["steps"] = 0
-    assert {row.name: row.cells[1] for row in costs(as_it_is)}["teacher"] == "–"
+    report.trainings["teacher/1-0"]["specification"]["recipe"]["steps"] = 0
+    assert "runs" not in cost_cells(report, SPECIFICATION.experiments[0])
     first = output.read_bytes()
     assert "H100" not in first.decode()
     assert "0.1 GPU h" in costs_text(collect(SPECIFICATION, layout.root))
@@ -149,11 +148,9 @@ def written(plots: Sequence[RenderedPlot]) -> set[str]:
 
 
 def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
-    def curve(*lines: dict[str, float]) -> Curve:
+    def curve(*lines: dict[str, float]) -> TrainingLog:
         (tmp_path / "log.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-        found = read_curve(tmp_path / "log.jsonl", 1, 0)
-        assert found is not None
-        return found
+        return read_log(tmp_path / "log.jsonl")
 
     steps = [{"step": n, "lr": 0.1, "total": 1 / n, "top1": n / 9} for n in range(1, 9)]
     evaluated = [{"step": n, "validation_loss": 2 / n, "validation_top1": n / 10} for n in (2, 4, 8)]
@@ -169,9 +166,8 @@ def test_curves_show_the_validation_and_no_empty_panel(tmp_path: Path) -> None:
 
 
 def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
-    values = {"top1": np.array([0.25, 0.5, 1.0, 1.0]), "validation_top1": np.array([np.nan, 0.5, 0.75, 0.75])}
-    log = Curve(np.array([10, 20, 30, 40]), values)
-    (drawn,) = errors({"first": [log], "unvalidated": [Curve(log.steps, {"top1": values["top1"]})]})
+    top1, validation_top1 = pd.Series({10: 0.25, 20: 0.5, 30: 1.0, 40: 1.0}), pd.Series({20: 0.5, 30: 0.75, 40: 0.75})
+    (drawn,) = errors({"first": [{"top1": top1, "validation_top1": validation_top1}], "unvalidated": [{"top1": top1}]})
     training, validation = drawn.figure.axes
     assert [axes.get_title(loc="left") for axes in drawn.figure.axes] == ["training clips", "validation videos"]
     np.testing.assert_allclose(training.lines[0].get_xydata(), [[10, 75], [20, 50], [30, 0], [40, 0]])
@@ -181,8 +177,8 @@ def test_errors_are_what_is_missing_to_the_logged_shares() -> None:
 
 def test_many_runs_are_their_mean_and_range() -> None:
     """At the steps that all of them have logged."""
-    runs = [Curve(np.array([10, 20, 30]), {"top1": np.array([n / 10, np.nan, n / 5])}) for n in (1, 2, 3)]
-    runs[0].values["top1"][1] = 0.5
+    runs = [{"top1": pd.Series({10: n / 10, 30: n / 5})} for n in (2, 3)]
+    runs.append({"top1": pd.Series({10: 0.1, 20: 0.5, 30: 0.2})})
     (drawn,) = errors({"three": runs})
     (axes,) = drawn.figure.axes
     (band,) = axes.collections
@@ -195,18 +191,14 @@ def test_many_runs_are_their_mean_and_range() -> None:
 def test_a_training_log_becomes_a_curve(tmp_path: Path) -> None:
     path = tmp_path / "metrics.jsonl"
     path.write_text('{"step": 1, "total": 2.0}\n{"step": 2, "total": 1.0, "logits_mse": 0.5}\n')
-    curve = read_curve(path, 1, 0)
-    assert curve is not None
-    assert curve.steps.tolist() == [1, 2]
-    assert curve.values["total"].tolist() == [2.0, 1.0]
-    assert np.isnan(curve.values["logits_mse"][0])
-    assert read_curve(tmp_path / "absent.jsonl", 1, 0) is None
+    curves = {name: curve.to_dict() for name, curve in read_log(path).items()}
+    assert curves == {"total": {1: 2.0, 2: 1.0}, "logits_mse": {2: 0.5}}
     path.write_text('{"step": NaN, "total": 2.0}\n')
     with pytest.raises(CorruptFileError, match=r"metrics\.jsonl"):
-        read_curve(path, 1, 0)
+        read_log(path)
 
 
 def test_smoothing_is_a_moving_mean() -> None:
-    values = np.array([1.0, 2.0, 3.0, np.nan, 5.0])
-    np.testing.assert_allclose(smoothed(values, 3), [1.5, 2.0, 2.5, 4.0, 5.0])
-    np.testing.assert_allclose(smoothed(values[:3], 1), values[:3])
+    values = pd.Series(np.arange(50.0) ** 2)
+    np.testing.assert_allclose(smoothed(values)[:3], [1 / 2, 5 / 3, 14 / 3])
+    np.testing.assert_allclose(smoothed(values[:49]), values[:49])

@@ -117,7 +117,7 @@ KINDS: dict[str, tuple[Callable[[Layout], Path], Callable[[Project, Path], objec
     "weights": (lambda at: at.weights(*RUN), lambda _, path: load_weights(path)),
     "log": (
         lambda at: at.training_log(*RUN),
-        lambda project, _: collect(project.plan.report("one"), project.layout.root).curves,
+        lambda project, _: collect(project.plan.report("one"), project.layout.root).logs,
     ),
     "specification": (lambda at: at.experiment(*RUN) / "specification.json", None),
     "scores": (lambda at: at.scores(*RUN, "two_clips"), lambda _, path: list(pieces(ScoreFile(path)))),
@@ -169,7 +169,7 @@ def test_a_whole_project_is_sound_and_every_kind_is_checked(
     # Without sidecars the artifacts' own checksums are checked.
     monkeypatch.setattr(verification, "_expected", lambda paths: ({}, {}))
     found = verify(project.layout.root, 1)
-    assert found.is_sound and {path.suffix for path in found.unknown} == {".mp4", ".csv"}
+    assert found.is_sound and {path.suffix for path in found.paths("unchecked")} == {".mp4", ".csv"}
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -188,7 +188,7 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
             return
         path.write_bytes(changed)
         found = check_file(root, path, digests.get(path))
-        assert found is not None and found[0] == "corrupt" and "\n" not in found[1]
+        assert found[0] == "corrupt" and "\n" not in found[1]
         if read is None:
             return
         try:
@@ -264,12 +264,12 @@ def test_what_is_missing_beside_an_artifact_is_named(project: Project, tmp_path:
     for path in gone:
         path.unlink()
     found = verify(root, 1)
-    assert [one.path for one in found.missing] == sorted(gone) and not found.damaged
+    assert found.paths("missing") == sorted(gone) and not found.paths("corrupt")
     # Also where no sidecar tells it.
     for path in root.rglob("*.run.json"):
         path.unlink()
-    assert [one.path for one in verify(root, 1).missing] == sorted(gone)
-    assert [one.path for one in verify(root / "evaluations", 1).missing] == gone[:1]
+    assert verify(root, 1).paths("missing") == sorted(gone)
+    assert verify(root / "evaluations", 1).paths("missing") == gone[:1]
 
 
 def test_a_folder_that_is_not_there_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
