@@ -247,10 +247,6 @@ class Presentation(Protocol):
         """
         ...
 
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """Return student-teacher distances by name, in column order. Raise ``UserError`` if not comparable."""
-        ...
-
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare two predictions files. Raise ``UserError`` if they do not cover the same videos."""
         ...
@@ -258,10 +254,6 @@ class Presentation(Protocol):
     def mistakes(self, predictions: Path, count: int) -> Mistakes:  # noqa: ARG002
         """Return up to ``count`` of a run's most confident mistakes, if the task has one class per video."""
         return Mistakes([], 0, 0)
-
-    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
-        """Return the ids that a run classifies correctly."""
-        return set()
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the task's additional report sections."""

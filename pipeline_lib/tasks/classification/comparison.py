@@ -1,6 +1,6 @@
 """Comparison of two classifiers: accuracy difference with its CI, and student-teacher distance."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from heapq import nsmallest
 from typing import Any
@@ -10,7 +10,6 @@ import numpy as np
 from pipeline_lib.tasks.classification.metrics import Evaluation, log_softmax, mean_probabilities
 from pipeline_lib.tasks.classification.scores import (
     Scores,
-    ScoreSubset,
     label_indices,
     on_common_videos,
     pieces,
@@ -45,20 +44,6 @@ def confident_mistakes(scores: Scores, count: int) -> Mistakes:
         ]
         kept = nsmallest(count, [*kept, *candidates], key=lambda mistake: (-mistake.confidence, mistake.id))
     return Mistakes(kept, num_wrong, len(scores.videos))
-
-
-def recognized(scores: Scores, ids: Iterable[str]) -> set[str]:
-    """Return the ids that are classified correctly. Ids without scores are ignored."""
-    evaluated = {video.id for video in scores.videos}
-    correct = set()
-    for id in ids:
-        if id in evaluated:
-            # Read one video at a time: a joint read would load every video in between.
-            video_scores = ScoreSubset(scores, [id])
-            ((_, probabilities),) = mean_probabilities(video_scores)
-            if int(probabilities[0].argmax()) in label_indices(video_scores)[0]:
-                correct.add(id)
-    return correct
 
 
 def paired_difference(

@@ -18,7 +18,6 @@ from pipeline_lib.tasks.classification.comparison import (
     confident_mistakes,
     paired_difference,
     per_class_differences,
-    recognized,
     student_teacher_distance,
 )
 from pipeline_lib.tasks.classification.metrics import Evaluation
@@ -260,16 +259,6 @@ class ClassificationPresentation:
         first_scores, second_scores = [ScoreFile(path) for path in first], [ScoreFile(path) for path in second]
         return paired_difference(first_scores, second_scores, names, paired, groups)
 
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """Compute the distance between the logits on the same clips."""
-        distance = student_teacher_distance(ScoreFile(student), ScoreFile(teacher))
-        return {
-            "Mean squared error": round(distance.mse, 3),
-            "KL(teacher ‖ network)": round(distance.kl, 3),
-            "Same top-1, %": round(100 * distance.agreement, 1),
-            "Clips": distance.num_clips,
-        }
-
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare Video@1, per-class accuracy and logits."""
         first_scores, second_scores = ScoreFile(first), ScoreFile(second)
@@ -301,10 +290,6 @@ class ClassificationPresentation:
     def mistakes(self, predictions: Path, count: int) -> Mistakes:
         """See ``confident_mistakes``."""
         return confident_mistakes(ScoreFile(predictions), count)
-
-    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
-        """Return the ids that the run classifies correctly."""
-        return recognized(ScoreFile(predictions), ids)
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the per-class accuracy and confusion sections."""

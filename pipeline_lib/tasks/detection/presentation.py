@@ -16,7 +16,6 @@ from pipeline_lib.artifacts.manifest_summary import frames_shards
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.detection.boxes import overlap
 from pipeline_lib.tasks.detection.comparison import PLOTS, class_differences, difference
-from pipeline_lib.tasks.detection.predictions import paired_boxes
 from pipeline_lib.tasks.detection.scores import DetectionFile
 from pipeline_lib.tasks.results import Column, PredictionComparison, Presentation, Result, Section, signed
 from pipeline_lib.utils.errors import UserError
@@ -200,20 +199,6 @@ class DetectionPresentation(Presentation):
             return f"no ground truth {counts}"
         value = 100 * metrics["metrics"]["frame_map"]
         return f"Frame-mAP {value:.2f} % by the rules of `{metrics['evaluator']}` {counts}"
-
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """Compute the distance between the scores on the same boxes."""
-        squared_error, num_agree, count = 0.0, 0, 0
-        files = {"the student": DetectionFile(student), "the teacher": DetectionFile(teacher)}
-        for student_boxes, teacher_boxes in paired_boxes(files):
-            squared_error += float(((student_boxes.scores - teacher_boxes.scores) ** 2).mean(axis=1).sum())
-            num_agree += int((student_boxes.scores.argmax(axis=1) == teacher_boxes.scores.argmax(axis=1)).sum())
-            count += len(student_boxes.keyframe)
-        return {
-            "Mean squared error": round(squared_error / max(count, 1), 5),
-            "Same top-1, %": round(100 * num_agree / max(count, 1), 1),
-            "Boxes": count,
-        }
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare frame-mAP and per-class AP."""

@@ -22,7 +22,6 @@ from pipeline_lib.tasks.results import (
     Section,
     TaskResults,
 )
-from pipeline_lib.utils.errors import UserError
 
 _INCEPTION = re.compile(r"_(\d[a-z])(_|$)")
 MARKERS = "osD^vP"
@@ -197,10 +196,6 @@ class FlowPresentation(Presentation):
     ) -> Difference:
         """Compute the EPE difference in pixels."""
         return error_difference(first, second, paired, groups)
-
-    def distance(self, _student: Path, _teacher: Path) -> dict[str, float]:
-        """Raise ``UserError``, because predicted flow fields are not stored."""
-        raise UserError("of flow only the errors are kept, not what was predicted")
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare the EPE."""

@@ -25,8 +25,6 @@ from pipeline_lib.report.collect import TrainingLog, collect, read_log
 from pipeline_lib.report.galleries import color_wheel_image, galleries, mistake_galleries, motion_to_rgb
 from pipeline_lib.report.plots.training import errors, losses, smoothed
 from pipeline_lib.report.results_table import cost_cells, costs_text
-from pipeline_lib.tasks.classification.comparison import recognized
-from pipeline_lib.tasks.classification.scores import ScoreFile
 from pipeline_lib.tasks.plotting import RenderedPlot
 
 pytestmark = pytest.mark.slow
@@ -79,7 +77,6 @@ def test_the_most_confident_mistakes_are_shown_with_images(tree: Layout, tmp_pat
     found = gallery.found.most_confident
     assert [(one.id, one.truth, one.prediction) for one in found] == [entry[1:] for entry in wrong]
     np.testing.assert_allclose([one.confidence for one in found], [-entry[0] for entry in wrong])
-    assert recognized(ScoreFile(scores), ["unknown", wrong[0][1]]) == set()
 
     # The clip is what the loader gives the network.
     index = build_index(tree, "tiny", "small", None, len(list(gallery.shards[0].parent.glob("*.h5"))), 1, "validation")

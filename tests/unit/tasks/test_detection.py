@@ -113,7 +113,6 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
     again = DetectionFile(tmp_path / "scores.h5")
     assert all(np.array_equal(again.read(row).scores, file.read(row).scores) for row in range(3))
     assert PRESENTATION.comparison(path, tmp_path / "scores.h5").data["frame_map_difference"]["mean"] == 0.0
-    assert PRESENTATION.distance(path, tmp_path / "scores.h5")["Mean squared error"] == 0.0
     data = bytearray((tmp_path / "scores.h5").read_bytes())
     place = data.find(np.ascontiguousarray(file.read(1).scores).tobytes())
     data[place] ^= 1
