@@ -107,7 +107,10 @@ class Row:
     @property
     def reported(self) -> str:
         """The paper's first metric, with its label unless it is the table's primary one."""
-        return self._reported(self.papers[0])[0].removeprefix(f"{self.columns[0].label} ") if self.papers else ""
+        if not self.papers:
+            return ""
+        primary, text = self.columns[0], self._reported(self.papers[0])[0]
+        return text.removeprefix(f"{primary.label} ") if primary.name in self.papers[0].figures else text
 
     @property
     def also_reported(self) -> list[str]:

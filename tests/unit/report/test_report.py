@@ -365,9 +365,8 @@ def test_a_figure_that_no_network_can_miss_is_left_out(tree: Layout) -> None:
     report = collect(unprinted, tree.root)
     (table,) = result_tables(report)
     # Three classes: the five most probable ones hold every label.
-    assert "video_top5" not in [column.name for column in table.columns] and "Video@5" not in results_text(
-        report
-    ) + text_of(page(report))
+    assert "video_top5" not in [column.name for column in table.columns]
+    assert "Video@5" not in results_text(report) + text_of(page(report))
     (run,) = report.results[0].runs
     report.results[0].runs = [dataclasses.replace(run, metrics={**run.metrics, "num_classes": 6})]
     assert "video_top5" in [column.name for column in result_tables(report)[0].columns]
