@@ -269,17 +269,9 @@ class Presentation(ABC):
         """Compare the primary metric per class, averaged over runs."""
         return []
 
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:  # noqa: ARG002
-        """Return student-teacher distances by name, in column order."""
-        raise UserError("only the errors are kept, not what was predicted")
-
     def mistakes(self, predictions: Path, count: int) -> Mistakes:  # noqa: ARG002
         """Return up to ``count`` of a run's most confident mistakes, if the task has one class per video."""
         return Mistakes([], 0, 0)
-
-    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:  # noqa: ARG002
-        """Return the ids that a run classifies correctly."""
-        return set()
 
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Compare two predictions files in the primary metric, overall and per class."""

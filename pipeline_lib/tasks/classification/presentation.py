@@ -3,7 +3,6 @@
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from itertools import compress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -257,16 +256,6 @@ class ClassificationPresentation(Presentation):
                 entries.append(ClassDifference(name, len(rows), first_mean, second_mean, (delta.low, delta.high)))
         return entries
 
-    def distance(self, student: Path, teacher: Path) -> dict[str, float]:
-        """Compute the distance between the logits on the same clips."""
-        distance = student_teacher_distance(ScoreFile(student), ScoreFile(teacher))
-        return {
-            "Mean squared error": round(distance.mse, 3),
-            "KL(teacher ‖ network)": round(distance.kl, 3),
-            "Same top-1, %": round(100 * distance.agreement, 1),
-            "Clips": distance.num_clips,
-        }
-
     def comparison(self, first: Path, second: Path) -> PredictionComparison:
         """Also compare the logits."""
         comparison = super().comparison(first, second)
@@ -298,11 +287,6 @@ class ClassificationPresentation(Presentation):
             for row in wrong[np.argsort(-evaluation.confidence[wrong], kind="stable")][:count]
         ]
         return Mistakes(mistakes, len(wrong), len(scores.ids))
-
-    def recognized(self, predictions: Path, ids: Sequence[str]) -> set[str]:
-        """Return the ids that the run classifies correctly."""
-        scores = ScoreFile(predictions)
-        return set(compress(scores.ids, Evaluation(scores).correct)) & set(ids)
 
     def sections(self, results: Sequence[Result]) -> list[Section]:
         """Render the per-class accuracy and confusion sections."""
