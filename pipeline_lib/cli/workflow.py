@@ -6,7 +6,7 @@ import logging
 import os
 import shlex
 from contextlib import chdir
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -133,28 +133,24 @@ def run(
 def estimate(
     target: common.Target = "selected",
     profile: Annotated[Path | None, Option(help="Snakemake profile (profiles/slurm) whose limits apply.")] = None,
-    cores: Annotated[int | None, Option(help="CPU cores, without --profile.", show_default="all")] = None,
-    core_gigaflops: Annotated[float | None, Option(help="Training speed of a CPU core.", show_default="20")] = None,
+    cores: Annotated[int | None, Option(min=1, help="CPU cores, without --profile.", show_default="all")] = None,
     as_json: common.AsJson = False,
     *,
     config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
-    from pipeline_lib.orchestration.estimate import Limits, Speeds, gpu_speeds, workload
+    from pipeline_lib.artifacts.sealing import read_sealed_json
+    from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, workload
     from pipeline_lib.utils.text import text_table
 
-    for option, value in {"cores": cores, "core-gigaflops": core_gigaflops}.items():
-        if value is not None and not value > 0:
-            raise UserError(f"--{option} {value:g}: expected a positive number.")
     common.reject_options("--profile", cores=profile and cores)
     plan = config.plan
     hardware, target = plan.configuration.hardware, config.target(target)
     limits = Limits.of_profile(profile) if profile else Limits.of_machine(cores, hardware)
-    bounds, measured = gpu_speeds(plan)
+    measured = read_sealed_json(plan.layout.speeds()) if plan.layout.speeds().exists() else {"rates": {}}
     has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
     on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)
-    common.reject_options("a GPU", core_gigaflops=on_gpu and core_gigaflops)
-    bounds = bounds if on_gpu else [Speeds(core_gigaflops=core_gigaflops or Speeds.core_gigaflops)] * 2
+    bounds = [replace(speeds, **measured["rates"]) if on_gpu else None for speeds in GPU_RANGE]
     keys, rows = ("gigabytes", "cpu_hours", "gpu_hours", "days"), []
     for stages in zip(*(workload(plan, target, speeds) for speeds in bounds), strict=True):
         fast, slow = (asdict(stage) | {"days": limits.days(stage)} for stage in stages)

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pipeline_lib.orchestration.estimate import Speeds, workload
+from pipeline_lib.orchestration.estimate import workload
 from pipeline_lib.utils.errors import UserError
 
 SCHEDULE = {"name": "step", "milestone_epochs": [5, 7.5], "warmup_steps": 0, "warmup_epochs": 1}
@@ -29,7 +29,7 @@ def test_epochs_give_the_same_recipe_as_steps(planned: Any, debug_scale: float) 
 
 def test_the_estimate_counts_the_training_videos(planned: Any, tmp_path: Any) -> None:
     in_epochs, in_steps = (
-        workload(planned(overlay(overrides), {"output": str(tmp_path)}), "baseline_demo", Speeds())
+        workload(planned(overlay(overrides), {"output": str(tmp_path)}), "baseline_demo")
         for overrides in ({"epochs": 10}, {"steps": 200})
     )
     assert in_epochs == in_steps

@@ -1,4 +1,4 @@
-"""``plan``: counts against what the configuration and the sidecars say, and days against the limits."""
+"""``plan``: counts against what the configuration says, and days against the limits."""
 
 import json
 from dataclasses import replace
@@ -12,18 +12,17 @@ from snakemake.cli import get_argument_parser
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.orchestration.estimate import (
     Limits,
     Speeds,
     StageCost,
+    dataset_size,
     frames_per_video,
-    num_videos,
     required_trainings,
     workload,
 )
-from pipeline_lib.orchestration.plan import load_plan
+from pipeline_lib.orchestration.plan import Plan, load_plan
 from pipeline_lib.report.paper_tables.complexity import count
 
 
@@ -83,9 +82,9 @@ def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay:
     assumed = load_plan(repository, [overlay])
     summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
     write_sealed_json(assumed.layout.summary("kinetics400"), summary)
-    (frames,) = (stage for stage in workload(assumed, "distill_k400", Speeds()) if stage.stage == "frames")
+    (frames,) = (stage for stage in workload(assumed, "distill_k400") if stage.stage == "frames")
     assumed.layout.summary("kinetics400").unlink()
-    (before,) = (stage for stage in workload(assumed, "distill_k400", Speeds()) if stage.stage == "frames")
+    (before,) = (stage for stage in workload(assumed, "distill_k400") if stage.stage == "frames")
     assert frames.gigabytes == pytest.approx(2.5 * before.gigabytes)
 
 
@@ -100,10 +99,11 @@ def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_pa
         datasets = {"sports1m": sports | {"probe": probe}}
         plan = load_plan(repository, [], {"output": str(tmp_path / "output"), "datasets": datasets})
         # Only a probe that decodes takes as long as the videos are.
-        manifest, frames, *_ = workload(plan, "r2plus1d_34_8f_rgb_sports1m", Speeds())
+        manifest, frames, *_ = workload(plan, "r2plus1d_34_8f_rgb_sports1m")
         assert manifest.cpu_hours == pytest.approx(hours)
         assert frames_per_video(plan, "sports1m", frames.what.split("/")[1]) == 336 * 25
     # Something-Something v1 has 12 images a second, and those are stored.
+    write_sealed_json(plan.layout.summary("something_v1"), {"digest": "0" * 64, "classes": ["a"]})
     assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
 
 
@@ -118,17 +118,22 @@ def test_parts_of_movies_last_as_long_as_their_table_says(repository: Path, tmp_
         "experiments": {"baseline_demo": {"dataset": "movies"}},
     }
     plan = load_plan(repository, [], overlay)
-    manifest, frames, *_ = workload(plan, "baseline_demo", Speeds())
+    manifest, frames, *_ = workload(plan, "baseline_demo")
     assert frames_per_video(plan, "movies", frames.what.split("/")[1]) == 4 * 25
     # Three movies of an hour are decoded to find damage.
     assert manifest.cpu_hours == pytest.approx(3 * 3600 * 25 / 600 / 3600)
+
+
+def num_videos(plan: Plan, dataset: str) -> tuple[int, int, str]:
+    size = dataset_size(plan, dataset)
+    return size.videos, size.train, size.basis
 
 
 def test_a_part_is_counted_within_its_reduced_whole(repository: Path, overlay: Path) -> None:
     reduced = {"kinetics400": {"filter": {"total": {"train": 30, "validation": 5}}}}
     part = {"kinetics400_mini": {"filter": {"total": {"train": 20}}}}
     plan = load_plan(repository, [overlay], {"datasets": reduced | part})
-    assert num_videos(plan, "kinetics400_mini") == (25, 20, "the lists and the filter")
+    assert num_videos(plan, "kinetics400_mini") == (25, 20, "the lists")
     plan = load_plan(repository, [overlay], {"datasets": reduced | {"kinetics400_mini": {"filter": {"total": {}}}}})
     assert num_videos(plan, "kinetics400_mini")[0] == 35
 
@@ -149,18 +154,14 @@ def test_videos_are_counted_whatever_form_their_lists_have(repository: Path, tmp
     assert num_videos(plan, "mine") == (20, 16, "the lists")
     assert num_videos(plan, "kinetics400") == (10, 7, "the lists")
     # The validation list alone, to evaluate networks of others.
-    alone = tmp_path / "validation.csv"
-    alone.write_text("label,youtube_id,time_start,time_end,split\n" + "a,00000000000,0,10,validate\n" * 4)
-    evaluated = kinetics | {"annotations": {"validation": str(alone)}}
-    plan = load_plan(repository, [], {"output": output, "datasets": {"kinetics400": evaluated}})
-    assert num_videos(plan, "kinetics400")[:2] == (4, 0)
+    assert num_videos(plan, "kinetics400_validation")[:2] == (3, 0)
 
 
 @pytest.mark.slow
 def test_the_runs_of_an_experiment_are_one_line(repository: Path, tmp_path: Path) -> None:
     def training(seeds: list[int]) -> StageCost:
         settings = {"output": str(tmp_path), "experiments": {"baseline_demo": {"seeds": seeds}}}
-        stages = workload(load_plan(repository, [], settings), "baseline_demo", Speeds())
+        stages = workload(load_plan(repository, [], settings), "baseline_demo")
         (found,) = (stage for stage in stages if stage.stage == "training")
         return found
 
@@ -180,7 +181,7 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
     path = tmp_path / "ava.yaml"
     datasets = {"ava": {"annotations": annotations, "videos": [str(tmp_path)]}}
     path.write_text(yaml.safe_dump({"output": str(tmp_path / "output"), "datasets": datasets}))
-    stages = workload(load_plan(repository, [path]), "scratch_ava", Speeds(gpu_teraflops=100.0))
+    stages = workload(load_plan(repository, [path]), "scratch_ava", Speeds(100.0, 1000.0))
     (evaluated,) = (stage for stage in stages if stage.stage == "evaluation")
     # 897 seconds of each movie, whole frames of 256 × 341 pixels.
     assert evaluated.basis.startswith("57,408 keyframes of 64 videos")
@@ -189,31 +190,6 @@ def test_a_detector_is_evaluated_at_every_second_of_avas_movies(repository: Path
     assert evaluated.gpu_hours == pytest.approx(hours)
     (looked,) = (stage for stage in stages if stage.stage == "proposals")
     assert looked.basis.startswith("268,203 keyframes") and looked.gpu_hours == pytest.approx(0.42, abs=0.01)
-
-
-@pytest.mark.slow
-def test_rates_come_from_finished_shards(repository: Path, overlay: Path, tmp_path: Path) -> None:
-    plan = load_plan(repository, [overlay])
-    shard = plan.layout.frames("kinetics400", "square256_25fps", "000")
-    shard.parent.mkdir(parents=True)
-    sidecar = {"figures": {"frames": 5000, "bytes": 100_000_000}, "seconds": 50.0}
-    write_sealed_json(sidecar_path(shard), sidecar)
-    (frames,) = (stage for stage in workload(plan, "distill_k400", Speeds()) if stage.stage == "frames")
-    assert frames.basis == "measured here"
-    assert frames.cpu_hours == pytest.approx(1300 * 250 / 100 / 3600)
-    assert frames.gigabytes == pytest.approx(1300 * 250 * 20_000 / 1e9)
-    # A cluster's jobs have several cores each. What a killed job had done is in the bytes alone.
-    write_sealed_json(sidecar_path(shard), sidecar | {"command": ["extract-frames", "--threads", "8"]})
-    resumed = {"figures": {"frames": 10, "bytes": 100_000_000, "videos_resumed": 99}, "seconds": 1.0}
-    write_sealed_json(sidecar_path(shard.with_name("001.h5")), resumed)
-    flow = plan.layout.motion("kinetics400", "square256_25fps", "tvl1", "000")
-    flow.parent.mkdir(parents=True)
-    write_sealed_json(sidecar_path(flow), {"gpu": "NVIDIA H100", "figures": {"pairs": 5000}, "seconds": 10.0})
-    stages = {stage.stage: stage for stage in workload(plan, "distill_k400", Speeds())}
-    assert stages["frames"].cpu_hours == pytest.approx(8 * 1300 * 250 / 100 / 3600)
-    assert stages["frames"].gigabytes == pytest.approx(1300 * 250 * 20_000 / 1e9)
-    assert (stages["motion"].cpu_hours, stages["motion"].gpu_hours) == (0.0, pytest.approx(1300 * 250 / 500 / 3600))
-    assert stages["motion"].basis == "measured here on NVIDIA H100"
 
 
 def test_days_follow_from_the_profiles_limits(repository: Path, tmp_path: Path) -> None:
@@ -288,7 +264,7 @@ def test_command_prints_a_table_and_json(
         == 0
     )
     text = capsys.readouterr().out
-    assert "1,300 videos by the lists' lines" in text and "teacher_k400" in text and "100 jobs at a time" in text
+    assert "1,300 videos by the lists" in text and "teacher_k400" in text and "100 jobs at a time" in text
     # Without a target it is what `report` would make.
     assert main(["estimate", "--configfile", str(overlay), "--set", "select=[distill_k400]", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)
@@ -320,8 +296,12 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     assert training("days") == pytest.approx([3 * 140_000 * 384 * 64 / 2000 / 86400] * 2)
 
 
-def test_speeds_and_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
-    for option in ("--cores", "--core-gigaflops"):
-        for value in ("0", "-2"):
-            assert main(["estimate", option, value]) == 2
-            assert capsys.readouterr().err.startswith(f"error: {option} {value}")
+def test_cores_are_more_than_none(capsys: pytest.CaptureFixture[str]) -> None:
+    for value in ("0", "-2"):
+        assert main(["estimate", "--cores", value]) == 2
+        assert "--cores" in capsys.readouterr().err
+
+
+def test_lists_are_counted_before_the_videos_are_downloaded(repository: Path, overlay: Path) -> None:
+    plan = load_plan(repository, [overlay], {"datasets": {"kinetics400": {"videos": ["absent"]}}})
+    assert num_videos(plan, "kinetics400") == (1300, 1200, "the lists")
