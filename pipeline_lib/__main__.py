@@ -6,7 +6,7 @@ import gc
 import io
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -26,13 +26,22 @@ _PATH_ERRORS = {
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command; return its exit status (2 for a problem that the user can fix)."""
+    """Run one command; return its exit status (2 for a user's mistake, 1 for a fault of the machine)."""
     words = list(sys.argv[1:] if arguments is None else arguments)
     # Set before torch loads OpenMP, because threads that spin while they wait slow down other jobs on the same cores.
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     keep_freed_memory()
     log_to_stderr()
-    return _told(lambda: _dispatch(words))
+    try:
+        return _dispatch(words)
+    except BrokenPipeError:
+        return 1
+    except Exception as error:
+        mistake = _user_mistake(error)
+        if (message := mistake or machine_fault(error)) is None:
+            raise
+        print(f"error: {message}", file=sys.stderr)
+        return 2 if mistake else 1
 
 
 def _dispatch(words: list[str]) -> int:
@@ -40,9 +49,9 @@ def _dispatch(words: list[str]) -> int:
         raise UserError("An argument contains a NUL character.")
     # Jobs run in minimal environments, which have neither Typer nor Rich.
     if words[:1] == ["job"]:
-        from pipeline_lib.cli import job
+        from pipeline_lib.cli import stages
 
-        return job.run(words[1:])
+        return stages.run_job(words[1:])
     from pipeline_lib.cli import app
 
     return app.run(words)
@@ -60,39 +69,20 @@ def keep_freed_memory() -> None:
         allocator.mallopt(m_trim_threshold, 2**31 - 1)
 
 
-def _told(work: Callable[[], int]) -> int:
-    """Run a command; a problem that the user can fix becomes one message on standard error, and status 1 or 2."""
-    try:
-        return work()
-    except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
-    except BrokenPipeError:
-        return 1
-    except ValueError as error:
-        # Avoid importing pydantic, which takes longer than most commands.
-        pydantic = sys.modules.get("pydantic")
-        if pydantic is None or not isinstance(error, pydantic.ValidationError):
-            raise
-        problems = error.errors(include_url=False, include_input=False)
-        details = "; ".join(f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in problems[:5])
-        more = f"; and {len(problems) - 5} more" if len(problems) > 5 else ""
-        print(f"error: invalid input to {error.title}: {details}{more}", file=sys.stderr)
-        return 2
-    except Exception as error:
-        message = machine_fault(error)
-        if (
-            message is None
-            and isinstance(error, OSError)
-            and error.errno in _PATH_ERRORS
-            and error.filename is not None
-        ):
-            print(f"error: {file_of(error)}: {_PATH_ERRORS[error.errno]}", file=sys.stderr)
-            return 2
-        if message is None:
-            raise
-        print(f"error: {message}", file=sys.stderr)
-        return 1
+def _user_mistake(error: Exception) -> str | None:
+    """Describe an error that bad input has caused; return None for any other."""
+    if isinstance(error, UserError):
+        return str(error)
+    if isinstance(error, OSError) and error.errno in _PATH_ERRORS and error.filename is not None:
+        return f"{file_of(error)}: {_PATH_ERRORS[error.errno]}"
+    # Avoid importing pydantic, which takes longer than most commands.
+    pydantic = sys.modules.get("pydantic")
+    if pydantic is None or not isinstance(error, pydantic.ValidationError):
+        return None
+    problems = error.errors(include_url=False, include_input=False)
+    details = "; ".join(f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}" for problem in problems[:5])
+    more = f"; and {len(problems) - 5} more" if len(problems) > 5 else ""
+    return f"invalid input to {error.title}: {details}{more}"
 
 
 def _tell_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:

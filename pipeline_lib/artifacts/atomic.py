@@ -5,7 +5,7 @@ import json
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -54,16 +54,14 @@ def atomic_path(final: Path) -> Iterator[Path]:
     final = Path(final)
     final.parent.mkdir(parents=True, exist_ok=True)
     temporary = final.with_name(f".{final.name}.{secrets.token_hex(4)}.partial")
-    # As readable as the user's other files: the system applies the umask and the folder's default rights. Asking for
-    # the umask sets it, and another thread that asks at that moment would set it to nothing for good.
-    os.close(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o666))
+    # Unlike tempfile's files, this one gets the permissions that the umask allows.
+    temporary.touch(exist_ok=False)
     try:
         with named_faults(final):
             yield temporary
             publish(temporary, final)
     finally:
-        with suppress(FileNotFoundError):
-            temporary.unlink()
+        temporary.unlink(missing_ok=True)
 
 
 def write_bytes(path: Path, content: bytes) -> None:

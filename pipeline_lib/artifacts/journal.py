@@ -81,20 +81,11 @@ class Entry(NamedTuple):
 
     def line(self, before: bytes) -> bytes:
         """Serialize to a line that starts with a digest of its own text and of the previous line."""
-        text = canonical_json(list(self)).encode()
-        return _mark(before, text) + b" " + text + b"\n"
+        return _line(before, canonical_json(list(self)).encode())
 
 
-def _mark(before: bytes, text: bytes) -> bytes:
-    return hashlib.sha256(before + text).hexdigest()[:16].encode()
-
-
-def _parsed(line: bytes, before: bytes) -> Entry | None:
-    """Parse a line; return None if it is incomplete, corrupt or out of order."""
-    mark, _, text = line.partition(b" ")
-    if not text.endswith(b"\n") or _mark(before, text[:-1]) != mark:
-        return None
-    return Entry(*json.loads(text))
+def _line(before: bytes, text: bytes) -> bytes:
+    return hashlib.sha256(before + text).hexdigest()[:16].encode() + b" " + text + b"\n"
 
 
 def _holds(blob: IO[bytes], entry: Entry) -> bool:
@@ -153,7 +144,8 @@ class Journal:
         with open(self._lines, "rb") as lines, open(self.blob, "rb") as blob:
             blob.seek(self.num_reserved)
             for line in lines:
-                entry = _parsed(line, self._last)
+                text = line.partition(b" ")[2][:-1]
+                entry = Entry(*json.loads(text)) if line == _line(self._last, text) else None
                 if entry is None or not _holds(blob, entry):
                     break
                 kept += len(line)

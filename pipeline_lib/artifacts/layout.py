@@ -16,6 +16,13 @@ EVENTS, WINDOWS = "events.parquet", "windows.parquet"
 SYNTHETIC = "synthetic.json"
 FUSION, FUSION_RESULTS, FUSION_REPORT = "model.safetensors", "results.json", "report.html"
 
+COMPANIONS = {
+    FUSION: (FUSION_RESULTS, FUSION_REPORT),
+    WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
+    SCORES: (METRICS, PREDICTIONS),
+}
+"""The files that are written with an artifact, and belong to the same version."""
+
 
 def shard_names(num_shards: int) -> list[str]:
     """Return the names of a dataset's shards in order (``000``, ``001``, …)."""
@@ -148,13 +155,9 @@ class Layout:
         """Return the file with the manifest's counts, classes and digest."""
         return self.manifest_folder(dataset) / SUMMARY
 
-    def shard_lists(self, dataset: str) -> Path:
-        """Return the folder of the shard lists."""
-        return self.manifest_folder(dataset) / SHARD_LISTS
-
     def shard_list(self, dataset: str, shard: str) -> Path:
         """Return the JSON file that lists the accepted videos of one shard."""
-        return self.shard_lists(dataset) / f"{shard}.json"
+        return self.manifest_folder(dataset) / SHARD_LISTS / f"{shard}.json"
 
     def frames(self, dataset: str, frame_format: str, shard: str) -> Path:
         """Return the path of a shard of JPEG frames."""

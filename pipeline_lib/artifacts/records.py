@@ -6,6 +6,7 @@ downstream.
 """
 
 import hashlib
+import io
 import platform
 import re
 import subprocess
@@ -14,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from functools import cache
 from importlib import metadata
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, BinaryIO, TypeAlias
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.atomic import write_bytes
@@ -45,6 +46,9 @@ SEAL = "checksums"
 
 WEIGHTS_MAKER = "the experiment that makes it has to be trained first"
 """The hint in the error message about a missing weights file."""
+
+_WRONG_TENSORS = "its tensors do not match their checksum"
+_PAGE_RECORD = re.compile(r'<script type="application/json" id="provenance">(.*?)</script>', re.DOTALL)
 
 Record: TypeAlias = dict[str, Any]
 
@@ -116,47 +120,35 @@ def code_label(record: Record) -> str:
 
 def read_metadata(path: Path) -> dict[str, Any]:
     """Read the metadata (spec, provenance, classes, …) of a ``.safetensors`` file without importing torch."""
-    return _header(path)[1]
-
-
-def _header(path: Path) -> tuple[bool, dict[str, Any]]:
-    """Return whether this package wrote a ``.safetensors`` file, and its metadata."""
-    with corruption_named(path, "the target that makes it has not run"):
-        with open(path, "rb") as file:
-            length = int.from_bytes(file.read(8), "little")
-            if not 0 < length <= MAX_HEADER_BYTES:
-                raise ValueError(f"a header of {length} bytes")
-            header = parse_json(file.read(length))
-        return checked_header(header, path)
+    with corruption_named(path), open(path, "rb") as file:
+        return _read_header(file, path)[1]
 
 
 def check_weights_file(path: Path) -> None:
     """Verify the checksums of a ``.safetensors`` file in chunks, without importing torch."""
-    is_ours, _ = _header(path)
-    with corruption_named(path, "the target that makes it has not run"), open(path, "rb") as file:
-        length = int.from_bytes(file.read(8), "little")
-        seal = parse_json(parse_json(file.read(length))["__metadata__"][SEAL]) if is_ours else {}
-        actual_digest = hashlib.file_digest(file, "sha256").hexdigest()
-    if actual_digest != seal.get("data"):
-        raise CorruptFileError(path, "its tensors do not match their checksum" if is_ours else "it has no checksums")
+    with corruption_named(path), open(path, "rb") as file:
+        expected, _ = _read_header(file, path)
+        if hashlib.file_digest(file, "sha256").hexdigest() != expected:
+            raise CorruptFileError(path, _WRONG_TENSORS if expected else "it has no checksums")
 
 
 def read_weights_file(path: Path) -> tuple[bytes, dict[str, Any]]:
     """Read and verify a ``.safetensors`` file without importing torch; return its bytes and metadata."""
     with corruption_named(path, WEIGHTS_MAKER):
         content = path.read_bytes()
-        length = int.from_bytes(content[:8], "little")
-        header = parse_json(content[8 : 8 + length])
-        is_ours, metadata = checked_header(header, path)
-        if is_ours:
-            seal = parse_json(header["__metadata__"][SEAL])
-            if hashlib.sha256(memoryview(content)[8 + length :]).hexdigest() != seal["data"]:
-                raise CorruptFileError(path, "its tensors do not match their checksum")
-        return content, metadata
+        file = io.BytesIO(content)
+        expected, metadata = _read_header(file, path)
+    if expected and hashlib.sha256(memoryview(content)[file.tell() :]).hexdigest() != expected:
+        raise CorruptFileError(path, _WRONG_TENSORS)
+    return content, metadata
 
 
-def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
-    """Verify a ``.safetensors`` header; return whether this package wrote it, and its metadata."""
+def _read_header(file: BinaryIO, path: Path) -> tuple[str | None, dict[str, Any]]:
+    """Verify a ``.safetensors`` header. Return the tensors' SHA-256, None in others' files, and the metadata."""
+    length = int.from_bytes(file.read(8), "little")
+    if not 0 < length <= MAX_HEADER_BYTES:
+        raise ValueError(f"a header of {length} bytes")
+    header = parse_json(file.read(length))
     texts = dict(header.get("__metadata__", {}))
     # This comes first because a newer format may also compute its checksums differently.
     version = _plain(texts.get("format_version", "0"))
@@ -165,14 +157,12 @@ def checked_header(header: Any, path: Path) -> tuple[bool, dict[str, Any]]:
             f"{path} has format version {version}, but this version of pipeline_lib reads only up to "
             f"{FORMAT_VERSION}. Upgrade pipeline_lib to load it."
         )
-    seal = texts.pop(SEAL, None)
-    if seal is not None:
-        checksums = parse_json(seal)
-        if digest([{**header, "__metadata__": texts}, checksums["data"]]) != checksums["header"]:
-            raise CorruptFileError(path, "its header does not match its checksum")
-    elif "provenance" in texts:
+    seal = parse_json(texts.pop(SEAL)) if SEAL in texts else None
+    if seal is None and "provenance" in texts:
         raise CorruptFileError(path, "its header has no checksum")
-    return seal is not None, {name: _plain(text) for name, text in texts.items()}
+    if seal is not None and digest([{**header, "__metadata__": texts}, seal["data"]]) != seal["header"]:
+        raise CorruptFileError(path, "its header does not match its checksum")
+    return seal["data"] if seal else None, {name: _plain(text) for name, text in texts.items()}
 
 
 def _plain(text: str) -> Any:
@@ -183,60 +173,40 @@ def _plain(text: str) -> Any:
         return text
 
 
-def _from_hdf5(path: Path) -> Any:
-    import h5py
+def _embedded_record(path: Path) -> Any:
+    """Read the provenance from where each format keeps it, with its checksum."""
+    if path.suffix == ".h5":
+        import h5py
 
-    with h5py.File(path, "r", locking=False) as file:
-        # Long records are an HDF5 dataset, because HDF5 limits an attribute to 64 kB.
-        text = file["provenance"].asstr()[()] if "provenance" in file else file.attrs["provenance"]
-    return parse_json(text)
+        with h5py.File(path, "r", locking=False) as file:
+            # Long records are an HDF5 dataset, because HDF5 limits an attribute to 64 kB.
+            return parse_json(file["provenance"].asstr()[()] if "provenance" in file else file.attrs["provenance"])
+    if path.suffix == ".parquet":
+        import pyarrow.parquet as pq
 
-
-def _from_parquet(path: Path) -> Any:
-    import pyarrow.parquet as pq
-
-    text = (pq.read_metadata(path).metadata or {}).get(b"provenance")
-    return None if text is None else parse_json(text)
-
-
-def _from_json(path: Path) -> Any:
-    # The seal of the whole file covers its record too.
-    value = unsealed(parse_json(path.read_text(encoding="utf-8")), path)
-    # A shard's list has only a content digest; its record is in the manifest's summary.
-    if "provenance" not in value:
+        return parse_json((pq.read_metadata(path).metadata or {}).get(b"provenance", "null"))
+    if path.suffix == ".json":
+        # The checksum of the whole file covers its record too.
+        value = unsealed(parse_json(path.read_text(encoding="utf-8")), path)
+        if "provenance" in value:
+            return sealed(value["provenance"])
+        # A shard's list has only a content digest; its record is in the manifest's summary.
         return sealed({"content": value["content"]}) if "content" in value else None
-    return sealed(value["provenance"])
-
-
-def _from_page(path: Path) -> Any:
-    match = re.search(r'<script type="application/json" id="provenance">(.*?)</script>', path.read_text("utf-8"), re.S)
-    if match is None:
+    if path.suffix == ".html":
+        if match := _PAGE_RECORD.search(path.read_text("utf-8")):
+            return sealed(parse_json(match[1]))
         raise ValueError("it holds no record")
-    return sealed(parse_json(match[1]))
-
-
-def _from_weights(path: Path) -> Any:
     return read_metadata(path).get("provenance")
 
 
-_READERS = {
-    ".h5": _from_hdf5,
-    ".parquet": _from_parquet,
-    ".json": _from_json,
-    ".html": _from_page,
-    ".safetensors": _from_weights,
-}
-
-
-def _record(path: Path) -> Record | None:
-    """Read an artifact's provenance, or None if it has none. Raise if the file is missing or corrupt."""
-    reader = _READERS.get(path.suffix)
-    if reader is None:
-        return None
+def require_record(path: Path) -> Record:
+    """Read an artifact's provenance, empty if it has none. Raise if the file is missing or corrupt."""
+    if path.suffix not in (".h5", ".parquet", ".json", ".html", ".safetensors"):
+        return {}
     path.stat()
-    with corruption_named(path, "the target that makes it has not run"):
-        record = reader(path)
-    return None if record is None else unsealed(record, path, "its record")
+    with corruption_named(path):
+        record = _embedded_record(path)
+    return {} if record is None else unsealed(record, path, "its record")
 
 
 def read_record(path: Path) -> Record | None:
@@ -248,22 +218,16 @@ def read_record(path: Path) -> Record | None:
         UserError: On an I/O or permission error, which is no reason to rebuild the artifact.
     """
     try:
-        return _record(path)
+        return require_record(path) or None
     except (FileNotFoundError, NotADirectoryError, CorruptFileError):
         return None
     except OSError as error:
-        raise unreadable(path, error, "") from error
-
-
-def require_record(path: Path) -> Record:
-    """Read an artifact's provenance, empty if it has none. Raise if the file is missing or corrupt."""
-    return _record(path) or {}
+        raise unreadable(path, error) from error
 
 
 def content_digest(path: Path) -> str:
     """Return the content digest from an artifact's provenance, or else the SHA-256 of the file."""
-    record = _record(path)
-    return str(record["content"]) if record and "content" in record else file_digest(path)
+    return str(require_record(path).get("content") or file_digest(path))
 
 
 def contents_digest(paths: Iterable[Path]) -> str:
@@ -278,8 +242,8 @@ def beside_digests(paths: Iterable[Path]) -> dict[str, dict[str, str]]:
 
 def check_beside(artifact: Path, path: Path, content: bytes) -> None:
     """Verify a companion file's ``content`` against the provenance of ``artifact``, if that exists."""
-    record = _record(artifact) if artifact.is_file() else None
-    if record is not None and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
+    record = require_record(artifact) if artifact.is_file() else None
+    if record and record.get("files", {}).get(path.name) != hashlib.sha256(content).hexdigest():
         raise CorruptFileError(path, f"it is not what was written with {artifact.name}")
 
 
@@ -301,40 +265,26 @@ class ContentDigest:
         return self._hasher.hexdigest()
 
 
-_PAGE_KEY = "page"
-_EMPTY_DIGEST = "0" * 64
-
-
 def with_placeholder(record: Record) -> Record:
     """Add a placeholder for the page digest to the provenance."""
-    return record | {_PAGE_KEY: _EMPTY_DIGEST}
+    return record | {"page": "0" * 64}
 
 
-def _digest_offset(content: bytes) -> int:
-    """Return the byte offset of the digest."""
-    marker = f'"{_PAGE_KEY}": "'.encode()
-    return content.rindex(marker) + len(marker)
-
-
-def _page_digest(content: bytes, place: int) -> bytes:
-    return (
-        hashlib.sha256(content[:place] + _EMPTY_DIGEST.encode() + content[place + len(_EMPTY_DIGEST) :])
-        .hexdigest()
-        .encode()
-    )
+def _with_page_digest(page: bytes) -> bytes:
+    """Set a page's digest to the SHA-256 of the page with the placeholder."""
+    start = page.rindex(b'"page": "') + len(b'"page": "')
+    before, after = page[:start], page[start + 64 :]
+    return before + hashlib.sha256(before + b"0" * 64 + after).hexdigest().encode() + after
 
 
 def write_page(path: Path, page: str) -> None:
     """Fill in the digest placeholder and write the page atomically."""
-    content = page.encode()
-    offset = _digest_offset(content)
-    write_bytes(path, content[:offset] + _page_digest(content, offset) + content[offset + len(_EMPTY_DIGEST) :])
+    write_bytes(path, _with_page_digest(page.encode()))
 
 
 def check_page(path: Path) -> None:
     """Verify a page's digest. Raise ``UserError`` if it is missing, ``CorruptFileError`` if it is corrupt."""
-    with corruption_named(path, "the target that shows it has not run"):
-        content = path.read_bytes()
-        offset = _digest_offset(content)
-    if content[offset : offset + len(_EMPTY_DIGEST)] != _page_digest(content, offset):
-        raise CorruptFileError(path, "the page does not match its digest")
+    with corruption_named(path):
+        page = path.read_bytes()
+        if page != _with_page_digest(page):
+            raise CorruptFileError(path, "the page does not match its digest")

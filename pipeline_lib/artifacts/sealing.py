@@ -36,7 +36,7 @@ def file_digest(path: Path) -> str:
 
 
 CHECKSUM = "checksum"
-"""The key under which the checksum is stored."""
+_NOT_MADE = "the target that makes it has not run"
 
 
 class CorruptFileError(UserError):
@@ -50,11 +50,8 @@ class CorruptFileError(UserError):
         return f"{self.path} is corrupt: {self.what}. Delete it and run the same command again."
 
 
-def unreadable(path: Path, error: Exception, maker: str) -> UserError:
-    """Convert a library's read error to one for a missing, unreadable or corrupt file.
-
-    ``maker`` says how to create the file if it is missing.
-    """
+def unreadable(path: Path, error: Exception, maker: str = _NOT_MADE) -> UserError:
+    """Convert a library's error to one for an unreadable, corrupt or missing file. ``maker`` says what makes it."""
     number = error_number(error)
     # Libraries leave out the file.
     fault = None if number is None else machine_fault(OSError(number, os.strerror(number), str(path)))
@@ -67,14 +64,12 @@ def unreadable(path: Path, error: Exception, maker: str) -> UserError:
 
 
 @contextmanager
-def corruption_named(path: Path, maker: str) -> Iterator[None]:
-    """Convert any error from reading a file, except running out of memory, to a ``UserError``."""
+def corruption_named(path: Path, maker: str = _NOT_MADE) -> Iterator[None]:
+    """Convert any error from reading a file to a ``UserError``."""
     try:
         yield
-    except (UserError, IndexError) as error:
-        if isinstance(error, UserError):
-            raise
-        raise unreadable(path, error, maker) from error
+    except UserError:
+        raise
     except MemoryError as error:
         raise CorruptFileError(path, "it claims more bytes than this machine has memory for") from error
     except Exception as error:
@@ -113,7 +108,7 @@ def write_sealed_json(path: Path, value: Mapping[str, Any]) -> None:
     write_json(path, sealed(value))
 
 
-def read_sealed_json(path: Path, maker: str = "the command that makes it has not run") -> dict[str, Any]:
+def read_sealed_json(path: Path, maker: str = _NOT_MADE) -> dict[str, Any]:
     """Read and verify a file from ``write_sealed_json``. ``maker`` says how to create it if it is missing."""
     with corruption_named(path, maker):
         value = json.loads(path.read_text(encoding="utf-8"))

@@ -30,19 +30,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.layout import (
-    FUSION,
-    FUSION_REPORT,
-    FUSION_RESULTS,
-    METRICS,
-    PREDICTIONS,
-    SCORES,
-    SPECIFICATION,
-    TRAINING_LOG,
-    WEIGHTS,
-    Layout,
-    shard_names,
-)
+from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
 from pipeline_lib.artifacts.records import read_record
 from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest, read_sealed_json, write_sealed_json
 from pipeline_lib.utils.errors import UserError
@@ -190,22 +178,14 @@ def _take(file: IO[str]) -> bool:
 
 
 def _has_locks(file: IO[str]) -> bool:
-    """Return whether the file system supports POSIX record locks."""
+    """Return whether the file system supports POSIX record locks, by taking this one if it is free."""
     try:
-        # Only a look: whoever holds the lock is waited for later.
-        if _take(file):
-            fcntl.lockf(file, fcntl.LOCK_UN)
+        _take(file)
     except OSError as error:
         if error.errno not in _WITHOUT_LOCKS:
             raise
         return False
     return True
-
-
-def _local_lock(path: Path) -> Path:
-    """Return the fallback lock path in this machine's temporary folder."""
-    name = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:32]
-    return Path(tempfile.gettempdir()) / f"pipeline-{os.getuid()}-{name}.lock"
 
 
 def _opened(path: Path) -> tuple[IO[str], bool]:
@@ -214,18 +194,16 @@ def _opened(path: Path) -> tuple[IO[str], bool]:
     if _has_locks(file):
         return file, True
     file.close()
-    other = _local_lock(path)
+    name = hashlib.sha256(os.fsencode(path.resolve())).hexdigest()[:32]
+    other = Path(tempfile.gettempdir()) / f"pipeline-{os.getuid()}-{name}.lock"
     # Somebody else's link of that name in a folder that all may write to would be followed otherwise.
     descriptor = os.open(other, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     file = open(descriptor, "a+", encoding="utf-8")
     has_locks = _has_locks(file)
-    advice = (
-        f"so the lock is {other} and only protects this machine. Do not run the same job on another machine at the "
-        "same time."
-        if has_locks
-        else "and neither does the temporary folder. Do not run the same job twice at the same time."
+    fallback = f"so {other} only protects this machine" if has_locks else "and neither does the temporary folder"
+    logger.warning(
+        f"{path.parent}: this file system has no locks, {fallback}. Do not run the same job twice at the same time."
     )
-    logger.warning(f"{path.parent}: this file system has no locks, {advice}")
     return file, has_locks
 
 
@@ -268,12 +246,6 @@ UNVERSIONED = ("generate", "manifest", "report")
 FORCED = "forced"
 """Stands for the digest of a result while it is recomputed on purpose, so that its stage does not reuse it."""
 
-_COMPANIONS = {
-    FUSION: (FUSION_RESULTS, FUSION_REPORT),
-    WEIGHTS: (TRAINING_LOG, SPECIFICATION, "tensorboard"),
-    SCORES: (METRICS, PREDICTIONS),
-}
-
 
 def sidecar_path(artifact: Path) -> Path:
     """Return the path of the file that records where and when an artifact was made."""
@@ -282,7 +254,7 @@ def sidecar_path(artifact: Path) -> Path:
 
 def files_of(artifact: Path) -> list[Path]:
     """Return the artifact, then the files that belong to the same version."""
-    return [artifact, sidecar_path(artifact), *map(artifact.with_name, _COMPANIONS.get(artifact.name, ()))]
+    return [artifact, sidecar_path(artifact), *map(artifact.with_name, COMPANIONS.get(artifact.name, ()))]
 
 
 def version_folder(artifact: Path, digest: str) -> Path:

@@ -76,8 +76,7 @@ def column_names(path: Path, maker: str) -> list[str]:
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker):
-        names: list[str] = pq.read_schema(path).names
-    return names
+        return list(pq.read_schema(path).names)
 
 
 def check_table(path: Path) -> None:
@@ -87,13 +86,7 @@ def check_table(path: Path) -> None:
 
 
 def read_table(path: Path, columns: Sequence[str] | None = None, maker: str = "`job manifest` makes it") -> "pa.Table":
-    """Read and verify a table written by ``write_table``.
-
-    Args:
-        path: Parquet file.
-        columns: Columns to read, or None for all. Those that the table lacks are ignored.
-        maker: How to create the file, for the error message if it is missing.
-    """
+    """Read and verify a table written by ``write_table``. Any of ``columns`` that it lacks are ignored."""
     import pyarrow.parquet as pq
 
     with corruption_named(path, maker), pq.ParquetFile(path) as file:

@@ -1,4 +1,4 @@
-"""Assemble the Typer app. Workflow jobs bypass it: see ``cli.job``."""
+"""Assemble the Typer app. Workflow jobs bypass it: see ``cli.stages``."""
 
 import os
 from typing import Annotated, Any

@@ -31,6 +31,9 @@ def _config_option(name: str, text: str, metavar: str) -> Any:
 
 
 Project = Annotated[Path | None, _config_option("--project", "Folder of config.yaml.", "FOLDER")]
+ConfigFiles = Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")]
+Settings = Annotated[list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")]
+OtherRoot = Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")]
 
 Target = Annotated[str, Argument(help="A target, a paper table such as d3d_table2, an experiment, or `selected`.")]
 Experiment = Annotated[str, Option(help="Name of the experiment.")]
@@ -78,12 +81,8 @@ class ConfigOptions:
     """Options that select the configuration."""
 
     project: Project = None
-    configfiles: Annotated[list[Path] | None, _config_option("--configfile", "Config overlay. Repeatable.", "FILE")] = (
-        None
-    )
-    settings: Annotated[
-        list[str] | None, _config_option("--set", "Override a config value. Repeatable.", "KEY=VALUE")
-    ] = None
+    configfiles: ConfigFiles = None
+    settings: Settings = None
 
     @cached_property
     def plan(self) -> "Plan":
@@ -103,9 +102,7 @@ class ConfigOptions:
 class ResultOptions(ConfigOptions):
     """Options that select the configuration and its results."""
 
-    root: Annotated[Path | None, _config_option("--root", "Output root, instead of the configured one.", "FOLDER")] = (
-        None
-    )
+    root: OtherRoot = None
 
     @property
     def layout(self) -> Layout:
@@ -128,9 +125,7 @@ class RunOptions(ResultOptions):
     experiment: Experiment
     split: Annotated[int | None, Option(help="Dataset split.", show_default="the experiment's first")] = None
     seed: Annotated[int | None, Option(help="Seed of the run.", show_default="the experiment's first")] = None
-    output: Annotated[Path | None, output_option("Where to write, instead of the run's folder in the output root.")] = (
-        None
-    )
+    output: Annotated[Path | None, output_option("Where to write, instead of the run's folder.")] = None
     num_workers: Annotated[int | None, Option(min=0, help="Data loader processes. Does not affect the result.")] = None
 
     @property

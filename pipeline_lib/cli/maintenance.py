@@ -3,32 +3,16 @@
 import json
 import shutil
 from collections import Counter
-from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from typer import Argument, Option
 
-from pipeline_lib.artifacts import store
-from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.gpu import cores
 
-if TYPE_CHECKING:
-    from pipeline_lib.orchestration.reruns import Reruns
-
 data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
-
-# Folders that belong to one job, and that job's artifact.
-_FOLDERS = {
-    "fusions/*": FUSION,
-    "media/*": SYNTHETIC,
-    "manifests/*": SUMMARY,
-    "experiments/*/*": WEIGHTS,
-    "evaluations/*/*/*": SCORES,
-}
-_SHARDS = ("frames/*/*", "motion/*/*/*", "proposals/*/*/*", "embeddings/*/*/*")
 
 
 @data.command()
@@ -42,15 +26,13 @@ def download(
     """Download a dataset's videos from mirrors, tar archives or YouTube."""
     from pipeline_lib.cli import stages
     from pipeline_lib.config.errors import nearest
-    from pipeline_lib.config.job_specs import DownloadSpec
 
     plan = config.plan
     downloads = plan.configuration.downloads
     if name not in downloads:
         hint = nearest(name, downloads) if downloads else "See docs/download.md."
         raise UserError(f"downloads.{name}: there is no such key. {hint}")
-    spec = DownloadSpec(name=name, download=downloads[name])
-    stages.download(spec, output or plan.layout.download_summary(name), retry_failed)
+    stages.download(plan.download(name), output or plan.layout.download_summary(name), retry_failed)
 
 
 @data.command()
@@ -116,8 +98,9 @@ def gc(
     config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
+    from pipeline_lib.artifacts import store
     from pipeline_lib.orchestration.plan import load_plan
-    from pipeline_lib.orchestration.reruns import Reruns
+    from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 
     common.reject_options("--intermediates", keep=intermediates and keep)
     plan = config.plan
@@ -150,31 +133,3 @@ def gc(
             shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
     outcome = "removed" if yes else "can be removed with --yes"
     print(f"{sizes.total() / 1e6:12,.1f} MB  {outcome}" if paths else "Nothing to remove.")
-
-
-def unreferenced(layout: Layout, plans: Sequence["Reruns"]) -> Iterator[Path]:
-    """Yield the folders of results that no plan has a job for, and the stored versions that no plan would restore."""
-    folders = _FOLDERS | dict.fromkeys(_SHARDS, "000.h5")
-    for pattern, file in folders.items():
-        for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
-            artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
-            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
-                yield folder
-                continue
-            for version in sorted(folder.glob(f"{store.VERSIONS}/*/*")):
-                # Unfinished work lies under the name of its folder: `checkpoints`, or `.NAME.part`.
-                name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
-                in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
-                if all(versions is not None and version.name not in versions for versions in in_use):
-                    yield version
-
-
-def _versions_in_use(reruns: "Reruns", artifact: Path) -> set[str] | None:
-    """Name the versions of an artifact that a plan needs; None if that is open until its jobs have run."""
-    from pipeline_lib.orchestration.jobs import UnknownArtifactError
-
-    try:
-        result = reruns.decide(reruns.jobs.name(artifact)).result
-    except UserError as error:
-        return set() if isinstance(error, UnknownArtifactError) else None
-    return None if result is None else {store.version_folder(artifact, result["digest"]).name, store.FORCED}

@@ -41,11 +41,10 @@ class UnknownArtifactError(UserError):
 
 
 def _command(name: str, specification: Section | None, /, **options: Any) -> list[str]:
-    options = options if specification is None else {"specification": specification.model_dump_json(), **options}
-    return [
-        name,
-        *(word for key, value in options.items() for word in (f"--{key}".replace("_", "-"), str(value))),
-    ]
+    words = [name] if specification is None else [name, "--specification", specification.model_dump_json()]
+    for key, value in options.items():
+        words += [f"--{key}".replace("_", "-"), str(value)]
+    return words
 
 
 def _require(name: str, valid: Iterable[str]) -> None:
@@ -169,9 +168,8 @@ class Jobs:
         parameters = non_default(config) | {"parameters": non_default(config.parsed_parameters)}
         files = {} if weights is None else {f"motions.{motion}": str(weights)}
         job = Job(name, "extract_motion", tuple(stage_modules.motion_modules(config)), parameters, tuple(inputs), files)
-        return job, _command(
-            "extract-motion", self.plan.motion(dataset, frame_format, motion), frames=frames, **options
-        )
+        spec = self.plan.motion(dataset, frame_format, motion)
+        return job, _command("extract-motion", spec, frames=frames, **options)
 
     def _proposals(self, name: str, dataset: str, frame_format: str, proposals: str, shard: str) -> Planned:
         _require(proposals, self.config.proposals)
@@ -180,9 +178,8 @@ class Jobs:
         file = config.weights_file if isinstance(config, TorchvisionDetector) else file
         files = {} if file is None else {f"proposals.{proposals}": str(file)}
         inputs = (*self._inputs([frames]), *self._listed(dataset))
-        job = Job(
-            name, "propose", tuple(stage_modules.proposal_modules(config)), non_default(config, {"path"}), inputs, files
-        )
+        modules = tuple(stage_modules.proposal_modules(config))
+        job = Job(name, "propose", modules, non_default(config, {"path"}), inputs, files)
         spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
         return job, _command("propose", spec, frames=frames, manifest=manifest, output=self.layout.root / name)
 
@@ -221,9 +218,8 @@ class Jobs:
         modules = {"pipeline_lib.tasks.timeline.fuse" if spec.window else "pipeline_lib.fit.fuse"}
         for experiment, members in zip(fusion.members.values(), runs.values(), strict=True):
             self.plan.datasets_behind(experiment)
-            inputs += self._shards(members[0], members[0].evaluation_shards) + self._inputs(
-                run.weights for run in members
-            )
+            inputs += self._shards(members[0], members[0].evaluation_shards)
+            inputs += self._inputs(run.weights for run in members)
             modules.add(resolve(members[0].model.name)[0])
         job = Job(name, "fuse", tuple(sorted(modules)), spec.identity, tuple(dict.fromkeys(inputs)))
         return job, _command("fuse", spec, root=self.layout.root)

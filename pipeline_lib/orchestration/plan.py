@@ -4,8 +4,10 @@ Without ``num_shards``, the shard count depends on how many videos are listed wh
 fixed from then on, because changing it would move videos between shards and recompute all frames and motion.
 """
 
+import itertools
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -33,13 +35,15 @@ from pipeline_lib.config.root import SELECTED, Config
 from pipeline_lib.config.validate import ancestors, check_experiments
 from pipeline_lib.data.datasets.annotation_files import files_below, read_listing
 from pipeline_lib.data.manifest.filters import apply_filter
-from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.pretrained import check_starts
 from pipeline_lib.orchestration.run import Run, with_sources
 from pipeline_lib.report.paper_tables.fidelity import as_published, differences
 from pipeline_lib.tasks.detection.proposals_config import PersonDetector
 from pipeline_lib.utils.errors import UserError
+
+LONGEST_NAME = 80
+SUBSETS = ("train", "validation")
 
 # A dataset of S shards has at least this times S² videos: 6,400 in 64 shards, so that HMDB51, with 6,766, has 64.
 _VIDEOS_OF_ONE = 6400 / 64**2
@@ -57,52 +61,32 @@ def shards_for(num_videos: int) -> int:
     return number
 
 
-def listed_videos(dataset: DatasetConfig, whole: DatasetConfig | None = None) -> list[ListedVideo] | None:
-    """List a dataset's videos after the filters of its parent ``whole`` and its own; None if not yet known."""
-    # What is absent or malformed is said when something needs it.
-    if dataset.is_synthetic or missing_data("", dataset):
-        return None
-    try:
-        videos = read_listing(dataset).videos
-        return apply_filter(videos if whole is None else apply_filter(videos, whole.filter), dataset.filter)
-    except UserError:
-        return None
-
-
-def _num_listed(dataset: DatasetConfig) -> int | None:
-    if dataset.synthetic is not None:
-        return dataset.synthetic.num_train + dataset.synthetic.num_validation
-    videos = listed_videos(dataset)
-    return None if videos is None else len(videos)
-
-
-def recorded_shards(layout: Layout, name: str) -> int | None:
-    """Return the number of shards of a dataset's last manifest, even if it has been deleted; None if there was none."""
+def _automatic_shards(layout: Layout, name: str, dataset: DatasetConfig) -> int | None:
+    """Return the shard count of the last manifest, even a deleted one, or else choose one if the videos are listed."""
     path = layout.summary(name)
     record = read_state(layout, str(layout.key(path))).description or (read_record(path) if path.is_file() else None)
-    number: int | None = (record or {}).get("parameters", {}).get("dataset", {}).get("num_shards")
-    return number
+    recorded: int | None = (record or {}).get("parameters", {}).get("dataset", {}).get("num_shards")
+    if recorded is not None:
+        return recorded
+    if dataset.synthetic is not None:
+        return shards_for(dataset.synthetic.num_train + dataset.synthetic.num_validation)
+    # Absent or malformed annotations are reported when a job needs them.
+    if not dataset.is_synthetic and not missing_data(name, dataset):
+        with suppress(UserError):
+            return shards_for(len(apply_filter(read_listing(dataset).videos, dataset.filter)))
+    return None
 
 
 def with_shards(configuration: Config, layout: Layout) -> Config:
     """Fill in ``num_shards`` for each dataset that lacks it and whose videos can be counted."""
     datasets = dict(configuration.datasets)
     for name, dataset in datasets.items():
-        if dataset.num_shards is not None or dataset.subset_of is not None:
-            continue
-        number = recorded_shards(layout, name)
-        if number is None:
-            listed = _num_listed(dataset)
-            number = None if listed is None else shards_for(listed)
-        datasets[name] = dataset.model_copy(update={"num_shards": number})
+        if dataset.num_shards is None and dataset.subset_of is None:
+            datasets[name] = dataset.model_copy(update={"num_shards": _automatic_shards(layout, name, dataset)})
     for name, dataset in datasets.items():
         if dataset.subset_of is not None:
             datasets[name] = dataset.model_copy(update={"num_shards": datasets[dataset.subset_of].num_shards})
     return configuration.model_copy(update={"datasets": datasets})
-
-
-LONGEST_NAME = 80
-SUBSETS = ("train", "validation")
 
 
 def load_plan(
@@ -120,10 +104,8 @@ def load_plan(
         settings: Dotted ``KEY=VALUE`` overrides (``--set``), applied last.
     """
     base = Path(os.path.relpath(folder or find_project())) / CONFIGURATION_FILE
-    return Plan(
-        *load(base, [Path(path) for path in overlays], changes, NETWORKS, settings),
-        lambda: load(base, (), None, NETWORKS)[0],
-    )
+    configuration, sources = load(base, [Path(path) for path in overlays], changes, NETWORKS, settings)
+    return Plan(configuration, sources, lambda: load(base, (), None, NETWORKS)[0])
 
 
 class Plan:
@@ -132,23 +114,21 @@ class Plan:
     Args:
         configuration: A validated configuration.
         sources: The file that set each value, for error messages.
-        brought: Loads the built-in configuration without the user's overlays. Defaults to ``configuration``.
+        load_builtin: Loads the built-in configuration, without the user's overlays.
     """
 
-    def __init__(
-        self, configuration: Config, sources: Sources | None = None, brought: Callable[[], Config] | None = None
-    ) -> None:
+    def __init__(self, configuration: Config, sources: Sources, load_builtin: Callable[[], Config]) -> None:
         self.layout = Layout(Path(configuration.output))
         self.configuration = with_shards(configuration, self.layout)
         self.targets = configuration.named()
         self._runs: dict[str, list[Run]] = {}
-        self._sources, self._brought = sources or Sources(), brought
+        self._sources, self._load_builtin = sources, load_builtin
         self._checked = self._sources.users_experiments()
 
     @cached_property
     def published(self) -> Config:
         """The built-in configuration, with the papers' experiments at full scale and their initial weights."""
-        return as_published(self.configuration if self._brought is None else self._brought())
+        return as_published(self._load_builtin())
 
     # Names
 
@@ -183,24 +163,20 @@ class Plan:
 
     def experiments_of(self, *names: str) -> list[str]:
         """Expand experiment names, target names and ``selected`` to unique experiment names, in order."""
-        experiment_names: dict[str, None] = {}
+        experiments = []
         for name in names:
             if name in self.configuration.experiments:
-                experiment_names[name] = None
-            elif name == SELECTED or (name == self.selected and name not in self.targets):
-                experiment_names |= dict.fromkeys(self._selected_experiments())
+                experiments.append(name)
+            elif name != SELECTED and (name != self.selected or name in self.targets):
+                experiments += self._target(name).experiments
+            elif self.configuration.select:
+                experiments += self.experiments_of(*self.configuration.select)
             else:
-                experiment_names |= dict.fromkeys(self._target(name).experiments)
-        return list(experiment_names)
-
-    def _selected_experiments(self) -> list[str]:
-        """Expand ``select`` to experiment names. Raise ``UserError`` if it is empty."""
-        if not self.configuration.select:
-            raise UserError(
-                "`select` in the configuration is empty, so the targets `report` and `evaluate` have nothing to do. "
-                "List experiments or targets there, for example select: [demo]."
-            )
-        return self.experiments_of(*self.configuration.select)
+                raise UserError(
+                    "`select` in the configuration is empty, so the targets `report` and `evaluate` have nothing to "
+                    "do. List experiments or targets there, for example select: [demo]."
+                )
+        return list(dict.fromkeys(experiments))
 
     def _target(self, name: str) -> Target:
         """Look up a target or table. Raise ``UserError`` if it is unknown or has nothing to run."""
@@ -219,11 +195,8 @@ class Plan:
         for name in names:
             if name not in self._runs:
                 self._check(name)
-                self._runs[name] = [
-                    Run(name, split, seed, self.configuration)
-                    for split in self._splits(name)
-                    for seed in self._seeds(name)
-                ]
+                pairs = itertools.product(self._splits(name), self._seeds(name))
+                self._runs[name] = [Run(name, split, seed, self.configuration) for split, seed in pairs]
         return [run for name in names for run in self._runs[name]]
 
     def _check(self, name: str) -> None:
@@ -394,35 +367,25 @@ class Plan:
         names = self.experiments_of(name)
         runs = self.runs(*names)
         scores = [run.scores(protocol) for run in runs for protocol in run.entry.protocols]
-        firsts = [self.runs(one)[0] for one in names]
-        plot_inputs = [run.features for run in firsts]
-        return [
-            *self.results(name),
-            *scores,
-            *(path for path in plot_inputs if path is not None),
-            *(run.weights for run in runs if isinstance(run.entry, Experiment)),
-        ]
+        first_runs = [self.runs(experiment)[0] for experiment in names]
+        features = [run.features for run in first_runs if run.features is not None]
+        weights = [run.weights for run in runs if isinstance(run.entry, Experiment)]
+        return [*self.results(name), *scores, *features, *weights]
 
     def _printed(self, name: str, first: Sequence[str]) -> list[PrintedNumbers]:
         """Collect the papers' reported results for an experiment, those from the tables in ``first`` first."""
-        paper_rows: list[PrintedNumbers] = []
         tables = self.configuration.tables
-        for table in dict.fromkeys([*(table_name for table_name in first if table_name in tables), *tables]):
-            rows: dict[tuple[int, str], PrintedNumbers] = {}
-            # A row of another figure than its columns', as that of no motion, stands behind the experiment's own.
-            for cell in sorted(tables[table].cells, key=lambda cell: cell.row.metric is not None):
+        rows: dict[tuple[int, str], PrintedNumbers] = {}
+        for table in (tables[key] for key in dict.fromkeys([*first, *tables])):
+            # A row with a metric of its own, such as the error of zero flow, comes after the experiment's.
+            for cell in sorted(table.cells, key=lambda cell: cell.row.metric is not None):
                 if cell.experiment != name or cell.reported is None:
                     continue
                 protocol = cell.protocol or self.configuration.experiments[name].protocols[0]
-                place = rows.setdefault(
-                    (id(cell.row), protocol),
-                    PrintedNumbers(
-                        source=tables[table].source, protocol=protocol, differs=cell.row.differs, figures={}
-                    ),
-                )
-                place.figures.setdefault(cell.row.metric or tables[table].columns[cell.column].metric, cell.reported)
-            paper_rows += rows.values()
-        return paper_rows
+                empty = PrintedNumbers(source=table.source, protocol=protocol, differs=cell.row.differs, figures={})
+                figures = rows.setdefault((id(cell.row), protocol), empty).figures
+                figures.setdefault(cell.row.metric or table.columns[cell.column].metric, cell.reported)
+        return list(rows.values())
 
     def reported(self, name: str, first: Sequence[str] = ()) -> ReportedExperiment:
         """Describe an experiment or ensemble for the report. Results from the tables in ``first`` come first."""
@@ -444,21 +407,22 @@ class Plan:
             frame_format = members[0].frame_format
             return ReportedExperiment(**common, modality=modality, frame_format=frame_format, members=entry.members)
         training_keys = ("modality", "frame_format", "teacher", "flow_init_from", "retrieval", "objective")
-        common |= {key: getattr(entry, key) for key in training_keys} | {"init_from": run.start_in_words}
-        common |= {
-            "features": entry.visualization_protocol if entry.features else None,
-        }
-        clip = (run.recipe.sampling.num_frames, run.recipe.sampling.crop)
         return ReportedExperiment(
-            **common, motion=run.motion, model=entry.model.name, network=run.named_model, clip=clip
+            **common,
+            **{key: getattr(entry, key) for key in training_keys},
+            init_from=run.start_in_words,
+            features=entry.visualization_protocol if entry.features else None,
+            motion=run.motion,
+            model=entry.model.name,
+            network=run.named_model,
+            clip=(run.recipe.sampling.num_frames, run.recipe.sampling.crop),
         )
 
     def report(self, name: str) -> ReportSpec:
         """Return the report spec for a target, an experiment or ``selected``."""
         target = self.targets.get(name)
         described = target or self.configuration.experiments.get(name)
-        is_described = name in self.targets or name in self.configuration.experiments
-        names = [name] if is_described else self.configuration.select
+        names = self.configuration.select if described is None else [name]
         requested_targets = [self.targets[one] for one in names if one in self.targets]
         tables = {one: self.configuration.tables[one] for named in requested_targets for one in named.tables}
         experiments = [self.reported(experiment, list(tables)) for experiment in self.experiments_of(name)]

@@ -6,7 +6,7 @@ if it is not downloaded yet, the table of public sources.
 
 import functools
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pipeline_lib.artifacts.records import read_metadata
@@ -18,7 +18,7 @@ from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.options import PretrainedOptions
 from pipeline_lib.models.pretrained.download import unfetchable
-from pipeline_lib.models.pretrained.sources import SOURCES, Source
+from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.orchestration.run import Run
 from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector
@@ -32,7 +32,7 @@ def check_starts(runs: Iterable[Run]) -> None:
     problems = [
         f"{_key(run)}: the weights of `{run.first_weights}` do not fit: {'; '.join(reasons)}. Set `model` and its "
         "options to what the file holds, or start from other weights (docs/models.md)."
-        for run in _first_of_each(runs)
+        for run in _one_per_experiment(runs)
         if _starts_imported(run) and (reasons := _incompatibilities(run))
     ]
     if problems:
@@ -41,17 +41,18 @@ def check_starts(runs: Iterable[Run]) -> None:
 
 def check_fetchable(runs: Iterable[Run], *, is_dry: bool) -> None:
     """Raise one ``UserError`` that lists all missing weights that cannot be downloaded. A dry run only warns."""
-    readers: dict[str, list[tuple[str, Run]]] = {}
-    for run in _first_of_each(runs):
+    readers: dict[str, dict[str, Run]] = {}
+    for run in _one_per_experiment(runs):
         if _starts_imported(run):
-            readers.setdefault(run.first_weights, []).append((_key(run), run))
+            readers.setdefault(run.first_weights, {}).setdefault(_key(run), run)
         for name in run.objective.first_weights.values():
-            readers.setdefault(name, []).append((f"experiments.{run.experiment}.objective", run))
-    problems = [
-        f"{_some([key for key, _ in of_one])}: the weights `{name}` are not there, and {problem}"
-        for name, of_one in readers.items()
-        if (problem := _unfetchable(name, of_one[0][1])) is not None
-    ]
+            readers.setdefault(name, {})[f"experiments.{run.experiment}.objective"] = run
+    problems = []
+    for name, runs_by_key in readers.items():
+        keys = list(runs_by_key)
+        if problem := _unfetchable(name, runs_by_key[keys[0]]):
+            more = f" and {len(keys) - 3} more" if len(keys) > 3 else ""
+            problems.append(f"{', '.join(keys[:3])}{more}: the weights `{name}` are not there, and {problem}")
     if problems and not is_dry:
         raise combine_errors(problems)
     for problem in problems:
@@ -63,13 +64,8 @@ def _warn(problem: str) -> None:
     logger.warning(f"warning: {problem}")
 
 
-def _first_of_each(runs: Iterable[Run]) -> Iterator[Run]:
-    """Yield the first run of each experiment."""
-    seen = set()
-    for run in runs:
-        if run.experiment not in seen and isinstance(run.entry, Experiment):
-            seen.add(run.experiment)
-            yield run
+def _one_per_experiment(runs: Iterable[Run]) -> Iterable[Run]:
+    return {run.experiment: run for run in runs if isinstance(run.entry, Experiment)}.values()
 
 
 def _starts_imported(run: Run) -> bool:
@@ -83,14 +79,8 @@ def _key(run: Run) -> str:
     return "init_from" if by_switch else f"experiments.{run.experiment}.init_from"
 
 
-def _some(keys: list[str], most: int = 3) -> str:
-    """Format a list of keys, naming only the first few."""
-    keys = list(dict.fromkeys(keys))
-    return ", ".join(keys[:most]) + (f" and {len(keys) - most} more" if len(keys) > most else "")
-
-
 def _incompatibilities(run: Run) -> list[str]:
-    path, source = run.layout.start(run.first_weights), _source(run.first_weights)
+    path, source = run.layout.start(run.first_weights), SOURCES.get(run.first_weights.removeprefix(IMPORTED))
     if path.is_file():
         metadata = read_metadata(path)
         # Without a config, the training compares the tensors themselves.
@@ -99,10 +89,7 @@ def _incompatibilities(run: Run) -> list[str]:
         config = InferenceConfig.from_metadata(metadata, path)
         there, is_image = _start(config.model.name, config.model.options, config.modality), config.two_dimensional
     elif source is not None and (source.url or source.hub):
-        there, is_image = (
-            _start(source.model, dict(source.options or {}), source.modality or "rgb"),
-            source.two_dimensional,
-        )
+        there, is_image = _start(source.model, source.options or {}, source.modality or "rgb"), source.two_dimensional
     else:
         # What is still to be made by hand may have other options.
         return []
@@ -110,19 +97,14 @@ def _incompatibilities(run: Run) -> list[str]:
     return inflation_incompatibilities(here, there) if is_image else incompatibilities(here, there)
 
 
-def _start(name: str, options: dict[str, Any], modality: str) -> Start:
+def _start(name: str, options: Mapping[str, Any], modality: str) -> Start:
     kind = NETWORKS[name]
     return Start(name, parsed(kind.options_model, kind.options | dict(options), "model.options"), modality)
 
 
-def _source(name: str) -> Source | None:
-    """Return the public source of imported weights, if they have one."""
-    return SOURCES.get(name.removeprefix(IMPORTED))
-
-
 def _unfetchable(name: str, run: Run) -> str | None:
     """Explain why missing imported weights cannot be downloaded and what to do; None if there is no problem."""
-    path, source = run.layout.start(name), _source(name)
+    path, source = run.layout.start(name), SOURCES.get(name.removeprefix(IMPORTED))
     if path.is_file():
         return None
     if source is None:
@@ -162,10 +144,9 @@ def fetch_named_weights(config: Config, artifacts: Iterable[str]) -> None:
                     keys.setdefault((detector.model, detector.weights), f"proposals.{name}")
     for (model, *weights), key in keys.items():
         # Imported here, because torchvision takes seconds to load.
-        from pipeline_lib.models.pretrained import hub
-        from pipeline_lib.models.pretrained import torchvision_weights as named_weights
+        from pipeline_lib.models.pretrained import hub, torchvision_weights
 
         try:
-            named_weights.fetch(model, *weights) if weights else hub.fetch(model)
+            torchvision_weights.fetch(model, *weights) if weights else hub.fetch(model)
         except UserError as error:
             raise UserError(f"{key}: {error}") from None

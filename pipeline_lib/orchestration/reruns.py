@@ -4,7 +4,7 @@ import datetime
 import json
 import re
 import secrets
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -12,9 +12,10 @@ from typing import Any, Literal
 
 from pipeline_lib.artifacts import store
 from pipeline_lib.artifacts.fingerprint import code_identity
+from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
 from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.store import Job, State, describe, read_state
-from pipeline_lib.orchestration.jobs import THREADS, Jobs
+from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.utils.errors import UserError
 
@@ -114,10 +115,8 @@ class Reruns:
 
     def _decide(self, job: Job) -> Decision:
         state, path = read_state(self.layout, job.name), self.layout.root / job.name
-        code, results = (
-            self._code(job.stage, job.modules),
-            {name: self.decide(name).result for name in self.upstream(job.name)},
-        )
+        code = self._code(job.stage, job.modules)
+        results = {name: self.decide(name).result for name in self.upstream(job.name)}
         if None in results.values():
             # Its inputs may come out equal. Then the job starts, finds its result finished and ends.
             own = state.description | {"parameters": job.parameters, "code": code}
@@ -236,3 +235,38 @@ class Reruns:
         """Decide everything anew, and return the requested artifacts that are not up to date."""
         self._decisions.clear()
         return self.pending(self.requested)
+
+
+# Folders that belong to one job or to one set of shards, and an artifact in each.
+_RESULT_FOLDERS = {
+    "fusions/*": FUSION,
+    "media/*": SYNTHETIC,
+    "manifests/*": SUMMARY,
+    "experiments/*/*": WEIGHTS,
+    "evaluations/*/*/*": SCORES,
+} | dict.fromkeys(("frames/*/*", "motion/*/*/*", "proposals/*/*/*", "embeddings/*/*/*"), "000.h5")
+
+
+def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
+    """Yield the folders of results that no plan has a job for, and the stored versions that no plan would restore."""
+    for pattern, file in _RESULT_FOLDERS.items():
+        for folder in sorted(filter(Path.is_dir, layout.root.glob(pattern))):
+            artifacts = [*folder.glob("[0-9]*.h5"), *folder.glob("[0-9]*.parquet")] or [folder / file]
+            if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
+                yield folder
+                continue
+            for version in sorted(folder.glob(f"{store.VERSIONS}/*/*")):
+                # Unfinished work lies under the name of its folder: `checkpoints`, or `.NAME.part`.
+                name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
+                in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
+                if all(versions is not None and version.name not in versions for versions in in_use):
+                    yield version
+
+
+def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:
+    """Name the versions of an artifact that a plan needs; None if that is open until its jobs have run."""
+    try:
+        result = reruns.decide(reruns.jobs.name(artifact)).result
+    except UserError as error:
+        return set() if isinstance(error, UnknownArtifactError) else None
+    return None if result is None else {store.version_folder(artifact, result["digest"]).name, store.FORCED}

@@ -10,12 +10,7 @@ from typing import Any
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Ensemble, Experiment, member_name
-from pipeline_lib.config.job_specs import (
-    EnsembleSpec,
-    EvaluationSpec,
-    FeaturesSpec,
-    TrainingSpec,
-)
+from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, TrainingSpec
 from pipeline_lib.config.objective_base import ImageNet, ModelConfig
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.registry import TASKS, eval_modalities, streams
@@ -32,14 +27,7 @@ def with_catalog_options(model: ModelConfig) -> ModelConfig:
 
 @dataclass(frozen=True)
 class Run:
-    """One training of an experiment, or one combination of an ensemble's members. Create it with ``Plan.run``.
-
-    Attributes:
-        experiment: Name of the experiment or ensemble.
-        split: Dataset split, starting at 1.
-        seed: Training seed.
-        configuration: A validated configuration. It is ignored when runs are compared.
-    """
+    """One training of an experiment, or one combination of an ensemble's members. Create it with ``Plan.run``."""
 
     experiment: str
     split: int
@@ -185,11 +173,9 @@ class Run:
     def named_model(self) -> ModelConfig:
         """The model's name and its non-default options, including those required by the initial weights."""
         configured = self.trained.model
-        return (
-            configured
-            if self.imagenet is None
-            else ModelConfig(name=configured.name, options=self.imagenet.options | configured.options)
-        )
+        if self.imagenet is None:
+            return configured
+        return ModelConfig(name=configured.name, options=self.imagenet.options | configured.options)
 
     @property
     def model(self) -> ModelConfig:
@@ -221,8 +207,6 @@ class Run:
     @property
     def imported_weights(self) -> list[str]:
         """The imported weights that the training reads directly, as ``imported/NAME``."""
-        if isinstance(self.entry, Ensemble):
-            return []
         initial = [self.first_weights] if self.first_weights.startswith(IMPORTED) else []
         return initial + list(self.objective.first_weights.values())
 
@@ -270,43 +254,32 @@ class Run:
         return self.trained.objective.reads_motion or any("flow" in streams(run.trained.modality) for run in networks)
 
     @property
-    def motion_shards(self) -> list[Path]:
-        """The motion shards that the training reads; empty for an ensemble."""
-        return self._motion(self.layout.motion) if isinstance(self.entry, Experiment) and self.reads_motion else []
-
-    @property
     def training_shards(self) -> list[Path]:
         """The shards that the training reads, plus motion strength or proposals if the objective needs them."""
-        shards = self._shards(self.reads_motion)
-        if self.trained.objective.needs_strength:
-            shards += self._motion(self.layout.strength)
-        return shards + self._proposals(self.trained.objective.learned_boxes.proposals)
+        shards = self._clip_shards(self.reads_motion)
+        if self.objective.needs_strength:
+            shards += self._shards(self.layout.strength, self.motion)
+        if proposals := self.objective.learned_boxes.proposals:
+            shards += self._shards(self.layout.proposals, proposals)
+        return shards
 
     @property
     def evaluation_shards(self) -> list[Path]:
         """The shards that an evaluation reads. Motion is included only if the model or the task needs it."""
-        return self._shards("flow" in eval_modalities(self.task, self.trained.modality))
+        return self._clip_shards("flow" in eval_modalities(self.task, self.trained.modality))
 
     def proposals(self, protocol: str) -> list[Path]:
         """Return the proposal files of a protocol; empty if it uses ground-truth boxes."""
-        return self._proposals(self.configuration.protocols[protocol].proposals)
+        name = self.configuration.protocols[protocol].proposals
+        return [] if name is None else self._shards(self.layout.proposals, name)
 
-    def _proposals(self, name: str | None) -> list[Path]:
-        place = self.shard_owner, self.trained.frame_format
-        return [] if name is None else [self.layout.proposals(*place, name, shard) for shard in self._names]
-
-    def _shards(self, with_motion: bool) -> list[Path]:
+    def _clip_shards(self, with_motion: bool) -> list[Path]:
         # A network that sees only flow needs the frames shards too: they hold the table of videos.
-        shards = [self.layout.frames(self.shard_owner, self.trained.frame_format, shard) for shard in self._names]
-        return shards + (self._motion(self.layout.motion) if with_motion else [])
+        return self._shards(self.layout.frames) + (self._shards(self.layout.motion, self.motion) if with_motion else [])
 
-    def _motion(self, path: Callable[[str, str, str, str], Path]) -> list[Path]:
-        assert self.motion is not None  # checked with the references
-        return [path(self.shard_owner, self.trained.frame_format, self.motion, shard) for shard in self._names]
-
-    @property
-    def _names(self) -> list[str]:
-        return shard_names(self.configuration.datasets[self.dataset].shards)
+    def _shards(self, path: Callable[..., Path], *variant: str | None) -> list[Path]:
+        names = shard_names(self.configuration.datasets[self.dataset].shards)
+        return [path(self.shard_owner, self.trained.frame_format, *variant, shard) for shard in names]
 
     # What its jobs get
 
@@ -317,10 +290,8 @@ class Run:
         ``source`` is dropped, so that rewording a citation does not trigger retraining.
         """
         recipe = self.configuration.recipes[self.trained.recipe]
-        changes = self.trained.overrides
-        if changes:
-            # Checked with the references.
-            recipe = Recipe.model_validate(recipe.with_overrides(changes))
+        if self.trained.overrides:
+            recipe = Recipe.model_validate(recipe.with_overrides(self.trained.overrides))
         return recipe.downscaled(self.configuration.debug_scale).model_copy(update={"source": ""})
 
     def useful_gpus(self, available: int) -> int:
@@ -362,18 +333,15 @@ class Run:
 
     def evaluation(self, protocol: str) -> EvaluationSpec:
         """Return the spec for evaluation and retrieval."""
-        synthetic, training = self.configuration.datasets[self.dataset].synthetic, self.training
-        # The drawn flow is that from each frame to the next.
-        kind = training.motion_kind
-        needs_render_parameters = (
-            TASKS[self.task].needs_render_parameters and kind is not None and kind.frame_offset == 1
-        )
+        training, motion = self.training, self.training.motion_kind
+        # The ground-truth flow of a synthetic video is that from each frame to the next.
+        renders_flow = TASKS[self.task].needs_render_parameters and motion is not None and motion.frame_offset == 1
         return EvaluationSpec(
             task=self.task,
             training=training,
             protocol_name=protocol,
             protocol=self.configuration.protocols[protocol],
-            synthetic=synthetic if needs_render_parameters else None,
+            synthetic=self.configuration.datasets[self.dataset].synthetic if renders_flow else None,
         )
 
     def stored_features(self, protocol: str, endpoints: list[str] | None = None) -> FeaturesSpec:
@@ -403,20 +371,7 @@ class Run:
 
 def with_sources(runs: Iterable[Run]) -> list[Run]:
     """Return the runs and their transitive dependencies without duplicates, nearest first."""
-    visited: dict[Run, None] = {}
-    waiting = list(runs)
-    while waiting:
-        run = waiting.pop(0)
-        if run not in visited:
-            visited[run] = None
-            waiting += run.sources
-    return list(visited)
-
-
-def sources_first(runs: Iterable[Run]) -> list[Run]:
-    """Return the runs and their transitive dependencies in topological order."""
-    ordered: dict[Run, None] = {}
-    for run in runs:
-        ordered |= dict.fromkeys(sources_first(run.sources))
-        ordered[run] = None
-    return list(ordered)
+    queue = list(runs)
+    for run in queue:
+        queue += run.sources
+    return list(dict.fromkeys(queue))

@@ -3,6 +3,7 @@
 import json
 import logging
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -63,57 +64,40 @@ def interrupt_after(minutes: float) -> None:
     timer.start()
 
 
-def jobs_of_this_process() -> list[psutil.Process]:
+def _job_processes() -> list[psutil.Process]:
     """Return the descendant processes that run this package's commands, and their descendants."""
-    processes: dict[int, psutil.Process] = {}
+    processes = []
     for child in psutil.Process().children(recursive=True):
-        try:
+        with suppress(psutil.Error):
             # A cluster's own commands (scancel) have to finish.
             if "pipeline_lib" in child.cmdline():
-                processes |= {process.pid: process for process in (child, *child.children(recursive=True))}
-        except psutil.Error:
-            continue
-    return list(processes.values())
+                processes += [child, *child.children(recursive=True)]
+    return processes
 
 
 def _end_jobs() -> None:
-    start = time.monotonic()
+    deadline = time.monotonic() + LIMIT_SECONDS
     time.sleep(PATIENCE_SECONDS)
     signaled: set[int] = set()
     while True:
-        is_late = time.monotonic() - start > LIMIT_SECONDS
-        for process in jobs_of_this_process():
-            try:
-                if is_late:
+        for process in _job_processes():
+            with suppress(psutil.Error):
+                if time.monotonic() > deadline:
                     process.kill()
                 elif process.pid not in signaled:
                     signaled.add(process.pid)
                     process.terminate()
-            except psutil.Error:
-                continue
         time.sleep(0.2)
 
 
 _POLL_SECONDS = 0.25
 # With these Snakemake prints something and runs no job, so its output is passed on as it is.
-_NO_JOBS = (
-    "-n",
-    "--dry",
-    "--dag",
-    "--rulegraph",
-    "--filegraph",
-    "--list",
-    "--summary",
-    "--unlock",
-    "--lint",
-    "-h",
-    "--help",
-)
+_NO_JOBS = re.compile(r"-n|-h|--(dry|dag|rulegraph|filegraph|list|summary|unlock|lint|help)")
 
 
 def runs_jobs(options: Sequence[str]) -> bool:
     """Return whether Snakemake executes jobs with these options."""
-    return not any(option.startswith(_NO_JOBS) for option in options)
+    return not any(map(_NO_JOBS.match, options))
 
 
 def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[str]) -> list[str]:
@@ -127,17 +111,8 @@ def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[s
             words[position] = str(project / "profiles" / word)
     has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
     cores = [] if has_cores else ["--cores", "all"]
-    return [
-        sys.executable,
-        "-m",
-        "snakemake",
-        "--snakefile",
-        str(project / "Snakefile"),
-        *cores,
-        *words,
-        "--",
-        *targets,
-    ]
+    snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / "Snakefile")]
+    return [*snakemake, *cores, *words, "--", *targets]
 
 
 def _describe(status: dict[str, Any]) -> str:
@@ -147,8 +122,8 @@ def _describe(status: dict[str, Any]) -> str:
     return f"{status['count']}/{status['total']} {status['unit']}{left}  {status['note']}".rstrip()
 
 
-def _tail(log: Path, num_lines: int = 15) -> str:
-    return "\n".join(log.read_text(errors="replace").splitlines()[-num_lines:]) if log.is_file() else ""
+def _tail(log: Path) -> str:
+    return "\n".join(log.read_text(errors="replace").splitlines()[-15:]) if log.is_file() else ""
 
 
 class JobDisplay:
@@ -196,11 +171,7 @@ class JobDisplay:
 
 
 def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) -> int:
-    """Run Snakemake on the targets, showing each job's progress instead of Snakemake's bookkeeping.
-
-    Returns:
-        Snakemake's exit status.
-    """
+    """Run Snakemake and return its exit status. Show each job's progress instead of Snakemake's bookkeeping."""
     if not runs_jobs(options):
         return subprocess.call(snakemake_command(project, targets, options))
     command = snakemake_command(project, targets, ["--quiet", "rules", "progress", *options])

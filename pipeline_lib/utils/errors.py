@@ -8,7 +8,6 @@ SHAPES_NO_ARTIFACT = True
 
 _AGAIN = "run the same command again: finished work is kept, and interrupted stages resume"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
-_NOT_ALLOWED = frozenset({errno.EROFS, errno.EACCES, errno.EPERM})
 NO_ANSWER = frozenset(
     {
         *(errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENOTCONN, errno.EREMOTEIO, errno.EHOSTDOWN, errno.ECONNRESET),
@@ -16,7 +15,16 @@ NO_ANSWER = frozenset(
     }
 )
 """The errno values with which file systems report an unreachable disk or server."""
-_TOO_MANY = frozenset({errno.EMFILE, errno.ENFILE})
+_FAULTS = {
+    NO_ROOM: "no space left on the disk for {path} ({why}). Free some space and",
+    NO_ANSWER: "the disk of {path} is not responding ({why}). When it is back,",
+    (errno.EFBIG,): "{path} exceeds the file size limit ({why}). Raise the limit (ulimit -f unlimited; some file "
+    "systems have their own) and",
+    (errno.EROFS, errno.EACCES, errno.EPERM): "{path} cannot be read or written ({why}). Fix the permissions, or set "
+    "`output` in the configuration to a writable folder, and",
+    (errno.ENOMEM,): "this machine is out of memory for {path} ({why}). Stop other processes and",
+    (errno.EMFILE, errno.ENFILE): "too many files are open for {path} ({why}). Raise the limit (ulimit -n 65536) and",
+}
 # Libraries that write with C or Rust code (HDF5, safetensors, Arrow) only say the number in their message.
 _NUMBER = re.compile(r"(?:\berrno = |\bos error |\[Errno )(\d+)")
 # What torch, cuBLAS, Triton and nccl say. Not every such error is torch's OutOfMemoryError: on a GPU that is full
@@ -27,15 +35,6 @@ _FULL_GPU = re.compile(r"\A.*((CUDA|HIP).* out of memory|CUBLAS_STATUS_ALLOC_FAI
 _PARTIAL = re.compile(r"\.([^/]+)\.[0-9a-f]{8}\.partial$")
 
 
-_LONGEST_LINE, _KEPT_END = 4_000, 1_000
-
-
-def _shortened(line: str) -> str:
-    if len(line) <= _LONGEST_LINE:
-        return line
-    return f"{line[: _LONGEST_LINE - _KEPT_END]} … {line[-_KEPT_END:]}"
-
-
 class UserError(Exception):
     """A problem that the user can fix. It is printed without a traceback, and the exit status is 2.
 
@@ -44,7 +43,8 @@ class UserError(Exception):
     """
 
     def __str__(self) -> str:
-        return "\n".join(map(_shortened, super().__str__().split("\n")))
+        lines = super().__str__().split("\n")
+        return "\n".join(line if len(line) <= 4000 else f"{line[:3000]} … {line[-1000:]}" for line in lines)
 
 
 def error_number(error: BaseException) -> int | None:
@@ -71,9 +71,7 @@ def gpu_is_full(error: BaseException) -> bool:
 def file_of(error: BaseException) -> str:
     """Return the file that an OS error names (the final name for a temporary file), or "" if none."""
     place = getattr(error, "filename", None)
-    named = os.fspath(place) if isinstance(place, str | bytes | os.PathLike) else ""
-    path = named.decode(errors="backslashreplace") if isinstance(named, bytes) else named
-    return _PARTIAL.sub(r"\1", path)
+    return _PARTIAL.sub(r"\1", os.fsdecode(place)) if isinstance(place, str | bytes | os.PathLike) else ""
 
 
 def machine_fault(error: BaseException) -> str | None:
@@ -81,28 +79,10 @@ def machine_fault(error: BaseException) -> str | None:
     if gpu_is_full(error):
         summary = str(error).partition("\n")[0].partition(" GPU ")[0]
         return f"the GPU is out of memory ({summary}). Stop other processes on it (see nvidia-smi) and {_AGAIN}."
-    number = error_number(error)
-    path = file_of(error)
-    why = os.strerror(number) if number is not None else ""
-    if number in NO_ROOM:
-        shared = path.startswith("/dev/shm")
-        where = f" for {path}" if path else ""
-        advice = "Increase the container's shared memory (docker run --shm-size=8g)" if shared else "Free some space"
-        return f"no space left on the disk{where} ({why}). {advice} and {_AGAIN}."
-    if number == errno.EFBIG:
-        return (
-            f"{path or 'a file'} exceeds the file size limit ({why}). Raise the limit (ulimit -f unlimited; some file "
-            f"systems have their own) and {_AGAIN}."
-        )
-    if number in _NOT_ALLOWED:
-        return (
-            f"{path or 'a file'} cannot be read or written ({why}). Fix the permissions, or set `output` in the "
-            f"configuration to a writable folder, and {_AGAIN}."
-        )
-    if number in NO_ANSWER:
-        return f"the disk of {path or 'a file'} is not responding ({why}). When it is back, {_AGAIN}."
-    if number == errno.ENOMEM:
-        return f"this machine is out of memory for {path or 'a file'} ({why}). Stop other processes and {_AGAIN}."
-    if number in _TOO_MANY:
-        return f"too many files are open ({path or why}). Raise the limit (ulimit -n 65536) and {_AGAIN}."
+    number, path = error_number(error), file_of(error) or "a file"
+    if number in NO_ROOM and path.startswith("/dev/shm"):
+        return f"no space left for {path}. Increase the shared memory (docker run --shm-size=8g) and {_AGAIN}."
+    for numbers, fault in _FAULTS.items():
+        if number is not None and number in numbers:
+            return f"{fault.format(path=path, why=os.strerror(number))} {_AGAIN}."
     return None

@@ -98,15 +98,11 @@ def _lock(uuid: str) -> int | None:
     return taken.detach()
 
 
-def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5, max_count: int = 0) -> list[str]:
-    """Wait for ``count`` free GPUs, and lock them until this process and its children exit.
+def hold(count: int, of: Mapping[str, str], max_count: int = 0) -> list[str]:
+    """Wait for ``count`` free GPUs, and lock up to ``max_count`` until this process and its children exit.
 
-    Args:
-        count: Number of GPUs, at least 1.
-        of: The result of ``visible_gpus``. GPUs are locked by UUID, because two cluster jobs on one machine may each
-            call a different GPU 0.
-        poll_seconds: Polling interval.
-        max_count: Lock up to this many, if more than ``count`` are free.
+    ``of`` is as ``visible_gpus`` returns it. GPUs are locked by UUID, because two cluster jobs on one machine may each
+    call a different GPU 0.
     """
     if count > len(of):
         raise UserError(
@@ -129,7 +125,7 @@ def hold(count: int, of: Mapping[str, str], poll_seconds: float = 0.5, max_count
         if not has_logged and time.monotonic() - began > 10:
             has_logged = True
             print(f"waiting for {count} of the GPUs {', '.join(of)}: other jobs use them", file=sys.stderr, flush=True)
-        time.sleep(poll_seconds)
+        time.sleep(0.5)
 
 
 def cores() -> int:

@@ -22,7 +22,7 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.safe_pickle import ArraysUnpickler
+from pipeline_lib.utils.safe_load import ArraysUnpickler
 
 # Keys under which common training frameworks nest the state dict.
 NESTED = ("state_dict", "model_state", "model_state_dict", "model", "blobs")

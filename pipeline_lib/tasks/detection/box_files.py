@@ -28,7 +28,7 @@ from pipeline_lib.data.datasets.official import official_group, read_hmdb51, rea
 from pipeline_lib.data.manifest.probe_pool import limit_resources, run_in_subprocess
 from pipeline_lib.data.manifest.schema import Box, Keyframe, ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.safe_pickle import ArraysUnpickler
+from pipeline_lib.utils.safe_load import ArraysUnpickler
 
 _KEYS = ("labels", "gttubes", "nframes", "train_videos", "test_videos", "resolution")
 # The classes of UCF101's detection task, sorted by name to match the label indices in pyannot.pkl.

@@ -13,7 +13,7 @@ from pipeline_lib.data.manifest.probe_pool import run_in_subprocess
 from pipeline_lib.tasks.detection import box_files as tubes
 from pipeline_lib.tasks.detection.box_files import load_tubes
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.safe_pickle import ArraysUnpickler
+from pipeline_lib.utils.safe_load import ArraysUnpickler
 
 pytestmark = pytest.mark.slow
 

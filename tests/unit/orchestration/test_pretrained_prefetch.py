@@ -60,7 +60,7 @@ def test_motion_that_exists_is_not_scheduled_and_so_needs_no_weights(planned: An
     plan = planned(overlay, {"output": str(tmp_path / "output")})
     run = plan.run("teacher_demo")
     assert any(name.startswith("motion/") for name in scheduled(plan, run.weights))
-    run_jobs(plan, run.motion_shards[0])
+    run_jobs(plan, run.training_shards[-1])
     assert scheduled(plan, run.weights) == [plan.layout.key(run.weights)]
 
 
