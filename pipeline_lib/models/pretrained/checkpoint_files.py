@@ -21,7 +21,7 @@ import torch
 from torch import Tensor
 
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.safe_pickle import ArraysUnpickler
+from pipeline_lib.utils.safe_load import ArraysUnpickler
 
 # Keys under which common training frameworks nest the state dict.
 NESTED = ("state_dict", "model_state", "model_state_dict", "model", "blobs")

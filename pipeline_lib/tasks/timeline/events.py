@@ -21,7 +21,7 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import EVENTS, WINDOWS
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import all_sources, annotation, number, sniff_rows
+from pipeline_lib.data.datasets.annotation_files import all_sources, annotation, number, parse_rows, sniff_rows
 from pipeline_lib.data.datasets.custom import in_all_splits, parse_interval, parse_subset
 from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
 from pipeline_lib.data.manifest.probe_pool import probe_safely
@@ -71,7 +71,7 @@ class Recording:
 
 
 def _read_csv(path: Path) -> Iterator[Row]:
-    for line, row in sniff_rows(path, ("path", "label", "start", "end")):
+    def parse(row: dict[str, str], line: int) -> list[Row]:
         start, end = parse_interval(row, path, line)
         labels = [label.strip() for label in row["label"].split("|") if label.strip()]
         if not row["path"] or bool(labels) == (start is None):
@@ -80,9 +80,10 @@ def _read_csv(path: Path) -> Iterator[Row]:
                 "event, give only its path."
             )
         subset = parse_subset(row.get("subset", row.get("split", "")), path, line, "subset")
-        for label in labels or [""]:
-            event = Event(label, start or 0.0, end or 0.0) if label else None
-            yield Row(f"{path}:{line}", row["path"], event, row.get("group", ""), subset)
+        events = [Event(label, start or 0.0, end or 0.0) if label else None for label in labels or [""]]
+        return [Row(f"{path}:{line}", row["path"], event, row.get("group", ""), subset) for event in events]
+
+    return itertools.chain.from_iterable(parse_rows(path, ("path", "label", "start", "end"), parse))
 
 
 def _boris_rows(origin: str, name: str, files: Sequence[str], lengths: Sequence[float], event: Event) -> Iterator[Row]:
