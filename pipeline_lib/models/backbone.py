@@ -70,12 +70,12 @@ def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
     """
     if features.ndim == 3:
         side = math.isqrt(features.shape[1])
-        features = features[:, -side * side :].transpose(1, 2).unflatten(2, (side, side))
+        features = features[:, -side * side :].transpose(1, 2).reshape(len(features), -1, side, side)
     patches = F.layer_norm(features.flatten(2).transpose(1, 2), features.shape[1:2])
     energy = (video_BTCHW[:, 1:] - video_BTCHW[:, :-1]).square().sum(dim=(1, 2))
     weights = F.adaptive_avg_pool2d(energy, (features.shape[2], features.shape[3])).flatten(1) + 1e-5
     weights = weights / weights.sum(dim=1, keepdim=True)
-    return torch.sum(patches.unflatten(0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
+    return torch.sum(torch.unflatten(patches, 0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
 
 
 class Backbone(nn.Module):

@@ -22,7 +22,7 @@ from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.registry import FORMATS, streams
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.data.datasets.annotation_files import annotation_paths, read_listing
-from pipeline_lib.data.manifest.filters import apply_filter
+from pipeline_lib.data.manifest.matching import apply_filter
 from pipeline_lib.data.manifest.schema import all_keyframes
 from pipeline_lib.data.synthetic.videos import KEYFRAME_GAP
 from pipeline_lib.orchestration.plan import Plan
