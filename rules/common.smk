@@ -25,10 +25,10 @@ from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import check_data
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.orchestration.terminal import end_jobs_on_interrupt, interrupt_after
-from pipeline_lib.orchestration.pretrained import fetch_named_weights
+from pipeline_lib.orchestration.jobs import UnknownArtifactError
+from pipeline_lib.orchestration.pretrained import check_fetchable, fetch_named_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.reruns import Reruns
-from pipeline_lib.orchestration.pretrained import check_fetchable
 
 log_to_stderr()
 PROJECT = Path(inspect.getfile(lambda: None)).absolute().parent.parent
@@ -79,7 +79,7 @@ def requested_names():
 
     Snakemake tells a Snakefile nothing about its targets. They are on the command line, as are a cluster job's wildcards.
     """
-    is_command = "snakemake" in Path(sys.argv[0]).parts[-2:]
+    is_command = Path(sys.argv[0].removesuffix("/__main__.py")).name == "snakemake"
     lists_rules = any(re.fullmatch(r"-l|--lt|--list.*", word) for word in sys.argv)
     return ["demo", *sys.argv[1:]] if is_command and not lists_rules else None
 
@@ -188,10 +188,21 @@ def requested_file(wildcards):
     return [LAYOUT.root / wildcards.file]
 
 
+def not_loaded(name):
+    return UserError(f"{name} needs a built-in experiment. Name it on the command line, or in `select`, to load it.")
+
+
 @combine_errors()
 def file_inputs(wildcards):
     paths = requested_file(wildcards)
-    if not RERUNS.pending(map(RERUNS.jobs.name, paths)):
+    name = RERUNS.jobs.name(paths[0])
+    try:
+        pending = RERUNS.pending([name])
+    except UnknownArtifactError:
+        # With all experiments loaded, the error can suggest any of them.
+        Reruns(load_plan(PROJECT, changes=config)).pending([name])
+        raise not_loaded(name) from None
+    if not pending:
         return ancient(RERUNS.request(paths))
     # Snakemake runs a job whose output exists only if an input is newer, and not while it waits for a checkpoint.
     return [SCRATCH.name, Path(SCRATCH.name, wildcards.file)]
@@ -204,6 +215,8 @@ def target_names(plan):
 @combine_errors()
 def unknown_target(wildcards):
     names = target_names(load_plan(PROJECT, changes=config))
+    if wildcards.name in names:
+        raise not_loaded(wildcards.name)
     raise UserError(f"There is no target `{wildcards.name}`. {nearest(wildcards.name, names)}")
 
 

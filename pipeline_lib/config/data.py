@@ -259,7 +259,7 @@ class Motion(Section):
 
     method: Annotated[str, AfterValidator(one_of(METHODS)), WithJsonSchema({"type": "string", "enum": list(METHODS)})]
     frame_offset: Annotated[int, AfterValidator(_not_zero)] = 1
-    """Frame offset: motion is computed from frame t to frame t + gap. MoDist uses −5."""
+    """Motion is computed from frame t to frame t + ``frame_offset``. MoDist uses −5."""
     bound: float = Field(default=20.0, gt=0)
     """Values are clipped to ±bound (pixels) before 8-bit quantization."""
     subtract_median: bool = False

@@ -337,9 +337,9 @@ class _Checks:
         is_precomputed = motion is not None and METHODS[motion.method].reads_files
         if is_precomputed and not format.folders_of_frames:
             yield "motion", f"`precomputed` flow needs frame folders (`rawframes`), but {key} is `{dataset.format}`."
-        elif is_precomputed and stored_fps not in (None, native_fps):
+        elif is_precomputed and native_fps and stored_fps not in (None, native_fps):
             hint = "Choose a frame format without `fps`."
-            yield "frame_format", f"`{name}` resamples to {stored_fps:g} fps, but the flow has {native_fps}. {hint}"
+            yield "frame_format", f"`{name}` resamples to {stored_fps:g} fps, the flow has {native_fps:g}. {hint}"
         if self.frame_format.square and (is_precomputed or sampling.resize is None or sampling.area is not None):
             needed_by = "`precomputed` flow" if is_precomputed else "the recipe's `sampling`"
             yield "frame_format", f"{needed_by} needs the aspect ratio, which `{name}` loses. Use one without `square`."

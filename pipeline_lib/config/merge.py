@@ -140,23 +140,23 @@ def _words(value: Any) -> set[str]:
     return set(re.findall(r"\w+", str(value)))
 
 
-def _needed_entries(files: Mapping[str, list[Path]], names: set[str]) -> dict[Path, set[str]]:
-    """Find the built-in entries among ``names`` and all that they refer to, parsing only the files that define them."""
+def _needed_entries(files: Mapping[str, list[Path]], names: set[str]) -> dict[Path, set[str]] | None:
+    """Find the built-in entries among ``names`` and all that they refer to. Return None if all are needed."""
     texts = {path: path.read_text("utf-8", "replace") for paths in files.values() for path in paths}
+    # The experiments of a sweep have no key in their file.
+    if any("sweep:" in text for text in texts.values()):
+        return None
     defined = {path: set(_TOP_LEVEL_KEY.findall(text)) for path, text in texts.items()}
     table_words = _words(" ".join(texts[path] for path in files["tables"]))
-    table_names = {name for path in files["tables"] for name in defined[path]}
-    # The experiments of a sweep have no key in their file.
-    names = names.union(*(defined[path] for path, text in texts.items() if "sweep:" in text))
     needed: dict[Path, set[str]] = {path: set() for path in texts}
     while pending := [path for path in texts if (names & defined[path]) - needed[path]]:
         for path in pending:
-            entries = read_yaml(path)
             needed[path] = names & defined[path]
-            names |= _words([entries.get(name) for name in needed[path]])
-            # The report of a paper's experiment quotes every table that lists it.
-            if path in files["experiments"] and needed[path] & table_words:
-                names |= table_names
+            # The report of a paper's experiment quotes every table that lists it, and those list nearly all others.
+            if path in files["tables"] or (path in files["experiments"] and needed[path] & table_words):
+                return None
+            entries = read_yaml(path)
+            names = names | _words([entries.get(name) for name in needed[path]])
     return needed
 
 
@@ -169,7 +169,7 @@ def read_sources(
        ``workflow/recipes/*.yaml`` (one recipe per file, named after it), ``workflow/experiments/*.yaml``,
        ``workflow/targets.yaml`` and ``workflow/tables/*.yaml``. Entries whose names begin with ``_`` only hold YAML
        anchors. Unless ``requested`` is None, experiments, targets and tables are loaded only if their name occurs in
-       it, in 2 to 4, or in another loaded entry.
+       it, in 2 to 4, or in another loaded entry. A table, or an experiment that one lists, loads all of them.
     2. ``base`` (config.yaml).
     3. ``overlays`` (``--configfile``), in order.
     4. ``changes`` (``--config``).

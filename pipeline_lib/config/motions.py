@@ -197,7 +197,7 @@ class PrecomputedParameters(MotionParameters):
     written_bound: float = Field(gt=0)
     """Bound in pixels used to write the images: bytes 0 to 255 map to −bound to +bound. 20 for denseflow."""
     count: Literal["pairs", "frames"] = "pairs"
-    """Number of flow images for a video of N frames: N − gap (``pairs``, as denseflow writes) or N (``frames``)."""
+    """Number of flow images for a video of N frames: N − offset (``pairs``, as in denseflow) or N (``frames``)."""
 
 
 class MotionMethodEntry(NamedTuple):

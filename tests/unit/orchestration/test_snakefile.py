@@ -31,6 +31,25 @@ def test_without_a_target_the_demo_is_made(repository: Path, tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["output/experiments/d3d_k400/1-0/weights.safetensors"], "datasets.kinetics400"),
+        (["output/experiments/d3d_k40/1-0/weights.safetensors"], "Did you mean `d3d_k400`"),
+        (["--forcerun", "d3d_k400"], "datasets.kinetics400"),
+        (["--profile", "mine"], "d3d_k400 needs a built-in experiment"),
+    ],
+)
+def test_an_experiment_of_a_paper_is_loaded_or_explained(
+    repository: Path, tmp_path: Path, arguments: list[str], message: str
+) -> None:
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "config.yaml").write_text("forcerun: [d3d_k400]")
+    outcome = snakemake(tmp_path, "--dry-run", "--snakefile", str(repository / "Snakefile"), *arguments)
+    assert outcome.returncode and message in outcome.stderr and "Traceback" not in outcome.stderr, outcome.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
     ("arguments", "named"),
     [
         (["--configfile", "a.yaml", "--configfile=a.yaml"], "--configfile"),
