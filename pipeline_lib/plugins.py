@@ -73,7 +73,7 @@ def register_model(name: str, *, layers: Sequence[str], head: str | None = None)
         options = _options(name, function, PluginOptions, ("num_classes", "in_channels"))
         if required := [key for key, field in options.model_fields.items() if field.is_required()]:
             raise UserError(f"model `{name}`: the argument `{required[0]}` needs a default.")
-        options.layer_names, options.head_name = tuple(layers), head
+        options.endpoints, options.head_name = tuple(layers), head
         options.takes_dropout = "dropout" in inspect.signature(function).parameters
         _add("model", name, NETWORKS, Plugin(module, function, options))
         NETWORKS[name] = ModelEntry(module, options, {})

@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple
 
 from pydantic import ConfigDict, Field, ValidationError, ValidationInfo, field_validator
 
@@ -111,6 +111,7 @@ class DISParameters(MotionParameters):
 class RAFTParameters(MotionParameters):
     """RAFT parameters."""
 
+    uses_gpu: ClassVar[bool] = True
     model: Literal["large", "small"] = "large"
     weights: str = "C_T_V2"
     """A torchvision weights name (``C_T_V1``, ``C_T_V2``, …, from the torch hub cache) or a file: a torchvision state
@@ -128,10 +129,6 @@ class RAFTParameters(MotionParameters):
     compile: bool = False
     """Apply ``torch.compile`` to the encoders and the update block. Compilation takes minutes and is intended for GPUs;
     on CPU it requires a C++ compiler."""
-
-    @property
-    def uses_gpu(self) -> bool:
-        return True
 
     @property
     def weights_file(self) -> Path | None:

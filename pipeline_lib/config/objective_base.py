@@ -81,19 +81,10 @@ class NetworkOptions(Section):
 class PluginOptions(NetworkOptions):
     """Base class of the options that ``register_model`` generates from a signature."""
 
-    layer_names: ClassVar[tuple[str, ...]]
+    endpoints: ClassVar[tuple[str, ...]] = ()
+    has_linear_head: ClassVar[bool] = False
     head_name: ClassVar[str | None]
     takes_dropout: ClassVar[bool]
-
-    @property
-    def has_linear_head(self) -> bool:
-        """False: the head can be any module."""
-        return False
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The registered layers."""
-        return self.layer_names
 
 
 class Start(NamedTuple):

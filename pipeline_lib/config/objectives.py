@@ -127,6 +127,7 @@ class StemDistillation(ObjectiveSettings):
 
     name: Literal["stem_distillation"] = "stem_distillation"
     module: ClassVar[str] = "pipeline_lib.objectives.stem_distillation"
+    task: ClassVar[None] = None
     is_capturable: ClassVar[bool] = True
     needs_teacher: ClassVar[bool] = True
     copies_teacher: ClassVar[bool] = True
@@ -135,10 +136,6 @@ class StemDistillation(ObjectiveSettings):
     """Layers whose features are matched. The stem, which is trained, is everything up to the first of them."""
     unlabeled: bool = True
     """Also train on the dataset's ``unlabeled`` subset."""
-
-    @property
-    def task(self) -> None:
-        """None: the model is evaluated after phase 2."""
 
     @property
     def subsets(self) -> tuple[str, ...]:
@@ -151,6 +148,7 @@ class FlowRegression(ObjectiveSettings):
     name: Literal["flow_regression"] = "flow_regression"
     module: ClassVar[str] = "pipeline_lib.tasks.flow_probe.objective"
     is_capturable: ClassVar[bool] = True
+    reads_motion: ClassVar[bool] = True
     needs_flow: ClassVar[bool] = True
     unsuited: ClassVar[dict[str, str]] = {
         "random_erasing": "predicts flow for every pixel, which is undefined for erased ones",
@@ -195,11 +193,6 @@ class FlowRegression(ObjectiveSettings):
         return "pipeline_lib.tasks.flow_probe.head" if self.task == "flow" else None
 
     @property
-    def reads_motion(self) -> bool:
-        """True: flow is the regression target."""
-        return True
-
-    @property
     def is_frozen(self) -> bool:
         return self.freeze_backbone
 
@@ -209,6 +202,7 @@ class MotionDistillation(ObjectiveSettings):
 
     name: Literal["modist"] = "modist"
     module: ClassVar[str] = "pipeline_lib.objectives.modist.loss"
+    task: ClassVar[None] = None
     has_classifier: ClassVar[bool] = False
     modalities: ClassVar[tuple[str, ...]] = ("rgb",)
     unsuited: ClassVar[dict[str, str]] = dict.fromkeys(
@@ -255,11 +249,6 @@ class MotionDistillation(ObjectiveSettings):
         if self.reads_motion and "cross" not in self.losses:
             raise ValueError("losses: only `cross` lets the motion pathway teach; add it, or set [visual]")
         return self
-
-    @property
-    def task(self) -> str | None:
-        """None: the features are evaluated by fine-tuning."""
-        return None
 
     @property
     def reads_motion(self) -> bool:

@@ -42,6 +42,7 @@ Positive = Annotated[int, Field(ge=1)]
 class InceptionOptions(NetworkOptions):
     """Options for I3D, I2D, S3D, S3D-G and their hybrids (pipeline_lib/models/inception3d.py)."""
 
+    has_linear_head: ClassVar[bool] = False
     convolution: Literal["full", "separable"] = "separable"
     """``full`` is I3D's k×k×k convolution. ``separable`` is S3D's 1×k×k followed by k×1×1."""
     first_temporal_layer: int = Field(default=0, ge=0, le=LAST_LAYER + 1)
@@ -131,11 +132,6 @@ class InceptionOptions(NetworkOptions):
         return max(int(channels * self.depth_multiplier), self.min_depth)
 
     @property
-    def has_linear_head(self) -> bool:
-        """False: the classifier is a convolution whose output is averaged over time."""
-        return False
-
-    @property
     def endpoints(self) -> tuple[str, ...]:
         if not self.non_local:
             return INCEPTION_ENDPOINTS
@@ -177,6 +173,8 @@ class InceptionOptions(NetworkOptions):
 class PredictedFlowOptions(NetworkOptions):
     """Options for an S3D-G temporal stream on flow predicted from RGB (pipeline_lib/tasks/flow_probe/model.py)."""
 
+    has_linear_head: ClassVar[bool] = False
+    endpoints: ClassVar[tuple[str, ...]] = ("predicted_flow", "resampled_flow", *INCEPTION_ENDPOINTS)
     endpoint: str = "MaxPool_3a_3x3"
     """Last backbone layer of the flow predictor ("3A" in D3D)."""
     decoder: Literal["simple", "spatial", "pwc"] = "pwc"
@@ -193,14 +191,6 @@ class PredictedFlowOptions(NetworkOptions):
     """Initialization of the k×1×1 convolutions. See ``InceptionOptions``."""
     batch_norm_momentum: float = Field(default=0.001, gt=0, le=1)
     """BatchNorm momentum (PyTorch convention)."""
-
-    @property
-    def has_linear_head(self) -> bool:
-        return False
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return ("predicted_flow", "resampled_flow", *INCEPTION_ENDPOINTS)
 
     @property
     def stream(self) -> InceptionOptions:
@@ -236,6 +226,7 @@ class _ResNetBaseOptions(NetworkOptions):
 class ResNetOptions(_ResNetBaseOptions):
     """Options for R2D, f-R2D, MCx, rMCx, R3D and R(2+1)D (pipeline_lib/models/resnet3d.py)."""
 
+    endpoints: ClassVar[tuple[str, ...]] = ("conv1", "conv2_x", "conv3_x", "conv4_x", "conv5_x")
     kinds: tuple[Kind, ...] = Field(default=("3d",) * 5, min_length=5, max_length=5)
     """Convolution type of conv1 and conv2_x … conv5_x."""
     depth: Literal[18, 34] = 18
@@ -257,10 +248,6 @@ class ResNetOptions(_ResNetBaseOptions):
     """BatchNorm epsilon: 1e-3 in VMZ (c2/lib/models/builder/video_model.py), 1e-5 in torchvision."""
 
     @property
-    def endpoints(self) -> tuple[str, ...]:
-        return ("conv1", "conv2_x", "conv3_x", "conv4_x", "conv5_x")
-
-    @property
     def clip_frames(self) -> int | None:
         return self.num_frames if self.fold_time else None
 
@@ -278,6 +265,7 @@ class ResNetOptions(_ResNetBaseOptions):
 class SlowOptions(_ResNetBaseOptions):
     """Options for SlowFast's Slow-only models and MoDist's pathways (pipeline_lib/models/slow_resnet.py)."""
 
+    endpoints: ClassVar[tuple[str, ...]] = ("conv1", "pool1", "res2", "res3", "res4", "res5")
     depth: Literal[18, 34, 50] = 50
     """Depths 18 and 34 use basic blocks, 50 uses bottleneck blocks."""
     stem_kernel: Odd = 1
@@ -333,12 +321,7 @@ class SlowOptions(_ResNetBaseOptions):
 
     @property
     def has_linear_head(self) -> bool:
-        """True if the head has no hidden layers."""
         return self.num_hidden == 0
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return ("conv1", "pool1", "res2", "res3", "res4", "res5")
 
     @property
     def clip_frames(self) -> int | None:
@@ -435,13 +418,10 @@ class SwinOptions(NetworkOptions):
 class MotionNetOptions(NetworkOptions):
     """Options for the motion network (pipeline_lib/models/motion_net.py)."""
 
+    endpoints: ClassVar[tuple[str, ...]] = ("stem", "block1", "block2", "block3", "block4")
     takes_pairs: ClassVar[bool] = True
     width: Positive = 8
     """Base width. The stem has 3 times, and the last block 16 times as many channels."""
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return ("stem", "block1", "block2", "block3", "block4")
 
     @property
     def shapes(self) -> dict[str, Any]:
@@ -451,12 +431,9 @@ class MotionNetOptions(NetworkOptions):
 class PretrainedOptions(NetworkOptions):
     """Options for a pretrained backbone with a new linear classifier (pipeline_lib/models/backbone.py)."""
 
+    endpoints: ClassVar[tuple[str, ...]] = ("features",)
     backbone: str = DEFAULT_BACKBONE
     """A timm or transformers model on the Hugging Face Hub as ``OWNER/NAME[@REVISION]``, or a folder with its files."""
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return ("features",)
 
     @property
     def shapes(self) -> dict[str, Any]:
