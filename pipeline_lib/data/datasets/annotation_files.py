@@ -76,15 +76,16 @@ SUBSET_NAMES = dict.fromkeys(("train", "training"), "train") | dict.fromkeys(
     ("val", "valid", "validate", "validation"), "validation"
 )
 """Maps the subset names found in annotations to their canonical names."""
+_MAX_SHOWN = 10
 
 
-def raise_bad_rows(problems: Sequence[str], limit: int = 10) -> None:
-    """Raise one ``UserError`` with the first ``limit`` messages about a file's rows and their count, if any."""
+def raise_bad_rows(problems: Sequence[str]) -> None:
+    """Raise one ``UserError`` with the first messages about a file's rows and their count, if any."""
     # A problem of the whole file comes up in every row.
     distinct = list(dict.fromkeys(problems))
     if len(distinct) > 1:
-        more = [f"and {len(distinct) - limit} more"] if len(distinct) > limit else []
-        raise UserError("\n  - ".join([f"{len(distinct)} rows cannot be used:", *distinct[:limit], *more]))
+        more = [f"and {len(distinct) - _MAX_SHOWN} more"] if len(distinct) > _MAX_SHOWN else []
+        raise UserError("\n  - ".join([f"{len(distinct)} rows cannot be used:", *distinct[:_MAX_SHOWN], *more]))
     if distinct:
         raise UserError(distinct[0])
 

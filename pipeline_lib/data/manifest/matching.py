@@ -18,10 +18,7 @@ from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.utils.errors import UserError
 
 VIDEO_SUFFIXES = frozenset(
-    {
-        *(".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp"),
-        *(".ts", ".mts", ".m2ts"),
-    }
+    [".mp4", ".mkv", ".webm", ".avi", ".mov", ".m4v", ".mpg", ".mpeg", ".flv", ".wmv", ".3gp", ".ts", ".mts", ".m2ts"]
 )
 YOUTUBE_ID_LENGTH = 11
 _MAX_FILES_READ, _MAX_BYTES_READ = 2000, 256 << 20

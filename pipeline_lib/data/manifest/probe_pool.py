@@ -173,7 +173,7 @@ def probe_safely(path: str, decode: bool = True) -> Probe:
     """
     if multiprocessing.current_process().daemon:
         # A DataLoader or Pool worker may not have children.
-        return guarded_probe(probe_file, path, decode)
+        return _guarded_probe(probe_file, path, decode)
     worker = _Worker(decode, _MAX_TIMEOUT_SECONDS, probe_file, context=multiprocessing.get_context("fork"))
     try:
         return worker.ask(path)[0]
@@ -207,7 +207,7 @@ def limit_resources(memory_bytes: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-def guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
+def _guarded_probe(probe: ProbeFunction, path: str, decode: bool) -> Probe:
     """Run ``probe``, converting exceptions to failed probes."""
     try:
         return probe(Path(path), decode)
@@ -232,6 +232,6 @@ def _answer_requests(pipe: Connection, decode: bool, seconds: float, probe: Prob
         except EOFError:
             return
         signal.alarm(math.ceil(max(seconds, _MAX_TIMEOUT_SECONDS)) + 5)
-        result = guarded_probe(probe, path, decode)
+        result = _guarded_probe(probe, path, decode)
         signal.alarm(0)
         pipe.send(result)

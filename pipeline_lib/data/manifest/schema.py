@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from operator import itemgetter
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -185,12 +185,8 @@ _KINDS = {"id": pa.string(), "label": pa.string(), "status": pa.string(), "perso
 
 def _table(rows: Sequence[Any], names: Sequence[str]) -> pa.Table:
     """Convert named tuples to a table, column by column."""
-    return pa.table(
-        {
-            name: pa.array(map(itemgetter(index), rows), type=_KINDS.get(name, pa.float64()))
-            for index, name in enumerate(names)
-        }
-    )
+    columns = {name: pa.array(map(attrgetter(name), rows), type=_KINDS.get(name, pa.float64())) for name in names}
+    return pa.table(columns)
 
 
 def all_keyframes(listing: Listing) -> list[Keyframe]:

@@ -142,7 +142,7 @@ def _smooth_noise(height: int, width: int, wavelength: float, generator: np.rand
 
 def _ramp(values: npt.NDArray[np.floating]) -> Floats:
     """Apply a smooth step at zero, since optical flow needs antialiased edges."""
-    return np.asarray((0.5 + 0.5 * np.tanh(2.5 * values)), np.float32)
+    return np.asarray(0.5 + 0.5 * np.tanh(2.5 * values), np.float32)
 
 
 def pattern(kind: str, height: int, width: int, wavelength: float, generator: np.random.Generator) -> Floats:
@@ -218,7 +218,7 @@ def mask(kind: str, radius: int) -> Floats:
     points = (center + radius * outline(kind)) * factor
     supersampled = np.zeros((side * factor, side * factor), dtype=np.uint8)
     cv2.fillPoly(supersampled, [np.round(points).astype(np.int32)], 255)
-    return np.asarray((cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255), np.float32)
+    return np.asarray(cv2.resize(supersampled, (side, side), interpolation=cv2.INTER_AREA) / 255, np.float32)
 
 
 STILL = ""
@@ -281,12 +281,8 @@ def layer(moving: MovingObject, frame: int, center: tuple[float, float], height:
     factor = moving.pose.radius[frame] / moving.sprite_radius
     cos, sin = factor * np.cos(moving.pose.angle[frame]), factor * np.sin(moving.pose.angle[frame])
     middle = (moving.sprite.shape[0] - 1) / 2
-    matrix = np.array(
-        [
-            [cos, -sin, center[0] - cos * middle + sin * middle],
-            [sin, cos, center[1] - sin * middle - cos * middle],
-        ]
-    )
+    x, y = center[0] - cos * middle + sin * middle, center[1] - sin * middle - cos * middle
+    matrix = np.array([[cos, -sin, x], [sin, cos, y]])
     image = cv2.warpAffine(moving.sprite, matrix, (width, height), flags=cv2.INTER_LINEAR)
     return image.astype(np.float32, copy=False)
 
@@ -319,9 +315,8 @@ def sample_objects(
         turns = TURNS[family]
         turn = turns[generator.integers(len(turns))] if turns else STILL
         if label and turn and generator.random() < TURNING_FRACTION and not set(labels) & set(turns):
-            trajectory = replace(
-                trajectory, angle=pose(turn, num_frames, height, width, SPEEDS[family], generator, size).angle
-            )
+            angle = pose(turn, num_frames, height, width, SPEEDS[family], generator, size).angle
+            trajectory = replace(trajectory, angle=angle)
             names = (label, turn)
         position = origin + generator.uniform(-0.05, 0.05, 2)
         position[0 if width >= height else 1] += i / count

@@ -18,16 +18,14 @@ from pipeline_lib.utils.errors import UserError
 
 PROTOCOLS = "file,pipe"
 _VIDEO = (
-    *("mov", "matroska", "avi", "mpeg", "mpegts", "mpegtsraw", "mpegvideo", "flv", "live_flv", "kux", "asf", "asf_o"),
-    *("ogg", "nut", "ivf", "mxf", "gxf", "dv", "rm", "wtv", "dxa", "dhav", "pva", "nsv", "nuv", "swf", "gif", "apng"),
-    *("m4v", "h261", "h263", "h264", "hevc", "vvc", "evc", "av1", "obu", "vc1", "vc1test", "cavsvideo", "avs2"),
-    *("avs3", "dirac", "dnxhd", "mjpeg", "mjpeg_2000", "yuv4mpegpipe", "smjpeg", "avr", "ea", "roq", "film_cpk"),
-    *("flic", "bink", "smk", "amv", "mv", "mvi", "viv", "vivo", "xmv", "thp", "webp_anim", "jpegxl_anim", "iv8"),
-    *("lxf", "mtv"),
+    "mov,matroska,avi,mpeg,mpegts,mpegtsraw,mpegvideo,flv,live_flv,kux,asf,asf_o,ogg,nut,ivf,mxf,gxf,dv,rm,wtv,dxa,"
+    "dhav,pva,nsv,nuv,swf,gif,apng,m4v,h261,h263,h264,hevc,vvc,evc,av1,obu,vc1,vc1test,cavsvideo,avs2,avs3,dirac,"
+    "dnxhd,mjpeg,mjpeg_2000,yuv4mpegpipe,smjpeg,avr,ea,roq,film_cpk,flic,bink,smk,amv,mv,mvi,viv,vivo,xmv,thp,"
+    "webp_anim,jpegxl_anim,iv8,lxf,mtv"
 )
 # Sound alone is no video, and the manifest says so. It opens these to find it out.
 _SOUND = "mp3,aac,ac3,eac3,dts,wav,w64,flac,aiff,caf,au,amr,ape,wv,tta,mp2"
-FORMATS = ",".join((*_VIDEO, _SOUND))
+FORMATS = f"{_VIDEO},{_SOUND}"
 """Names of libavformat's demuxers that may open a file, with commas between; others are an error of opening."""
 SQUARE_TOLERANCE = 0.01
 """Pixels whose aspect ratio is this close to 1 count as square. Scaling to an even size leaves such ratios."""

@@ -53,9 +53,8 @@ def measure_timing(intervals: np.ndarray, tick: float, stated: Iterable[float | 
     agreeing = (rate for rate in stated if rate and abs(len(running) / rate - seconds) <= tolerance)
     fps = next(agreeing, float(f"{len(running) / seconds:.5g}"))
     min_fps = None
-    if np.abs(np.cumsum(intervals[intervals >= -_PAUSE * typical] - seconds / len(running))).max() > max(
-        2.5 / fps, tick
-    ):
+    drift = np.cumsum(intervals[intervals >= -_PAUSE * typical] - seconds / len(running))
+    if np.abs(drift).max() > max(2.5 / fps, tick):
         slow = running[np.argmax(np.cumsum(running) >= 0.9 * seconds)]
         # Rounded timestamps alone make an interval up to a tick longer.
         min_fps = fps if slow <= 1.02 / fps + min(tick, 0.001) else float(f"{1 / slow:.4g}")
