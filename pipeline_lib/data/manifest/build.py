@@ -43,6 +43,7 @@ from pipeline_lib.data.manifest.findings import (
     Finding,
     check_fraction,
     count_by_subset,
+    counted,
     counted_reasons,
     findings_text,
     first_few,
@@ -134,8 +135,7 @@ def _reason(video: ListedVideo, probe: Probe, dataset: DatasetConfig) -> str:
         flows = f" and {probe.num_flows} flow images" if probe.num_flows else ""
         return f"counts disagree: {video.num_frames} in the list, {probe.num_frames} frames{flows} in the folder"
     if probe.num_frames is not None and probe.num_frames < dataset.min_frames:
-        plural = "" if probe.num_frames == 1 else "s"
-        return f"too short: {probe.num_frames} frame{plural}, {dataset.min_frames} are needed"
+        return f"too short: {counted(probe.num_frames, 'frame')}, {dataset.min_frames} are needed"
     is_segment = video.trim and not FORMATS[dataset.format].often_pretrimmed
     if is_segment and (reason := _short_part(video, probe, dataset.min_frames)):
         return reason
@@ -156,11 +156,8 @@ def _short_part(video: ListedVideo, probe: Probe, min_frames: int) -> str:
     held = round((end - video.start) * probe.fps)
     if held >= min_frames:
         return ""
-    plural = "" if held == 1 else "s"
-    return (
-        f"too short: {held} frame{plural} of the file lie in the part from {video.start:g} to {video.end:g} s, "
-        f"{min_frames} are needed"
-    )
+    part = f"the part from {video.start:g} to {video.end:g} s"
+    return f"too short: {counted(held, 'frame')} of the file lie in {part}, {min_frames} are needed"
 
 
 def _part_of_source(video: ListedVideo, probe: Probe) -> ListedVideo:
@@ -427,11 +424,12 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         videos, grouping, origin = _group_and_split(listing, videos, usable, dataset, output)
         if listing.drawn and not dataset.cross_validation:
             videos = apply_filter(videos, Filter(**dataset.filter.model_dump(include={"per_class", "total", "seed"})))
-        is_flip_safe = False
+        has_events = dataset.window is not None
+        is_flip_safe, file_findings = False, []
         if FORMATS[dataset.format].is_custom:
             trained = [video for video in videos if video.id in usable and "train" in video.subsets]
-            is_flip_safe, flips = check_flips(labeled_files(trained, probes), has_events=dataset.window is not None)
-            grouping.findings.append(flips)
+            is_flip_safe, flips = check_flips(labeled_files(trained, probes), has_events)
+            file_findings.append(flips)
         if dataset.max_seconds is not None:
             videos = [_middle(video, probes[video.path], dataset.max_seconds) for video in videos]
         unusable = {video.id for video in videos if _reason(video, probes[video.path], dataset)}
@@ -462,7 +460,11 @@ def build_manifest(specification: ManifestSpec, output: Path, num_workers: int) 
         # A fusion has its own check for several labels.
         has_several = dataset.has_boxes or dataset.cross_validation is not None
         findings = manifest_findings(columns, dataset.num_splits, has_several, origin, grouping.doubt, listing.skipped)
-        findings += grouping.findings + footage_findings({video.id: probes[video.path] for video in accepted})
+        findings += grouping.findings
+        if has_events:
+            findings = [finding.in_chunks() for finding in findings]
+        footage = {video.names[0] if has_events else video.id: probes[video.path] for video in accepted}
+        findings += file_findings + footage_findings(footage)
         logger.info(findings_text(findings, f"Data checks of {name}"))
         # Official classes count without a video too, unless the filter is to leave some out.
         official = None if dataset.filter.classes or dataset.filter.largest_classes else listing.classes

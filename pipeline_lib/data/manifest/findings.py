@@ -1,16 +1,17 @@
 """Summarize a manifest: counts of usable and rejected videos, and data checks for the terminal and the report."""
 
+import re
 import textwrap
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from html import escape
 from pathlib import Path
 from typing import Any, Literal
 
 import pyarrow.compute as pc
 
-from pipeline_lib.artifacts.layout import MANIFEST, SUMMARY
+from pipeline_lib.artifacts.layout import EVENTS, MANIFEST, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
@@ -62,8 +63,9 @@ def check_fraction(name: str, dataset: DatasetConfig, columns: dict[str, list[An
         reason_code(reason): f"{id}: {reason}" for id, reason in zip(columns["id"], columns["reason"], strict=True)
     }
     lines = [f"  - {count} × {code}, e.g. {example[code]}" for code, count in reasons.most_common()]
+    noun = "videos" if dataset.window is None else "chunks"
     raise UserError(
-        f"{name}: {total - accepted} of {total} listed videos are unusable ({fraction:.0%}; "
+        f"{name}: {total - accepted} of {total} listed {noun} are unusable ({fraction:.0%}; "
         f"datasets.{name}.max_reject_fraction allows {dataset.max_reject_fraction:.0%}):\n"
         + "\n".join(lines)
         + f"\nLooked in {searched}{there and f': {there}'}. docs/manifests.md explains the reasons."
@@ -85,6 +87,7 @@ class Finding:
         done: What the pipeline did about it.
         advice: What the user can do, or empty.
         examples: A few of the affected videos, groups or classes (see :func:`first_few`).
+        unit: What ``num_videos`` counts.
     """
 
     check: str
@@ -94,6 +97,22 @@ class Finding:
     done: str
     advice: str = ""
     examples: str = ""
+    unit: Literal["video", "chunk"] = "video"
+
+    @property
+    def count(self) -> str:
+        """The number with its unit, such as ``3 videos``. Empty for 0."""
+        return counted(self.num_videos, self.unit) if self.num_videos else ""
+
+    def in_chunks(self) -> "Finding":
+        """Reword a finding about the rows of a manifest for long recordings, whose rows are chunks."""
+        found, done = (re.sub(r"\bvideo(?=s?\b)", "chunk", text) for text in (self.found, self.done))
+        return replace(self, found=found, done=done, unit="chunk")
+
+
+def counted(number: int, noun: str) -> str:
+    """Return ``1 frame`` or ``2 frames``."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def first_few(names: Iterable[str], limit: int = 5) -> str:
@@ -117,7 +136,7 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks") -> st
     """Format findings for a terminal. Warnings are marked with ``!``."""
     lines = [title]
     for finding in findings:
-        count = f" ({finding.num_videos} video{'s' * (finding.num_videos != 1)})" if finding.num_videos else ""
+        count = f" ({finding.count})" if finding.count else ""
         parts = {
             "  ! " if finding.level == "warning" else "  - ": finding.found + count,
             "      Which: ": finding.examples,
@@ -133,13 +152,13 @@ def findings_text(findings: Sequence[Finding], title: str = "Data checks") -> st
 def findings_html(findings: Sequence[Finding]) -> str:
     """Format findings as an HTML table with the report's CSS classes. All text is escaped."""
     rows = [
-        '<tr><th class="left">Found</th><th>Videos</th><th class="left">Done</th><th class="left">You can</th></tr>'
+        '<tr><th class="left">Found</th><th>Affects</th><th class="left">Done</th><th class="left">You can</th></tr>'
     ]
     for finding in findings:
         mark = '<b class="bad">Warning:</b> ' * (finding.level == "warning")
         examples = finding.examples and f'<br><span class="soft">{escape(finding.examples)}</span>'
         rows.append(
-            f'<tr><td class="left">{mark}{escape(finding.found)}{examples}</td><td>{finding.num_videos or "–"}</td>'
+            f'<tr><td class="left">{mark}{escape(finding.found)}{examples}</td><td>{finding.count or "–"}</td>'
             f'<td class="left">{escape(finding.done)}</td><td class="left">{escape(finding.advice)}</td></tr>'
         )
     return '<div class="scroll"><table class="wide">\n' + "\n".join(rows) + "\n</table></div>"
@@ -165,11 +184,9 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
             known = ", ".join(sorted(summary.reasons)) or "none"
             raise UserError(f"no video of {folder} has the reason {reason!r}; there are: {known}.")
         return "\n".join("\t".join(map(one_line, (row["id"], row["path"], row["reason"]))) for row in matching)
-    lines = [
-        f"{summary.dataset} ({summary.format}): {table.num_rows} videos of {len(summary.classes)} classes",
-        f"digest {summary.digest}",
-        "",
-    ]
+    noun = "chunks" if EVENTS in summary.tables else "videos"
+    title = f"{summary.dataset} ({summary.format}): {table.num_rows} {noun} of {len(summary.classes)} classes"
+    lines = [title, f"digest {summary.digest}", ""]
     statuses = [ACCEPTED, REJECTED, MISSING]
     rows = []
     for split, subsets in summary.subsets.items():
@@ -182,7 +199,7 @@ def check_table(folder: Path, reason: str | None = None, limit: int = 3) -> str:
     lines += ["", findings_text(read_findings(folder))]
     if unusable:
         reasons = [[code, str(count)] for code, count in summary.reasons.items()]
-        lines += ["", text_table(["reason", "videos"], reasons), ""]
+        lines += ["", text_table(["reason", noun], reasons), ""]
         num_examples: Counter[str] = Counter()
         for row in unusable:
             code = reason_code(row["reason"])

@@ -21,9 +21,16 @@ import pyarrow as pa
 
 from pipeline_lib.artifacts.layout import EVENTS, WINDOWS
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.datasets.annotation_files import all_sources, annotation, number, parse_rows, sniff_rows
+from pipeline_lib.data.datasets.annotation_files import (
+    all_sources,
+    annotation,
+    number,
+    parse_rows,
+    raise_bad_rows,
+    sniff_rows,
+)
 from pipeline_lib.data.datasets.custom import in_all_splits, parse_interval, parse_subset
-from pipeline_lib.data.manifest.matching import FileIndex, match, split_suffix
+from pipeline_lib.data.manifest.matching import FileIndex, split_suffix
 from pipeline_lib.data.manifest.probe_pool import probe_safely
 from pipeline_lib.data.manifest.schema import ListedVideo, Listing
 from pipeline_lib.utils.errors import UserError
@@ -37,6 +44,7 @@ WINDOWS_PER_SPAN = 4
 """Training windows overlap, so that this many cover each moment."""
 # Annotators round the end of the last event up.
 _TOLERANCE_SECONDS = 1.0
+_OVERLAP_SECONDS = 0.1
 _TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))")
 
 
@@ -105,10 +113,11 @@ def _warn_of_points(path: Path, labels: Iterable[str]) -> None:
 def _read_boris_export(path: Path) -> Iterator[Row]:
     """Read BORIS's "Export aggregated events" in CSV or TSV."""
     points = []
-    for line, row in sniff_rows(path, ("observation id", "behavior", "behavior type", "start (s)", "stop (s)")):
+
+    def parse(row: dict[str, str], line: int) -> list[Row]:
         if row["behavior type"] == "POINT":
             points.append(row["behavior"])
-            continue
+            return []
         start, end = (number(row[column], path, line, column) for column in ("start (s)", "stop (s)"))
         offset = number(row.get("time offset (s)") or "0", path, line, "time offset (s)")
         # Before version 8 the file is in `Media file`, and since then in `Source`, as `player #1:a.mp4;b.mp4|player …`.
@@ -116,8 +125,11 @@ def _read_boris_export(path: Path) -> Iterator[Row]:
         durations = row.get("media duration (s)", "").partition("|")[0].split(";")[: len(files) - 1]
         lengths = [number(text, path, line, "media duration (s)") for text in durations]
         event = Event(row["behavior"], start - offset, end - offset)
-        yield from _boris_rows(f"{path}:{line}", row["observation id"], files, lengths, event)
+        return list(_boris_rows(f"{path}:{line}", row["observation id"], files, lengths, event))
+
+    rows = parse_rows(path, ("observation id", "behavior", "behavior type", "start (s)", "stop (s)"), parse)
     _warn_of_points(path, points)
+    return itertools.chain.from_iterable(rows)
 
 
 def _read_boris_project(path: Path) -> Iterator[Row]:
@@ -167,37 +179,58 @@ def read_rows(path: Path) -> list[Row] | None:
     return None
 
 
+def _open_recording(row: Row, file: str, dataset: DatasetConfig) -> Recording:
+    """Return a recording without events, given the first row that names it and the file that matches it."""
+    if not file:
+        raise UserError(f"there is no file {row.path} in {', '.join(dataset.videos)}.")
+    probe = probe_safely(file, decode=False)
+    if probe.usable and not probe.seconds:
+        probe = probe_safely(file)
+    if not probe.usable or not probe.seconds:
+        raise UserError(f"{row.path} cannot be used ({probe.problem or 'no duration'}).")
+    return Recording(row.path, row.group, row.subset, probe.late + probe.seconds)
+
+
+def _add_event(recording: Recording, row: Row) -> None:
+    if (row.group, row.subset) != (recording.group, recording.subset):
+        raise UserError(f"{row.path} has another group or subset in an earlier line.")
+    if (event := row.event) is None or event.label == BACKGROUND:
+        return
+    if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:
+        raise UserError(
+            f"{event.label} from {event.start:g} to {event.end:g} s lies outside {row.path}, which ends at "
+            f"{recording.seconds:.2f} s. Times are in seconds."
+        )
+    recording.events.append(event._replace(end=min(event.end, recording.seconds)))
+
+
 def read_recordings(dataset: DatasetConfig) -> list[Recording]:
-    """Read the annotations, and check each event against the duration of its video."""
+    """Read the annotations, and raise one error for all missing videos and all events outside their video."""
     path = annotation(dataset, "events")
     if not (rows := read_rows(path)):
         raise UserError(f"{path} has no events. It needs the columns path,label,start,end (docs/timelines.md).")
-    index, recordings = FileIndex(dataset.videos), dict[str, Recording]()
-    files: dict[str, str] = {}
-    for row in rows:
-        if row.path not in files:
+    index, files = FileIndex(dataset.videos), {}
+    for name in {row.path for row in rows}:
+        files[name] = index.find(name) or ""
+        if not files[name] and (".boris" in path.suffixes or "\\" in name):
             # A BORIS project often comes from another computer.
-            names = (row.path, *[PureWindowsPath(row.path).name] * (".boris" in path.suffixes or "\\" in row.path))
-            (files[row.path],) = match([ListedVideo(row.path, (), (), names)], index)
-        if not (file := files[row.path]):
-            raise UserError(f"{row.origin}: there is no file {row.path} in {', '.join(dataset.videos)}.")
-        if file not in recordings:
-            probe = probe_safely(file, decode=False)
-            probe = probe if probe.seconds or not probe.usable else probe_safely(file)
-            if not probe.usable or not probe.seconds:
-                raise UserError(f"{row.origin}: {row.path} cannot be used ({probe.problem or 'no duration'}).")
-            recordings[file] = Recording(row.path, row.group, row.subset, probe.late + probe.seconds)
-        recording = recordings[file]
-        if (row.group, row.subset) != (recording.group, recording.subset):
-            raise UserError(f"{row.origin}: {row.path} has another group or subset in an earlier line.")
-        if (event := row.event) is None or event.label == BACKGROUND:
+            files[name] = index.find(PureWindowsPath(name).name) or ""
+    recordings: dict[str, Recording] = {}
+    problems, unusable = [], set[str]()
+    for row in rows:
+        # A bad file is reported once, so that its many events do not hide the other problems.
+        if row.path in unusable:
             continue
-        if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:
-            raise UserError(
-                f"{row.origin}: {event.label} from {event.start:g} to {event.end:g} s lies outside {row.path}, which "
-                f"ends at {recording.seconds:.2f} s. Times are in seconds."
-            )
-        recording.events.append(event._replace(end=min(event.end, recording.seconds)))
+        file = files[row.path]
+        try:
+            if file not in recordings:
+                recordings[file] = _open_recording(row, file, dataset)
+            _add_event(recordings[file], row)
+        except UserError as error:
+            problems.append(f"{row.origin}: {error}")
+            if file not in recordings:
+                unusable.add(row.path)
+    raise_bad_rows(problems)
     return list(recordings.values())
 
 
@@ -210,12 +243,13 @@ def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -
     return targets
 
 
-def has_overlaps(rows: Iterable[Row], tolerance: float = 0.1) -> bool:
-    """Return whether events of different classes overlap by more than ``tolerance`` seconds."""
+def has_overlaps(rows: Iterable[Row]) -> bool:
+    """Return whether events of different classes overlap by more than an annotator's imprecision."""
     ends: dict[str, dict[str, float]] = defaultdict(dict)
     events = [(row.event, row.path) for row in rows if row.event and row.event.label != BACKGROUND]
     for event, path in sorted(events, key=lambda pair: pair[0].start):
-        if any(min(end, event.end) - event.start > tolerance for key, end in ends[path].items() if key != event.label):
+        other_ends = [end for label, end in ends[path].items() if label != event.label]
+        if any(min(end, event.end) - event.start > _OVERLAP_SECONDS for end in other_ends):
             return True
         ends[path][event.label] = max(event.end, ends[path].get(event.label, 0.0))
     return False

@@ -140,7 +140,13 @@ class Extractor:
 
         source = open_file(video, formats, self.num_threads)
         tracks, cache = [self._track(model, source.native_fps) for model in self.models], output.with_suffix(".part")
-        scan = Scan(source, tracks, cache, digest(file_identity(video)))
+        try:
+            scan = Scan(source, tracks, cache, digest(file_identity(video)))
+        except UserError:
+            # Keep the folder only if the next run can resume from it.
+            if not any(blob.stat().st_size for blob in cache.rglob("blob")):
+                shutil.rmtree(cache, ignore_errors=True)
+            raise
         length, widths = scan.shapes[0][0], [width for _, width in scan.shapes]
         # A transposed array in Fortran order has the same bytes, so neither layout has to fit in memory.
         shape = (sum(widths), length) if self.transpose else (length, sum(widths))

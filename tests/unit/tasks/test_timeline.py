@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import re
 import subprocess
 from pathlib import Path
 
@@ -12,11 +13,14 @@ import torch
 from sklearn.metrics import f1_score
 
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import read_listing
+from pipeline_lib.data.manifest.build import build_manifest
+from pipeline_lib.data.manifest.findings import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.fit.model import whole_frames
 from pipeline_lib.fit.setup import config_text, look
-from pipeline_lib.tasks.timeline import scan, write
+from pipeline_lib.tasks.timeline import features, scan, write
 from pipeline_lib.tasks.timeline.events import Event, read_recordings, read_rows
 from pipeline_lib.tasks.timeline.metrics import segmentation_metrics
 from pipeline_lib.tasks.timeline.model import Timeline, fit_bias, posterior
@@ -105,6 +109,33 @@ def test_windows_have_the_labels_at_their_centers_and_a_recording_is_one_group(f
 def test_a_bad_event_is_reported_with_its_line(folder: Path, row: str) -> None:
     with pytest.raises(UserError, match=r"events\.csv:3: "):
         look(listed(folder, "long.mp4,walk,0,4", row))
+
+
+def test_missing_files_and_events_outside_their_video_are_reported_together(folder: Path) -> None:
+    rows = ("gone.mp4,walk,1,2", "gone.mp4,walk,3,4", "short.mp4,walk,8,14", "long.mp4,walk,0,4", "long.mp4,a,200,201")
+    with pytest.raises(UserError, match="3 rows cannot be used") as error:
+        look(listed(folder, *rows))
+    assert re.findall(r"events\.csv:(\d): ", str(error.value)) == ["2", "4", "6"]
+
+
+def test_the_data_checks_tell_chunks_from_videos(folder: Path, tmp_path: Path) -> None:
+    dataset = look(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2")).dataset
+    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
+    text = " ".join(check_table(tmp_path / "manifests" / "a").split())
+    assert "3 chunks of 2 classes" in text and "3 chunks in 2 groups" in text and "3 videos" not in text
+
+
+def test_a_video_that_does_not_decode_leaves_no_part_folder(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    frames = FrameFormat(short_side=32)
+    track = scan.Track(1.0, 1.0, frames, whole_frames(4, 16), lambda batch: batch["rgb"], torch.device("cpu"))
+    source = scan.Source("a", lambda _: (jpeg for jpeg in ()), frames, 10.0, 10.0, 10.0)
+    monkeypatch.setattr(features, "open_file", lambda *_: source)
+    monkeypatch.setattr(features.Extractor, "_track", lambda *_: track)
+    with pytest.raises(UserError, match="no frame decodes"):
+        features.Extractor([None], 4, None, 1.0, False, "cpu", 1).write(folder / "short.mp4", tmp_path / "a.npy")
+    assert not list(tmp_path.iterdir())
 
 
 def test_times_under_other_names_are_not_ignored(folder: Path) -> None:
