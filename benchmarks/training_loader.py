@@ -72,7 +72,7 @@ def batches(index: ClipIndex, num_batches: int, stock: bool) -> Iterator[Batch]:
     clips = TimedClips(ClipReader(index, ("rgb", "flow")), SAMPLING, seed=0, horizontal_flip=True)
     samples = np.arange(num_batches * BATCH_SIZE).reshape(-1, BATCH_SIZE).tolist()
     if not stock:
-        return iter(clip_loader(clips, samples, num_workers=1))
+        return clip_loader(clips, samples, num_workers=1)
     loader = DataLoader(clips, batch_sampler=samples, num_workers=1, collate_fn=dict)
     return ({name: tensor.clone() for name, tensor in batch.items()} for batch in loader)
 

@@ -18,7 +18,7 @@ from common import emit, say
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.tvl1.method import create, opencv_object
-from pipeline_lib.motion.tvl1.torch_solver import MAX_ITERATIONS, level_sizes
+from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, level_sizes
 from pipeline_lib.motion.visualize import summarize
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))

@@ -56,7 +56,8 @@ class TVL1Parameters(MotionParameters):
 
     mode: Literal["fixed", "opencv", "library"] = "fixed"
     """``fixed``: run ``iterations`` iterations per warp, without a convergence test. ``opencv``: apply OpenCV's
-    stopping criterion to each frame pair. ``library``: call OpenCV itself (the slow reference)."""
+    stopping criterion to each frame pair. ``library``: call OpenCV itself (the slow reference). Only ``fixed`` runs
+    on a GPU."""
     tau: float = Field(default=0.25, gt=0)
     """Time step of the dual update."""
     lambda_: float = Field(default=0.15, gt=0, alias="lambda")
@@ -79,7 +80,7 @@ class TVL1Parameters(MotionParameters):
 
     @property
     def uses_gpu(self) -> bool:
-        return self.mode != "library"
+        return self.mode == "fixed"
 
 
 class FarnebackParameters(MotionParameters):

@@ -339,7 +339,8 @@ def _run(shard: Shard, targets: Sequence[_Target], spec: MotionSpec, num_threads
                 else:
                     for jpegs, target, rows in zip(video.jpegs, targets, images, strict=True):
                         jpegs += [encoders.submit(encode_image, row, target.kind.jpeg_quality) for row in rows]
-                    is_first, num_pairs = num_pairs == 0, num_pairs + len(images[0])
+                    is_first = num_pairs == 0
+                    num_pairs += len(images[0])
                     if is_first and method.device.type == "cpu" and kind.uses_gpu:
                         _log_estimate(spec, num_pairs / seconds["device"], total_pairs - num_pairs)
             if chunk.is_last:

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import cv2
 import numpy as np
@@ -21,7 +21,6 @@ from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.records import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import Motion
-from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.motions import PrecomputedParameters
 from pipeline_lib.config.stage_modules import motion_modules
@@ -109,7 +108,7 @@ def pack_motion(
     result are those of ``extract_motion``. As there, frames without a pair repeat the nearest field.
     """
     kind = spec.motion_kind
-    params = parsed(PrecomputedParameters, kind.parameters, f"motion {spec.motion}: parameters")
+    params = cast(PrecomputedParameters, kind.parsed_parameters)
     quantization = Quantization.of(kind)
     entries = read_shard_list(videos)
     skipped = eval_only(entries) if kind.training_videos_only else []

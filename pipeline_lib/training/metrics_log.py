@@ -102,7 +102,7 @@ class MetricsLog:
     """
 
     def __init__(self, path: Path, tensorboard: Path | None, content: bytes, step: int) -> None:
-        self._path, self.content, self._pending = path, content, b""
+        self._path, self.content = path, bytearray(content)
         write_bytes(path, content)
         self._writer: Any = None
         if tensorboard is not None:
@@ -112,9 +112,8 @@ class MetricsLog:
 
     def write(self, step: int, values: Mapping[str, float], timed: Mapping[str, float]) -> None:
         """Log one line. ``timed`` (throughput, memory) goes to TensorBoard only."""
-        # Buffer lines until the next checkpoint. Resuming discards later lines anyway, and this way a temporarily full
-        # disk loses none.
-        self._pending += (json.dumps({"step": step, **values}) + "\n").encode()
+        # The file is only written with a checkpoint, because resuming discards later lines anyway.
+        self.content += (json.dumps({"step": step, **values}) + "\n").encode()
         try:
             if self._writer is not None:
                 for name, value in {**values, **timed}.items():
@@ -124,14 +123,13 @@ class MetricsLog:
             self._writer = None
 
     def flush(self) -> bytes:
-        """Write the buffered lines and return the whole log. If the disk is full, they stay buffered."""
-        content = self.content + self._pending
+        """Write the whole log to its file, and return it."""
+        content = bytes(self.content)
         write_bytes(self._path, content)
-        self.content, self._pending = content, b""
         return content
 
     def close(self) -> None:
-        """Close the TensorBoard writer. Lines logged since the last checkpoint are dropped."""
+        """Close the TensorBoard writer."""
         if self._writer is not None:
             with suppress(OSError):
                 self._writer.close()
@@ -174,7 +172,7 @@ class Metrics:
         self.recipe, self.label, self.device = recipe, label, device
         self.losses = AverageMeter()
         self._path, self._tensorboard, self.log = log, tensorboard, b""
-        """Log contents up to the last checkpoint."""
+        """The log before and after ``shown``: that of the resumed checkpoint, then the whole one."""
         self._log: MetricsLog | None = None
         self._progress: Progress | None = None
         self._validation = ""
@@ -191,6 +189,7 @@ class Metrics:
             with Progress(self.label, self.recipe.num_steps, "steps", initial=step) as self._progress:
                 yield
         finally:
+            self.log = bytes(self._log.content)
             self._log.close()
 
     def step_done(self, step: int, lr: float) -> None:
@@ -221,9 +220,8 @@ class Metrics:
     def state(self) -> dict[str, Any]:
         """Flush the log and return the state to checkpoint. Call on rank 0 only."""
         assert self._log is not None
-        self.log = self._log.flush()
         # Embed the log in the checkpoint, so that one checksum covers both and they cannot get out of sync.
-        return {"means": self.losses.state(), "log": self.log.decode()}
+        return {"means": self.losses.state(), "log": self._log.flush().decode()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Load the state from a checkpoint. Call before the log is opened."""

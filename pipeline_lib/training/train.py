@@ -224,9 +224,9 @@ def train(
             cuda_graph = False
         validation = None
         if validation_index is not None:
-            task, modality = load_task(spec.objective.task or "classification"), spec.modality
+            task = load_task(spec.objective.task or "classification")
             validation = Validation(
-                validation_index, recipe, task, modality, spec.seed, plan.micro_batch, ranks, workers
+                validation_index, recipe, task, spec.modality, spec.seed, plan.micro_batch, ranks, workers
             )
 
         # What is written on the way.

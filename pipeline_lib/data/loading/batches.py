@@ -85,7 +85,9 @@ def to_model_input(batch: dict[str, torch.Tensor], device: torch.device) -> dict
         clip = augment_colors(inputs["rgb"], batch["colors"]) if "colors" in batch else inputs["rgb"]
         inputs["rgb"] = normalize_rgb(flip_clips(clip, flip) if batch["flip"].any() else clip)
     if "flow" in inputs:
-        clip = flip_clips(inputs["flow"], flow_flip) if batch.get("flow_flip", batch["flip"]).any() else inputs["flow"]
+        # Ask the CPU's copy, which needs no synchronization.
+        any_flipped = batch.get("flow_flip", batch["flip"]).any()
+        clip = flip_clips(inputs["flow"], flow_flip) if any_flipped else inputs["flow"]
         if "flow_stored" in batch:
             inputs["flow"] = normalize_motion(clip, *batch["flow_stored"].tolist())
         else:

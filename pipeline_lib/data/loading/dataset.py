@@ -41,7 +41,7 @@ from pipeline_lib.data.loading.sampling import (
     num_uniform,
     random_request,
 )
-from pipeline_lib.data.loading.transport import ReceivedBatches, empty_clips, shared, use_shared_buffers
+from pipeline_lib.data.loading.transport import empty_clips, receive_batches, shared, use_shared_buffers
 from pipeline_lib.utils.errors import UserError
 
 Batch: TypeAlias = dict[str, Tensor]
@@ -325,8 +325,8 @@ def _prepare_worker(_worker: int) -> None:
 
 def clip_loader(
     dataset: Dataset[Batch], batches: Iterable[Any], num_workers: int, pin_memory: bool = False, batch_bytes: int = 0
-) -> ReceivedBatches:
-    """Build a dataloader that calls ``dataset.__getitems__`` with each of ``batches``, for any number of workers.
+) -> Iterator[Batch]:
+    """Start a dataloader that calls ``dataset.__getitems__`` with each of ``batches``, for any number of workers.
 
     ``batch_bytes``, the size of the largest batch, limits the prefetch factor.
     """
@@ -346,4 +346,4 @@ def clip_loader(
         prefetch_factor=max(1, min(4, _WAITING_BYTES // max(1, num_workers * batch_bytes))) if num_workers else None,
         worker_init_fn=_prepare_worker,
     )
-    return ReceivedBatches(loader)
+    return receive_batches(loader)

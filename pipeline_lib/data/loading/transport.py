@@ -119,45 +119,36 @@ def _kill_workers_at_exit() -> None:
     atexit.register(end)
 
 
-class ReceivedBatches:
-    """Wraps a dataloader that collates with :func:`shared`, restoring tensors and reporting worker failures."""
+def receive_batches(loader: "DataLoader[Any]") -> Iterator[dict[str, torch.Tensor]]:
+    """Start a dataloader that collates with :func:`shared`, so that it prefetches while the caller sets up.
 
-    def __init__(self, loader: "DataLoader[dict[str, torch.Tensor]]") -> None:
-        self._loader = loader
+    The iterator raises ``UserError`` if a worker raised one or was killed.
+    """
+    _kill_workers_at_exit()
+    # Python also keeps multiprocessing semaphores in /dev/shm.
+    with named_faults(Path(SHARED_MEMORY)):
+        return _received(iter(loader))
 
-    def __iter__(self) -> Iterator[dict[str, torch.Tensor]]:
-        """Start the workers eagerly, so they prefetch while the caller sets up.
 
-        Raises:
-            OSError: If there is no space for the workers' semaphores.
-            UserError: If a worker raised one or was killed.
-        """
-        _kill_workers_at_exit()
-        # Python also keeps multiprocessing semaphores in /dev/shm.
-        with named_faults(Path(SHARED_MEMORY)):
-            batches = iter(self._loader)
-        return self._received(batches)
-
-    @staticmethod
-    def _received(batches: Iterator[Any]) -> Iterator[dict[str, torch.Tensor]]:
-        try:
-            while True:
-                try:
-                    batch = next(batches, None)
-                except RuntimeError as error:
-                    # Exceptions raised inside a worker ("in DataLoader worker process") are bugs, so re-raise.
-                    if "DataLoader worker (pid" not in str(error):
-                        raise
-                    reason = str(error).splitlines()[0]
-                    raise UserError(
-                        f"a data loader worker died ({reason}), most likely because it ran out of memory. Use fewer "
-                        "workers (--num-workers) or request more memory, and run the same command again to resume."
-                    ) from error
-                if batch is None:
-                    return
-                if isinstance(batch, UserError):
-                    raise batch
-                yield batch.take() if isinstance(batch, SharedBatch) else batch
-        finally:
-            # Workers exit with the iterator, which a traceback would keep alive.
-            del batches
+def _received(batches: Iterator[Any]) -> Iterator[dict[str, torch.Tensor]]:
+    try:
+        while True:
+            try:
+                batch = next(batches, None)
+            except RuntimeError as error:
+                # Exceptions raised inside a worker ("in DataLoader worker process") are bugs, so re-raise.
+                if "DataLoader worker (pid" not in str(error):
+                    raise
+                reason = str(error).splitlines()[0]
+                raise UserError(
+                    f"a data loader worker died ({reason}), most likely because it ran out of memory. Use fewer "
+                    "workers (--num-workers) or request more memory, and run the same command again to resume."
+                ) from error
+            if batch is None:
+                return
+            if isinstance(batch, UserError):
+                raise batch
+            yield batch.take() if isinstance(batch, SharedBatch) else batch
+    finally:
+        # Workers exit with the iterator, which a traceback would keep alive.
+        del batches

@@ -1,4 +1,4 @@
-"""Numba implementation of TV-L1 for the CPU, one pair per thread. ``torch_solver`` is the reference.
+"""Numba implementation of TV-L1 for the CPU, one pair per thread.
 
 All iterations of a warp run in a single wavefront sweep, with iteration k one row behind iteration k − 1. The active
 rows stay in L2 cache, so a level is read from memory once per warp instead of once per iteration.
@@ -29,7 +29,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.motion.tvl1.torch_solver import CUBIC_A, FLT_EPSILON, has_large_motion, iteration_bounds, level_sizes
+from pipeline_lib.motion.tvl1.pyramid import CUBIC_A, FLT_EPSILON, has_large_motion, iteration_bounds, level_sizes
 
 MARGIN = 4
 LEFT = 16

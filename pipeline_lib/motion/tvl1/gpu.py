@@ -23,7 +23,7 @@ import triton
 import triton.language as tl
 
 from pipeline_lib.config.motions import TVL1Parameters
-from pipeline_lib.motion.tvl1.torch_solver import (
+from pipeline_lib.motion.tvl1.pyramid import (
     FLT_EPSILON,
     has_large_motion,
     iteration_bounds,

@@ -1,8 +1,8 @@
 """TV-L1 optical flow as a motion method, with Numba (CPU), Triton (GPU) and OpenCV backends."""
 
 import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache, partial
 from itertools import pairwise
 from subprocess import CalledProcessError
 
@@ -14,7 +14,7 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.base import MotionMethod, pair_indices
 from pipeline_lib.motion.tvl1.cpu import TVL1
-from pipeline_lib.motion.tvl1.torch_solver import MIN_SIDE, level_sizes, pyramid, tvl1_from_pyramids
+from pipeline_lib.motion.tvl1.pyramid import MIN_SIDE, level_sizes
 from pipeline_lib.utils.errors import UserError
 
 
@@ -78,13 +78,17 @@ class TVL1OnCPU(MotionMethod):
 
 
 class TVL1OnGPU(MotionMethod):
-    """Batched TV-L1 on the GPU, building each frame's pyramid once."""
+    """Batched TV-L1 in ``fixed`` mode on the GPU, building each frame's pyramid once."""
 
     versions = ("torch", "triton")
 
     def __init__(self, kind: Motion, device: torch.device, num_threads: int = 1) -> None:
         super().__init__(kind, device, num_threads)
-        self._batched: dict[tuple[int, int, int, int], Callable[[torch.Tensor], torch.Tensor]] = {}
+        # Imported lazily because CPU-only installs have no Triton.
+        from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
+
+        # One solver per shape. Their graphs hold memory, so only the four most recently used are kept.
+        self._solver = lru_cache(maxsize=4)(partial(BatchedTVL1, parameters=self.settings, device=device))
 
     def pairs_per_call(self, height: int, width: int) -> int:
         """Return enough pairs to saturate the GPU: 64 at 340×256, scaled by area (about 100 bytes per pixel)."""
@@ -95,32 +99,12 @@ class TVL1OnGPU(MotionMethod):
         height, width = frames.shape[1:3]
         level_sizes(height, width, self.settings)
         gray = torch.from_numpy(frames).to(self.device, non_blocking=True)[:, None]
-        if self.settings.mode == "opencv":
-            levels = pyramid(gray, self.settings)
-            first, second = (list(side) for side in zip(*pair_indices(len(frames), frame_offset), strict=True))
-            return tvl1_from_pyramids(
-                [level[first] for level in levels], [level[second] for level in levels], self.settings
-            )
         try:
             return self._solver(len(gray), height, width, frame_offset)(gray)
         except RuntimeError:
             # Free the cached graphs, so the caller can retry with a smaller batch after an OOM.
-            self._batched.clear()
+            self._solver.cache_clear()
             raise
-
-    def _solver(
-        self, num_frames: int, height: int, width: int, frame_offset: int
-    ) -> Callable[[torch.Tensor], torch.Tensor]:
-        """Return the solver for this shape. Graphs hold memory, so only the four most recently used are kept."""
-        # Imported lazily because CPU-only installs have no Triton.
-        from pipeline_lib.motion.tvl1.gpu import BatchedTVL1
-
-        key = (num_frames, height, width, frame_offset)
-        is_cached = key in self._batched
-        self._batched[key] = self._batched.pop(key) if is_cached else BatchedTVL1(*key, self.settings, self.device)
-        if len(self._batched) > 4:
-            del self._batched[next(iter(self._batched))]
-        return self._batched[key]
 
 
 def _start_triton() -> None:
@@ -141,4 +125,4 @@ def create(kind: Motion, device: torch.device, num_threads: int) -> MotionMethod
     if device.type == "cuda" and kind.uses_gpu:
         _start_triton()
         return TVL1OnGPU(kind, device)
-    return TVL1OnCPU(kind, device, num_threads)
+    return TVL1OnCPU(kind, torch.device("cpu"), num_threads)

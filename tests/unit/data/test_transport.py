@@ -59,9 +59,10 @@ def test_workers_start_although_opencv_has_threads() -> None:
 
 
 @pytest.mark.parametrize(("gigabytes", "waiting"), [(0, 4), (1, 4), (2, 2), (9, 1)])
-def test_fewer_large_batches_wait_in_memory(gigabytes: int, waiting: int) -> None:
+def test_fewer_large_batches_wait_in_memory(monkeypatch: pytest.MonkeyPatch, gigabytes: int, waiting: int) -> None:
+    monkeypatch.setattr("pipeline_lib.data.loading.dataset.receive_batches", lambda loader: loader)
     loader = clip_loader(Clips(), BATCHES, 2, batch_bytes=gigabytes * 2**30)  # type: ignore[arg-type]
-    assert loader._loader.prefetch_factor == waiting
+    assert loader.prefetch_factor == waiting  # type: ignore[attr-defined]
 
 
 @pytest.mark.slow

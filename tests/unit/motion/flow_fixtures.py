@@ -6,24 +6,15 @@ from pathlib import Path
 import cv2
 import numpy as np
 import simplejpeg
-import torch
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
-from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.data.video.shards import ShardPart
-from pipeline_lib.motion.tvl1 import torch_solver
-from pipeline_lib.motion.tvl1.torch_solver import pyramid
 
 
 def read_flo(path: Path) -> np.ndarray:
     """The true flow of a pair, float32 (2, H, W), from Middlebury's .flo file."""
     return np.ascontiguousarray(cv2.readOpticalFlow(str(path)).transpose(2, 0, 1))
-
-
-def defined_tvl1(first: torch.Tensor, second: torch.Tensor, parameters: TVL1Parameters) -> torch.Tensor:
-    """TV-L1 by its definition: gray frames (B, 1, H, W) to flow (B, 2, H, W)."""
-    return tvl1_from_pyramids(pyramid(first, parameters), pyramid(second, parameters), parameters)
 
 
 def read_clip(path: Path, short_side: int, start: int, count: int) -> np.ndarray:
@@ -76,38 +67,3 @@ def write_frames_shard(path: Path, videos: dict[str, Sequence[np.ndarray]], dige
 def specification(device: str = "cpu", **kind: object) -> MotionSpec:
     """A motion specification as a rule passes it."""
     return MotionSpec(dataset="set", frame_format="short64", motion="kind", motion_kind=Motion(**kind), device=device)
-
-
-def _level_fixed(
-    first: torch.Tensor, second: torch.Tensor, u: torch.Tensor, p: TVL1Parameters, all_iterations: torch.Tensor
-) -> torch.Tensor:
-    """Run all warps of one level, with extra iterations where ``all_iterations`` (B, 1, 1, 1) is True."""
-    min_iters, max_iters = torch_solver.iteration_bounds(p)
-    px, py = torch.zeros_like(u), torch.zeros_like(u)
-    for _ in range(p.num_warps):
-        warped = torch_solver._Warped(first, second, u)
-        if p.median_size > 1:
-            u = torch_solver.median_5x5(u)
-        for _ in range(min_iters):
-            u, px, py = torch_solver._iterate(warped, u, px, py, p)
-        for _ in range(max_iters - min_iters):
-            new_u, new_px, new_py = torch_solver._iterate(warped, u, px, py, p)
-            u = torch.where(all_iterations, new_u, u)
-            px, py = torch.where(all_iterations, new_px, px), torch.where(all_iterations, new_py, py)
-    return u
-
-
-def tvl1_from_pyramids(
-    first: list[torch.Tensor], second: list[torch.Tensor], parameters: TVL1Parameters
-) -> torch.Tensor:
-    """Compute the reference flow in plain PyTorch, also in mode ``fixed``, which the library has only as kernels."""
-    if parameters.mode == "opencv":
-        return torch_solver.tvl1_from_pyramids(first, second, parameters)
-    u = torch.zeros_like(first[-1][:, :2])
-    all_iterations = torch.ones(len(u), 1, 1, 1, dtype=torch.bool, device=u.device)
-    for source, target in zip(reversed(first), reversed(second), strict=True):
-        u = torch_solver.upsample_flow(u, source, parameters)
-        u = _level_fixed(source[:, :1], target, u, parameters, all_iterations)
-        if source is first[-1]:
-            all_iterations = torch_solver.has_large_motion(u, len(first), parameters).view(-1, 1, 1, 1)
-    return u

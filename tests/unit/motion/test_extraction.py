@@ -237,6 +237,7 @@ def test_absent_gpu_is_a_warning_with_an_estimate(
         ("frame_difference", {}),
         ("flow_edges", {"source": "farneback"}),
         ("tvl1", {"mode": "library"}),
+        ("tvl1", {"mode": "opencv"}),
     ],
 )
 def test_what_the_cpu_computes_takes_no_gpu(

@@ -10,10 +10,11 @@ import pytest
 import torch
 import yaml
 from documents import REPOSITORY
-from flow_fixtures import defined_tvl1, moving_frames, read_flo, textured, tvl1_from_pyramids
+from flow_fixtures import moving_frames, read_flo, textured
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from synthetic_flow import true_flow
+from tvl1_reference import defined_tvl1, median_5x5, tvl1_from_pyramids, warp_cubic
 
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.motions import TVL1Parameters
@@ -21,14 +22,7 @@ from pipeline_lib.data.synthetic.videos import render, sample_scene
 from pipeline_lib.motion.tvl1.cpu import TVL1
 from pipeline_lib.motion.tvl1.cpu import median_5x5 as median_network
 from pipeline_lib.motion.tvl1.method import opencv_object
-from pipeline_lib.motion.tvl1.torch_solver import (
-    MAX_ITERATIONS,
-    level_sizes,
-    median_5x5,
-    pyramid,
-    resize_linear,
-    warp_cubic,
-)
+from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, level_sizes, pyramid, resize_linear
 from pipeline_lib.motion.visualize import endpoint_error, summarize
 
 OPENCV, FIXED = TVL1Parameters(mode="opencv"), TVL1Parameters()

@@ -14,7 +14,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from flow_fixtures import defined_tvl1, moving_frames
+from flow_fixtures import moving_frames
+from tvl1_reference import defined_tvl1
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import TVL1Parameters
@@ -22,7 +23,7 @@ from pipeline_lib.motion.extract import motion_images
 from pipeline_lib.motion.tvl1 import gpu as tvl1_gpu
 from pipeline_lib.motion.tvl1.gpu import BLOCK, TILES, Tile
 from pipeline_lib.motion.tvl1.method import TVL1OnGPU
-from pipeline_lib.motion.tvl1.torch_solver import MAX_ITERATIONS, MIN_ITERATIONS
+from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, MIN_ITERATIONS
 
 # Triton decides at import whether it compiles or interprets: the interpreter needs a process of its own.
 _SCRIPT = """
@@ -178,7 +179,7 @@ def test_running_out_of_memory_gives_the_graphs_back(
     solvers: weakref.WeakSet[Any] = weakref.WeakSet()
 
     class Solver:
-        def __init__(self, num_frames: int, height: int, width: int, frame_offset: int, *_: Any) -> None:
+        def __init__(self, num_frames: int, height: int, width: int, frame_offset: int, **_: Any) -> None:
             self.num_pairs = num_frames - frame_offset
             if self.num_pairs + sum(solver.num_pairs for solver in solvers) > 4:
                 raise torch.OutOfMemoryError("CUDA out of memory")
