@@ -15,7 +15,7 @@ import numpy as np
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set
 from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, unsealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, digest, read_sealed_json, unsealed
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
@@ -37,6 +37,10 @@ def npy_bytes(arrays: Iterable[np.ndarray]) -> bytes:
 
 class PartialPredictions(Part):
     """The arrays of each finished video, from which an interrupted job resumes."""
+
+    def __init__(self, final: Path, origin: str) -> None:
+        # The key includes the format of the entries, so that a job starts again if its part has another format.
+        super().__init__(final, digest([origin, "npy"]))
 
     def add(self, id: str, *arrays: np.ndarray) -> None:
         """Store one video's arrays. Once this returns, they survive a killed process."""

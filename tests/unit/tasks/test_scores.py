@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from whole_scores import whole
 
+from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.tasks.classification.metrics import figures
 from pipeline_lib.tasks.classification.scores import LabeledVideo, ScoreFile, finish_scores, label_indices
@@ -75,6 +76,17 @@ def test_a_part_of_other_weights_is_not_resumed(tmp_path: Path) -> None:
     with PartialPredictions(tmp_path / "a.h5", "another") as part:
         assert part.resumed == 0
         assert part.done == set()
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_part_in_another_format_is_not_resumed(tmp_path: Path, has_marker: bool) -> None:
+    with Journal(tmp_path / "a.h5", "digest") as journal:
+        journal.append({"id": VIDEOS[0].id, "clips": 2}, [b"raw logits"])
+    if not has_marker:
+        (journal.folder / "digest").unlink()
+    make(tmp_path / "a.h5", [0, 1, 2])
+    make(tmp_path / "whole.h5", [0, 1, 2])
+    assert (tmp_path / "a.h5").read_bytes() == (tmp_path / "whole.h5").read_bytes()
 
 
 def test_a_journal_ahead_of_its_blob_is_cut(tmp_path: Path) -> None:
