@@ -120,7 +120,7 @@ def tables(
 ) -> None:
     """List the papers' tables and figures, and what you need to reproduce each."""
     from pipeline_lib.config.errors import nearest
-    from pipeline_lib.report.paper_tables.fidelity import counted, lacking, metric_names, missing
+    from pipeline_lib.report.paper_tables.fidelity import counted, metric_names, missing
     from pipeline_lib.utils.text import text_table
 
     plan = config.plan
@@ -131,7 +131,7 @@ def tables(
     selected = {name: known[name] for name in names or known}
     if as_json:
         entries = [
-            {"name": name, **table.model_dump(), "experiments": table.experiments, "missing": missing(plan, name)}
+            {"name": name, **table.model_dump(), "experiments": table.experiments, "missing": list(missing(plan, name))}
             for name, table in selected.items()
         ]
         common.print_json(entries)
@@ -148,7 +148,7 @@ def tables(
     else:
         rows = []
         for name, table in selected.items():
-            needs = lacking(plan, name) or ("nothing" if table.experiments else "")
+            needs = ", ".join(missing(plan, name).values()) or ("nothing" if table.experiments else "")
             rows.append([name, table.source, counted(table), needs, metric_names(table)])
         _print_table(("table", "paper", "coverage", "needs", "metrics"), rows)
         print("\n`flowdistill list tables NAME` shows a table's rows and what you need to run it.")

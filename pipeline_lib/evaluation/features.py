@@ -40,7 +40,6 @@ from pipeline_lib.evaluation.evaluate import load_evaluator
 from pipeline_lib.models.base import pooled
 from pipeline_lib.tasks.base import Forward, VideoOutputs
 from pipeline_lib.tasks.files import MAP, NUM_NEIGHBORS, PartialPredictions, overflow_error, read_metrics
-from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
@@ -125,8 +124,6 @@ def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_worker
     with Stage("retrieve", modules, output, root=root) as stage:
         run = load_evaluator(specification, root, num_workers)
         gallery, queries = (run.index(subset) for subset in ("train", "validation"))
-        if gallery.classes != queries.classes:
-            raise UserError(f"{run.summary}: train and validation differ in their classes.")
         parameters = run.parameters(gallery=gallery, queries=queries)
         if stage.reuse(parameters, run.inputs(gallery, queries), run.versions()):
             return read_metrics(output)

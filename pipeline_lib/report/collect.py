@@ -134,15 +134,17 @@ class Report:
         by_dataset: dict[str, Result] = {}
         for first, _ in self.pairs:
             by_dataset.setdefault(first.experiment.dataset, first)
-        for result in self.results:
-            if result.experiment.dataset not in by_dataset:
-                by_dataset[result.experiment.dataset] = _best(self.alike(result))
+        for results in self.groups:
+            by_dataset.setdefault(results[0].experiment.dataset, _best(results))
         return list(by_dataset.values())
 
-    def alike(self, result: Result) -> list[Result]:
-        """Return the results that have the task, dataset and protocol of ``result``."""
-        key = (result.task, result.experiment.dataset, result.protocol)
-        return [other for other in self.results if (other.task, other.experiment.dataset, other.protocol) == key]
+    @property
+    def groups(self) -> list[list[Result]]:
+        """The results, grouped by task, dataset and protocol."""
+        groups = defaultdict(list)
+        for result in self.results:
+            groups[result.task, result.experiment.dataset, result.protocol].append(result)
+        return list(groups.values())
 
     def of_task(self, task: str) -> TaskResults:
         """Select the results and pairs of one task."""
@@ -251,7 +253,7 @@ def _add_evaluations(report: Report, experiment: ReportedExperiment) -> None:
             report.results.append(Result(experiment, protocol, runs))
     if experiment.retrieval is not None:
         paths = {run_id: layout.retrieval(name, *run_id, experiment.retrieval) for run_id in run_ids}
-        runs = [EvaluatedRun(*run_id, read_metrics(path, "recall_at_1"), path) for run_id, path in paths.items()]
+        runs = [EvaluatedRun(*run_id, read_metrics(path), path) for run_id, path in paths.items()]
         report.retrievals.append(Result(experiment, experiment.retrieval, runs))
         report.inputs += paths.values()
     if experiment.features is not None:

@@ -32,7 +32,9 @@ def split_tile(findings: Sequence[Finding]) -> Tile:
     """Answer whether the split can be trusted, from the data checks of one or more datasets."""
     split = max((finding for finding in findings if finding.check == "split"), key=lambda one: one.level == "warning")
     others = sum(finding.level == "warning" and finding is not split for finding in findings)
-    detail = split.found + f" The data checks below have {others} more warning{'s' * (others > 1)}." * bool(others)
+    detail = split.found
+    if others:
+        detail += f" The data checks below have {others} more warning{'s' * (others > 1)}."
     answer, tone = ("With care", "bad") if split.level == "warning" else ("No leakage found", "good")
     return Tile("Can I trust the split?", answer, detail, tone)
 

@@ -148,7 +148,7 @@ class Table:
 
 def result_tables(report: Report) -> list[Table]:
     """Build one table per dataset and protocol, with rows in the order of the specification."""
-    return [_table(results) for result in report.results if (results := report.alike(result))[0] is result]
+    return [_table(results) for results in report.groups]
 
 
 def _table(results: Sequence[Result]) -> Table:
@@ -175,8 +175,10 @@ def _table(results: Sequence[Result]) -> Table:
         rows.append(row)
     # Rank only rows with the same videos as the first.
     ranked = [(row, mean) for row in rows if not row.marks and not math.isnan(mean := row.result.mean(columns[0].name))]
-    for row, mean in ranked if len(ranked) > 1 else ():
-        row.best = mean == (max if columns[0].rising else min)(value for _, value in ranked)
+    if len(ranked) > 1:
+        best = (max if columns[0].rising else min)(mean for _, mean in ranked)
+        for row, mean in ranked:
+            row.best = mean == best
     manifests = list(dict.fromkeys(run.metrics["manifest"] for run in runs))
     return Table(first.task, first.experiment.dataset, first.protocol, columns, manifests, rows, footnotes)
 

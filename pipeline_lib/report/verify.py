@@ -286,7 +286,8 @@ class Verification:
         corrupt, missing, unreadable = self.paths("corrupt"), self.paths("missing"), self.paths("unreadable")
         lines = []
         for title, paths in (("corrupt", corrupt), ("missing", missing)):
-            lines += [f"{title}:", *(f"  {path}: {self.files[path][1]}" for path in paths)] if paths else []
+            if paths:
+                lines += [f"{title}:", *(f"  {path}: {self.files[path][1]}" for path in paths)]
         if unreadable:
             lines += ["not read because of I/O errors:", *(f"  {self.files[path][1]}" for path in unreadable)]
         if corrupt:

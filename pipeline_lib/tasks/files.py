@@ -134,15 +134,9 @@ def overflow_error(what: str) -> UserError:
     )
 
 
-def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
-    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given."""
-    hint = "run the target evaluate first"
-    content = read_sealed_json(path, hint)
-    with corruption_named(path, hint):
-        if figure is not None:
-            content["metrics"][figure]
-        dict(content["metrics"])
-    return content
+def read_metrics(path: Path) -> dict[str, Any]:
+    """Read and verify ``metrics.json`` or ``retrieval.json``."""
+    return read_sealed_json(path, "run the target evaluate first")
 
 
 def manifest_hash(record: Record) -> str:

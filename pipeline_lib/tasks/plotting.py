@@ -48,12 +48,7 @@ MIN_POINTS = 3
 """Fewer points are told better by a table."""
 MARKERS = "osD^vPX*<>hp"
 
-STYLE: Any = {
-    "svg.fonttype": "none",
-    "font.family": "sans-serif",
-    "font.size": 10,
-    # Class names may contain dollar signs.
-    "text.parse_math": False,
+STYLE: Any = FILE_STYLE | {
     "axes.edgecolor": INK,
     "axes.labelcolor": INK,
     "axes.linewidth": 0.6,
@@ -126,7 +121,6 @@ def svg(figure: Figure, name: str, description: str) -> Markup:
     title = Markup("<title>{}</title>").format(description)
     text = re.sub(r"(<svg[^>]*?) width=\"[^\"]*\"", r"\1", text, count=1)
     text = re.sub(r"(<svg[^>]*?) height=\"[^\"]*\"", r"\1", text, count=1)
-    box = re.search(r'viewBox="0 0 ([\d.]+)', text)
-    width = float(box[1]) if box else figure.get_figwidth() * 72
+    width = float(re.findall(r'viewBox="0 0 ([\d.]+)', text)[0])
     text = re.sub(r"<svg([^>]*)>", rf'<svg\1 role="img" style="max-width:{width:.0f}pt">{title}', text, count=1)
     return Markup(text)

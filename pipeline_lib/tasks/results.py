@@ -64,6 +64,10 @@ class Result:
         """The splits of the runs, ascending."""
         return sorted({run.split for run in self.runs})
 
+    def runs_of(self, split: int) -> list[EvaluatedRun]:
+        """Return the runs of a split, sorted by seed."""
+        return sorted((run for run in self.runs if run.split == split), key=lambda run: run.seed)
+
     def mean(self, figure: str) -> float:
         """Return the mean of a metric over runs."""
         return float(np.mean([run.figure(figure) for run in self.runs]))
@@ -99,14 +103,10 @@ class Result:
 
 def runs_by_split(first: Result, second: Result) -> list[tuple[list[EvaluatedRun], list[EvaluatedRun]]]:
     """Return both experiments' runs, sorted by seed, for each common split. Raise ``UserError`` if there is none."""
-    common = sorted({run.split for run in first.runs} & {run.split for run in second.runs})
+    common = [split for split in first.splits if split in second.splits]
     if not common:
         raise UserError(f"{first.name} and {second.name} have no split in common.")
-    first_runs, second_runs = (
-        [sorted((run for run in result.runs if run.split == split), key=lambda run: run.seed) for split in common]
-        for result in (first, second)
-    )
-    return list(zip(first_runs, second_runs, strict=True))
+    return [(first.runs_of(split), second.runs_of(split)) for split in common]
 
 
 @dataclass(frozen=True)
@@ -198,13 +198,12 @@ class PredictionComparison:
 
 @dataclass(frozen=True)
 class Mistake:
-    """A misclassified video, with the probabilities of the predicted class and of its most probable label."""
+    """A misclassified video, with the probability of the predicted class."""
 
     id: str
     truth: str
     prediction: str
     confidence: float
-    label_prob: float
 
 
 @dataclass(frozen=True)

@@ -18,31 +18,20 @@ if TYPE_CHECKING:
     from pipeline_lib.orchestration.plan import Plan
 
 
-def missing(plan: "Plan", name: str) -> list[str]:
-    """Describe the datasets and pretrained weights that are still needed to run a table."""
-    table = plan.configuration.tables[name]
+def missing(plan: "Plan", name: str) -> dict[str, str]:
+    """Return description → short name of the datasets and pretrained weights that are still needed to run a table."""
     try:
-        runs = with_sources(plan.runs(*table.experiments))
+        runs = with_sources(plan.runs(*plan.configuration.tables[name].experiments))
     except UserError as error:
-        return [str(error)]
-    problems = [
-        f"dataset {dataset}: {missing_data(dataset, plan.configuration.datasets[dataset])[0]}"
-        for dataset in dict.fromkeys(run.dataset for run in runs)
-        if missing_data(dataset, plan.configuration.datasets[dataset])
-    ]
-    weight_paths = dict.fromkeys(path for run in runs if not run.members for path in run.source_weights)
-    problems += [
-        f"weights {plan.layout.key(path)}, which are fetched"
-        for path in weight_paths
-        if not path.is_file() and plan.layout.root / "imported" in path.parents
-    ]
-    return problems
-
-
-def lacking(plan: "Plan", name: str) -> str:
-    """Return the comma-separated names of the datasets and weights that a table still needs."""
-    words = [problem.partition(":")[0].partition(",")[0].split()[-1] for problem in missing(plan, name)]
-    return ", ".join(word.rpartition("/")[2].removesuffix(".safetensors") for word in words)
+        return {str(error): "a change of the config"}
+    needs = {}
+    for dataset in dict.fromkeys(run.dataset for run in runs):
+        if problems := missing_data(dataset, plan.configuration.datasets[dataset]):
+            needs[f"dataset {dataset}: {problems[0]}"] = dataset
+    for path in (path for run in runs if not run.members for path in run.source_weights):
+        if not path.is_file() and plan.layout.root / "imported" in path.parents:
+            needs[f"weights {plan.layout.key(path)}, which are fetched"] = path.stem
+    return needs
 
 
 def counted(table: PaperTable) -> str:
@@ -132,10 +121,8 @@ def direct_differences(run: Run, published: Config) -> list[str]:
     """Describe how ``run`` differs from its published configuration, ignoring its dependencies."""
     if run.experiment not in published.experiments:
         return []
-    run_id, full_scale = (
-        (run.experiment, run.split, run.seed),
-        run.configuration.model_copy(update={"debug_scale": 1.0}),
-    )
+    run_id = (run.experiment, run.split, run.seed)
+    full_scale = run.configuration.model_copy(update={"debug_scale": 1.0})
     actual, expected = settings(Run(*run_id, full_scale)), settings(Run(*run_id, published))
     differing = [key for key in dict.fromkeys([*actual, *expected]) if actual.get(key) != expected.get(key)]
     if isinstance(run.entry, Experiment) and run.imagenet is None:

@@ -99,8 +99,7 @@ class Evaluation:
         correct: bool (num_videos,), whether the top-1 class is one of the video's labels.
         top5_hits: bool (num_videos,), whether a label is in the top 5.
         confidence: float64 (num_videos,), probability of the top-1 class.
-        label_probs: float64 (num_videos,), probability of the most probable label.
-        losses: float64 (num_videos,), its negative logarithm, in nats.
+        losses: float64 (num_videos,), negative log-probability of the most probable label, in nats.
     """
 
     def __init__(self, scores: Scores) -> None:
@@ -113,14 +112,14 @@ class Evaluation:
         num_videos = len(scores.videos)
         self.predictions = np.zeros(num_videos, dtype=np.int64)
         self.correct, self.top5_hits = np.zeros((2, num_videos), dtype=bool)
-        self.confidence, self.label_probs = np.zeros((2, num_videos))
+        self.confidence, label_probs = np.zeros((2, num_videos))
         for rows, probabilities in mean_probabilities(scores):
             targets = self.labels[rows]
             self.predictions[rows] = probabilities.argmax(axis=1)
             self.correct[rows], self.top5_hits[rows] = hits(probabilities, targets, 1), hits(probabilities, targets, 5)
             self.confidence[rows] = np.minimum(probabilities.max(axis=1), 1.0)
-            self.label_probs[rows] = [row[labels].max() for row, labels in zip(probabilities, targets, strict=True)]
-        self.losses = -np.log(np.maximum(self.label_probs, np.finfo(np.float64).tiny))
+            label_probs[rows] = [row[labels].max() for row, labels in zip(probabilities, targets, strict=True)]
+        self.losses = -np.log(np.maximum(label_probs, np.finfo(np.float64).tiny))
 
     @property
     def clip_top1(self) -> float | None:

@@ -282,7 +282,6 @@ class ClassificationPresentation(Presentation):
                 truth=", ".join(scores.videos[row].labels),
                 prediction=scores.classes[evaluation.predictions[row]],
                 confidence=float(evaluation.confidence[row]),
-                label_prob=float(evaluation.label_probs[row]),
             )
             for row in wrong[np.argsort(-evaluation.confidence[wrong], kind="stable")][:count]
         ]

@@ -29,7 +29,6 @@ from pipeline_lib.tasks.files import (
     strings,
     write_tables,
 )
-from pipeline_lib.utils.errors import UserError
 
 CLIPS_PER_CHUNK = 1 << 14
 CLIPS_PER_CHECKSUM = 1 << 8
@@ -105,15 +104,9 @@ def video_chunks(scores: Scores) -> Iterator[tuple[slice, Clips]]:
 
 
 def label_indices(scores: Scores) -> list[list[int]]:
-    """Return each video's label indices. Raise ``UserError`` for a label that is not a class of the model."""
+    """Return each video's label indices."""
     index = {name: position for position, name in enumerate(scores.classes)}
-    try:
-        return [[index[label] for label in video.labels] for video in scores.videos]
-    except KeyError as error:
-        raise UserError(
-            f"the label {error.args[0]!r} of an evaluated video is none of the network's {len(scores.classes)} "
-            "classes: it was trained on another dataset or another version of its annotations."
-        ) from error
+    return [[index[label] for label in video.labels] for video in scores.videos]
 
 
 def same_clips(first: Scores, second: Scores) -> bool:

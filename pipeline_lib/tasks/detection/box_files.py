@@ -56,8 +56,6 @@ def _load_pickle(path: Path, kind: str) -> dict[str, Any]:
         content = {"problem": f"reading it crashed ({cause})"}
     if "problem" in content:
         raise UserError(f"{path} cannot be read as {kind} ({content['problem']}); see {DOCUMENT}.")
-    if content.get("missing"):
-        raise UserError(f"{path} lacks {', '.join(content['missing'])}; see {DOCUMENT}.")
     return content
 
 
@@ -99,9 +97,8 @@ def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     """Convert the fields that are used to JSON types, raising ``TypeError`` for unexpected content."""
     if content and all(isinstance(entry, dict) and "annotations" in entry for entry in content.values()):
         content = _corrected(content)
-    missing = [key for key in _KEYS if key not in content]
-    if missing:
-        return {"missing": missing}
+    if missing := [key for key in _KEYS if key not in content]:
+        return {"problem": f"it lacks {', '.join(missing)}"}
     tubes = {
         _name(video): [
             (int(index), [np.asarray(tube, dtype=np.float64)[:, :5].tolist() for tube in members])
@@ -113,7 +110,7 @@ def _plain_tubes(content: dict[str, Any]) -> dict[str, Any]:
     frames = {_name(video): int(number) for video, number in content["nframes"].items()}
     splits = {key: [[_name(name) for name in split] for split in content[key]] for key in _KEYS[3:5]}
     labels = [_name(label) for label in content["labels"]]
-    return {"missing": missing, "labels": labels, "gttubes": tubes, "nframes": frames, "resolution": sizes, **splits}
+    return {"labels": labels, "gttubes": tubes, "nframes": frames, "resolution": sizes, **splits}
 
 
 def _corrected(content: dict[str, Any]) -> dict[str, Any]:

@@ -87,12 +87,6 @@ class Boxes:
     label: npt.NDArray[np.int32]
     score: Doubles
 
-    def __post_init__(self) -> None:
-        count = len(self.keyframe)
-        if self.corners.shape != (count, 4) or not len(self.label) == len(self.score) == count:
-            shapes = [column.shape for column in (self.keyframe, self.corners, self.label, self.score)]
-            raise ValueError(f"columns of one set of boxes have the shapes {shapes}")
-
     def __len__(self) -> int:
         return len(self.keyframe)
 

@@ -44,12 +44,9 @@ class RCNNModule(TrainModule):
         super().__init__(network)
         self.seed, self.modality = seed, modality
         freeze_after(network, self.head.endpoint)
-        image_network = self.head.image_network
-        used = image_network.parameters_before(IMAGE_ENDPOINT)
-        for name, parameter in image_network.named_parameters():
-            parameter.requires_grad_(name in used)
+        freeze_after(self.head.image_network, IMAGE_ENDPOINT)
         # Only the image backbone's statistics are always frozen. The video backbone follows the recipe.
-        freeze_bn_stats(image_network)
+        freeze_bn_stats(self.head.image_network)
 
     @property
     def head(self) -> RCNNHead:

@@ -144,14 +144,6 @@ class Evaluation:
         return np.bincount(self.truth.label, minlength=len(self.eval_classes)) / max(1, len(self.people))
 
 
-def _interval(evaluation: Evaluation, matches: MatchedDetections) -> dict[str, float]:
-    """Return the CI of frame-mAP, or nothing if there is only one video or no ground truth."""
-    if len(evaluation.file.videos) < 2 or not len(evaluation.truth):
-        return {}
-    low, high = matches.interval(evaluation.video_of_keyframe)
-    return {"frame_map_interval_low": low, "frame_map_interval_high": high}
-
-
 def figures(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a detection file."""
     evaluation = Evaluation.of(predictions)
@@ -160,9 +152,13 @@ def figures(predictions: Path) -> dict[str, Any]:
     false_positives, num_empty = false_positives_on_empty(evaluation.people, evaluation.detections, evaluation.statuses)
     num_true = np.bincount(evaluation.truth.label, minlength=len(evaluation.names))
     tubes = evaluation.tubes()
+    interval = {}
+    if len(file.videos) > 1 and len(evaluation.truth):
+        low, high = matches.interval(evaluation.video_of_keyframe)
+        interval = {"frame_map_interval_low": low, "frame_map_interval_high": high}
     metrics = {
         "frame_map": mean_average_precision(precisions),
-        **_interval(evaluation, matches),
+        **interval,
         "proposal_recall": evaluation.recall,
         **({"video_map": mean_average_precision(tubes["0.5"])} if tubes else {}),
         "class_fraction": float(priors[priors > 0].mean()) if (priors > 0).any() else 0.0,

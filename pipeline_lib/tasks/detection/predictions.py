@@ -17,38 +17,29 @@ from pipeline_lib.tasks.files import ExportOptions, common_ids
 from pipeline_lib.utils.errors import UserError
 
 
-def paired_boxes(files: Mapping[str, DetectionFile]) -> Iterator[list[Scored]]:
-    """Yield each common video's boxes from all files. Raise ``UserError`` if the classes or boxes differ."""
-    if len({file.classes for file in files.values()}) > 1:
-        raise UserError(f"{' and '.join(files)} have different classes.")
-    rows = [{id: row for row, id in enumerate(file.ids)} for file in files.values()]
-    for id in common_ids(list(files.values()), files):
-        first, *others = (file.read(row_of[id]) for file, row_of in zip(files.values(), rows, strict=True))
-        for other in others:
-            if not (np.array_equal(other.keyframe, first.keyframe) and np.array_equal(other.corners, first.corners)):
-                raise UserError(
-                    f"{' and '.join(files)} are evaluated on different boxes of {id}: use the same proposals."
-                )
-        yield [first, *others]
-
-
 def combine(files: Mapping[str, Path], output: Path, record: Record, average: Averaged = "scores") -> None:
     """Average the members' scores video by video, dropping videos that any member lacks.
 
     ``average`` must be "scores", because detection files store no logits.
     """
     assert average == "scores"  # validated with the configuration
-    members = {name: DetectionFile(path) for name, path in files.items()}
-    first = next(iter(members.values()))
+    members, names = [DetectionFile(path) for path in files.values()], " and ".join(files)
+    if len({member.classes for member in members}) > 1:
+        raise UserError(f"{names} have different classes.")
+    ids = common_ids(members, files)
+    rows_by_id = [{id: row for row, id in enumerate(member.ids)} for member in members]
 
-    def boxes() -> Iterator[Scored]:
-        for scored in paired_boxes(members):
-            scores = np.mean([member.scores.astype(np.float64) for member in scored], axis=0).astype(np.float32)
-            yield scored[0]._replace(scores=scores)
+    def averaged(id: str) -> Scored:
+        first, *others = scored = [member.read(rows[id]) for member, rows in zip(members, rows_by_id, strict=True)]
+        for other in others:
+            if not (np.array_equal(other.keyframe, first.keyframe) and np.array_equal(other.corners, first.corners)):
+                raise UserError(f"{names} are evaluated on different boxes of {id}: use the same proposals.")
+        scores = np.mean([boxes.scores.astype(np.float64) for boxes in scored], axis=0)
+        return first._replace(scores=scores.astype(np.float32))
 
-    common = set(common_ids(list(members.values()), members))
-    rows = [row for row, id in enumerate(first.ids) if id in common]
-    write_detections(output, [first.videos[row] for row in rows], first.classes, first.counts[rows], boxes(), record)
+    file, rows = members[0], [rows_by_id[0][id] for id in ids]
+    videos = [file.videos[row] for row in rows]
+    write_detections(output, videos, file.classes, file.counts[rows], map(averaged, ids), record)
 
 
 def detected(file: DetectionFile, top: int) -> Iterator[tuple[str, float, list[float], int, float]]:

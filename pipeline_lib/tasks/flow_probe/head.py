@@ -23,25 +23,17 @@ class FlowDecoder(nn.Module):
 
     Args:
         kind: ``simple`` is a single 3×(1×1×1) layer. ``spatial`` adds two C×(1×3×3) layers before it. ``pwc`` is
-            PWC-Net's flow estimator without cost volume and warping: six 1×3×3 layers with 128, 128, 96, 64, 32 and 3
-            channels.
+            PWC-Net's flow estimator without cost volume and warping: six densely connected 1×3×3 layers with 128, 128,
+            96, 64, 32 and 3 channels (Sun et al., PWC-Net, section 3).
         in_channels: Number of feature channels, C.
-        dense: Use dense connections in the ``pwc`` decoder (Sun et al., PWC-Net, section 3).
         width: Width multiplier of the ``pwc`` decoder.
     """
 
-    def __init__(self, kind: DecoderKind, in_channels: int, *, dense: bool = True, width: float = 1.0) -> None:
+    def __init__(self, kind: DecoderKind, in_channels: int, *, width: float = 1.0) -> None:
         super().__init__()
-        widths: tuple[int, ...]
-        if kind == "simple":
-            widths, output_kernel = (), 1
-        elif kind == "spatial":
-            widths, output_kernel = (in_channels, in_channels), 1
-        elif kind == "pwc":
-            widths, output_kernel = tuple(max(1, round(width * channels)) for channels in PWC_WIDTHS), 3
-        else:
-            raise UserError(f"decoder {kind!r} is none of simple, spatial, pwc")
-        self.dense = dense and kind == "pwc"
+        pwc_widths = [max(1, round(width * channels)) for channels in PWC_WIDTHS]
+        widths = {"simple": [], "spatial": [in_channels, in_channels], "pwc": pwc_widths}[kind]
+        self.dense = kind == "pwc"
         # PWC-Net uses a leaky ReLU with slope 0.1. D3D does not specify the Spatial decoder's activation.
         self.slope = 0.1 if kind == "pwc" else 0.0
         self.hidden = nn.ModuleList()
@@ -49,9 +41,8 @@ class FlowDecoder(nn.Module):
         for out_channels in widths:
             self.hidden.append(nn.Conv3d(channels, out_channels, (1, 3, 3), padding=(0, 1, 1)))
             channels = channels + out_channels if self.dense else out_channels
-        self.output = nn.Conv3d(
-            channels, 3, (1, output_kernel, output_kernel), padding=(0, output_kernel // 2, output_kernel // 2)
-        )
+        side = 3 if kind == "pwc" else 1
+        self.output = nn.Conv3d(channels, 3, (1, side, side), padding=(0, side // 2, side // 2))
 
     def forward(self, features_BCTHW: Tensor) -> Tensor:
         """Map features (B, C, T, H, W) to unbounded (magnitude, sin θ, cos θ), shape (B, 3, T, H, W)."""

@@ -13,7 +13,6 @@ import numpy as np
 from pipeline_lib.tasks.differences import Difference, difference_of_videos
 from pipeline_lib.tasks.files import common_ids, manifest_hash
 from pipeline_lib.tasks.flow_probe.scores import FlowScores
-from pipeline_lib.utils.errors import UserError
 
 EPE_METRICS = {"raw": "end_point_error", "unit": "end_point_error_unit", "zeros": "end_point_error_zeros"}
 """Prediction variant (see ``Sums``) → metric name."""
@@ -39,8 +38,6 @@ def mean_error(runs: Sequence[Sequence[Path]]) -> tuple[float, float, float]:
 def figures(predictions: Path) -> dict[str, Any]:
     """Compute the contents of ``metrics.json`` for a file of flow errors."""
     scores = FlowScores(predictions)
-    if not scores.ids:
-        raise UserError("cannot compute flow metrics: no video of the subset was usable.")
     metrics = {metric: float(scores.of_videos(name).mean()) for name, metric in EPE_METRICS.items()}
     # A CI needs at least two videos.
     if len(scores.ids) > 1:

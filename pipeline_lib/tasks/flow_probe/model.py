@@ -3,7 +3,7 @@
 See D3D, section 4.1 ("Flow as a Learnable Input Representation") and Table 6 ("S3D-G with 3D CNN flow").
 """
 
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.nn.functional as F
@@ -13,7 +13,7 @@ from pipeline_lib.config.errors import parsed
 from pipeline_lib.models import inception3d
 from pipeline_lib.models.base import LOGITS, ClipInput, StagedNetwork
 from pipeline_lib.models.options import PredictedFlowOptions
-from pipeline_lib.tasks.flow_probe.head import FlowDecoder
+from pipeline_lib.tasks.flow_probe.head import DecoderKind, FlowDecoder
 from pipeline_lib.utils.errors import UserError
 
 PREDICTION, RESAMPLED = "predicted_flow", "resampled_flow"
@@ -27,7 +27,7 @@ class FlowPredictor(nn.Module):
     D3D truncates at "3A" and uses the Simple decoder in section 4.1 and the PWC decoder in section 5.6.
     """
 
-    def __init__(self, network: StagedNetwork, endpoint: str, kind: Literal["simple", "spatial", "pwc"]) -> None:
+    def __init__(self, network: StagedNetwork, endpoint: str, kind: DecoderKind) -> None:
         super().__init__()
         network.check_names([endpoint])
         if endpoint == LOGITS:

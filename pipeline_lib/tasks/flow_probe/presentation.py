@@ -51,7 +51,6 @@ def _depth(endpoint: str) -> list[tuple[int, str]]:
 def layer_curves(results: Sequence[Result]) -> tuple[list[str], list[Line]]:
     """Return the layers in depth order, and one curve per model that is probed at two or more of them."""
     curves: dict[tuple[str, str, str | None], Line] = {}
-    endpoints: dict[str, None] = {}
     for result in results:
         objective, init_from = result.experiment.objective, result.experiment.init_from
         if not isinstance(objective, FlowRegression) or init_from is None:
@@ -59,12 +58,10 @@ def layer_curves(results: Sequence[Result]) -> tuple[list[str], list[Line]]:
         # Probes with different decoders or flow targets belong to different curves.
         key = (init_from, objective.model_dump_json(exclude={"endpoint"}), result.experiment.motion)
         line = curves.setdefault(key, Line(init_from, not objective.is_frozen, {}))
-        line.points[objective.endpoint] = mean_error(
-            [[run.predictions for run in result.runs if run.split == split] for split in result.splits]
-        )
-        endpoints[objective.endpoint] = None
+        files = [[run.predictions for run in result.runs_of(split)] for split in result.splits]
+        line.points[objective.endpoint] = mean_error(files)
     lines = [line for line in curves.values() if len(line.points) > 1]
-    return sorted((name for name in endpoints if any(name in line.points for line in lines)), key=_depth), lines
+    return sorted(dict.fromkeys(name for line in lines for name in line.points), key=_depth), lines
 
 
 def make_figure(endpoints: Sequence[str], lines: Sequence[Line], no_motion: Sequence[float]) -> Figure:

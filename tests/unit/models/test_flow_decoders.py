@@ -44,10 +44,9 @@ def test_decoders_attach_anywhere(kind: str, name: str, endpoint: str) -> None:
 
 
 def test_channels_of_the_decoders_are_the_papers() -> None:
-    pwc = FlowDecoder("pwc", 192, dense=False)
+    pwc = FlowDecoder("pwc", 192)
     assert [layer.out_channels for layer in (*pwc.hidden, pwc.output)] == [128, 128, 96, 64, 32, 3]
-    dense = FlowDecoder("pwc", 192)
-    assert [layer.in_channels for layer in (*dense.hidden, dense.output)] == [192, 320, 448, 544, 608, 640]
+    assert [layer.in_channels for layer in (*pwc.hidden, pwc.output)] == [192, 320, 448, 544, 608, 640]
     spatial = FlowDecoder("spatial", 192)
     assert [layer.out_channels for layer in (*spatial.hidden, spatial.output)] == [192, 192, 3]
     assert spatial.output.kernel_size == (1, 1, 1)
@@ -101,5 +100,3 @@ def test_endpoints_without_a_grid_are_refused() -> None:
         FlowRegression(endpoint="logits")
     with pytest.raises(UserError, match="Mixed_3b"):
         FlowRegressionObjective(FlowRegression(endpoint="Mixed_9z")).attach(network())
-    with pytest.raises(UserError, match="simple"):
-        FlowDecoder("unet", 3)  # type: ignore[arg-type]

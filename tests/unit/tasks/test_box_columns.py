@@ -1,7 +1,6 @@
 """Boxes as columns, and their overlap."""
 
 import numpy as np
-import pytest
 
 from pipeline_lib.tasks.detection.boxes import Boxes, overlap
 
@@ -20,12 +19,6 @@ def test_boxes_joined_and_taken_apart_are_the_same_boxes() -> None:
     np.testing.assert_array_equal(again.corners, first.corners)
     assert len(joined.take(joined.keyframe == 1)) == 1
     assert len(Boxes.concatenate([])) == 0
-
-
-def test_columns_of_unequal_length_are_no_boxes() -> None:
-    whole = boxes(0, 1)
-    with pytest.raises(ValueError, match="shapes"):
-        Boxes(whole.keyframe, whole.corners[:1], whole.label, whole.score)
 
 
 def test_half_a_box_overlaps_the_whole_by_one_half() -> None:

@@ -423,13 +423,6 @@ def test_ensemble_of_sure_members_does_not_underflow(tmp_path: Path) -> None:
     np.testing.assert_allclose(whole(ensemble).logits, [[0, -1000]])
 
 
-def test_an_unknown_label_is_refused() -> None:
-    scores = random_scores(1, num_videos=1)
-    other = replaced(scores, videos=(LabeledVideo("v0000", "validation", ("juggling",)),))
-    with pytest.raises(UserError, match="'juggling'"):
-        Evaluation(other)
-
-
 def test_scores_that_are_no_numbers_are_refused_and_not_taken_for_right() -> None:
     scores = random_scores(1)
     logits = whole(scores).logits.copy()
