@@ -15,7 +15,7 @@ import numpy as np
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set
 from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, read_sealed_json, unsealed
+from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, digest, read_sealed_json, unsealed
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
@@ -37,6 +37,10 @@ def npy_bytes(arrays: Iterable[np.ndarray]) -> bytes:
 
 class PartialPredictions(Part):
     """The arrays of each finished video, from which an interrupted job resumes."""
+
+    def __init__(self, final: Path, origin: str) -> None:
+        # The key includes the format of the entries, so that a job starts again if its part has another format.
+        super().__init__(final, digest([origin, "npy"]))
 
     def add(self, id: str, *arrays: np.ndarray) -> None:
         """Store one video's arrays. Once this returns, they survive a killed process."""
@@ -130,15 +134,9 @@ def overflow_error(what: str) -> UserError:
     )
 
 
-def read_metrics(path: Path, figure: str | None = None) -> dict[str, Any]:
-    """Read ``metrics.json`` or ``retrieval.json``, requiring the metric ``figure`` if it is given."""
-    hint = "run the target evaluate first"
-    content = read_sealed_json(path, hint)
-    with corruption_named(path, hint):
-        if figure is not None:
-            content["metrics"][figure]
-        dict(content["metrics"])
-    return content
+def read_metrics(path: Path) -> dict[str, Any]:
+    """Read and verify ``metrics.json`` or ``retrieval.json``."""
+    return read_sealed_json(path, "run the target evaluate first")
 
 
 def manifest_hash(record: Record) -> str:
