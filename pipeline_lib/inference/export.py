@@ -4,13 +4,14 @@ TensorFlow 'SAME' padding and the pooling window of the Inception head branch on
 in one branch. ``traceable`` swaps in equivalent branch-free implementations.
 """
 
-import contextlib
+import copy
 import io
 import logging
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
+from types import MethodType
 from typing import Any
 
 import torch
@@ -82,31 +83,23 @@ def _head(layer: InceptionHead, x_BCTHW: Tensor) -> Tensor:
     return F.linear((x_BCTHW * weights).sum((2, 3, 4)), layer.conv.weight.flatten(1), layer.conv.bias)
 
 
-_FORMS: dict[type[nn.Module], Callable[..., Tensor]] = {
+_FORWARDS: dict[type[nn.Module], Callable[..., Tensor]] = {
     PaddedConv3d: _convolution,
     PaddedMaxPool3d: _pooling,
     InceptionHead: _head,
 }
 
 
-@contextmanager
-def traceable(network: nn.Module) -> Iterator[nn.Module]:
-    """Temporarily patch out shape-dependent control flow. The model must be in eval mode."""
-    patched: list[tuple[nn.Module, str]] = []
+def traceable(network: nn.Module) -> nn.Module:
+    """Return a copy of a model in eval mode without shape-dependent control flow."""
+    network = copy.deepcopy(network)
     for module in network.modules():
-        traceable_forward = _FORMS.get(type(module))
-        if traceable_forward is not None:
-            module.forward = traceable_forward.__get__(module)
-            patched.append((module, "forward"))
+        if type(module) in _FORWARDS:
+            module.forward = MethodType(_FORWARDS[type(module)], module)
         if isinstance(module, VideoNetwork):
             # Skip the input shape check, which cannot be traced.
-            module._prepare = _prepared.__get__(module)  # type: ignore[method-assign]
-            patched.append((module, "_prepare"))
-    try:
-        yield network
-    finally:
-        for module, name in patched:
-            delattr(module, name)
+            module._prepare = MethodType(_prepared, module)  # type: ignore[method-assign]
+    return network
 
 
 def _prepared(network: VideoNetwork, clip_BCTHW: Tensor) -> Tensor:
@@ -167,25 +160,21 @@ def _try_export(model: Any, num_frames: int, crop: int, axes: tuple[int, ...], p
     shapes = [base, *(tuple(shape[i] if i in axes else base[i] for i in range(5)) for shape in (longer, other))]
     generator = torch.Generator().manual_seed(0)
     clips = [torch.rand(*shape, generator=generator) * 2 - 1 for shape in shapes]
-    names: dict[str, Any] = {"input_names": ["clip"], "output_names": ["logits"], "verbose": False}
+    common: dict[str, Any] = {"args": (clips[0],), "f": str(path), "input_names": ["clip"], "output_names": ["logits"]}
     try:
         with torch.no_grad(), warnings.catch_warnings():
             warnings.simplefilter("ignore")
             expected = [model(clip) for clip in clips]
             if axes == (0,):
                 # The dynamo exporter specializes on shape-dependent control flow, which is fine for a fixed clip shape.
-                batch = {"clip_BCTHW": {0: torch.export.Dim("batch")}}
-                torch.onnx.export(
-                    model, (clips[0],), path, **names, dynamic_shapes=batch, external_data=False, dynamo=True
-                )
+                axis = {"clip_BCTHW": {0: torch.export.Dim("batch")}}
+                torch.onnx.export(model, **common, dynamic_shapes=axis, external_data=False, dynamo=True, verbose=False)
             else:
                 dynamic = {"clip": {axis: _AXES[axis] for axis in axes}, "logits": {0: "batch"}}
                 # On failure the exporter prints the whole graph.
                 logging.getLogger("torch.onnx").setLevel(logging.CRITICAL)
-                with contextlib.redirect_stdout(io.StringIO()), traceable(model):
-                    torch.onnx.export(
-                        model, (clips[0],), str(path), **names, dynamic_axes=dynamic, dynamo=False, opset_version=17
-                    )
+                with redirect_stdout(io.StringIO()):
+                    torch.onnx.export(traceable(model), **common, dynamic_axes=dynamic, dynamo=False, opset_version=17)
         options = onnxruntime.SessionOptions()
         options.log_severity_level = 4
         session = onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])

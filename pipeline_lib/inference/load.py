@@ -134,7 +134,7 @@ def find_weights(layout: Layout, experiment: str, split: int, seed: int) -> Path
             flag = " --average logits" if metrics.get("average") == "logits" else ""
             raise UserError(
                 f"{experiment} is an ensemble and has no weights of its own. Average its members with "
-                f"`predict VIDEO --weights {' '.join(members)}{flag}`."
+                f"`predict VIDEO --weights {' --weights '.join(members)}{flag}`."
             )
     raise UserError(
         f"{path} is missing: {experiment} {split}-{seed} has not been trained. "

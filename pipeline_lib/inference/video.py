@@ -153,12 +153,13 @@ def encode_frames(frames: Frames, fps: float, frame_format: FrameFormat) -> Jpeg
     encoder = FrameEncoder(array.shape[1], array.shape[2], frame_format)
     sources = [source for source in range(len(array)) if is_kept(source, fps, frame_format)]
     encode = cache(lambda position: encoder(array[sources[position]]))
-    if frame_format.motion_crop:
-        crops = crop_to_motion([*map(encode, range(len(sources)))], frame_format.motion_crop, frame_format.jpeg_quality)
-        return JpegVideo.from_jpegs(crops, stored_fps(fps, frame_format), frame_format.fps)
-    # The contrast of a frame depends on the frames before it.
-    jpegs = [encode(position) for position in range(len(sources) if frame_format.normalize_contrast else 1)]
-    height, width, _, _ = simplejpeg.decode_jpeg_header(jpegs[0])
+    if frame_format.motion_crop or frame_format.normalize_contrast:
+        # The crop depends on all frames, and the contrast of a frame on those before it.
+        jpegs = [encode(position) for position in range(len(sources))]
+        if frame_format.motion_crop:
+            jpegs = crop_to_motion(jpegs, frame_format.motion_crop, frame_format.jpeg_quality)
+        return JpegVideo.from_jpegs(jpegs, stored_fps(fps, frame_format), frame_format.fps)
+    height, width, _, _ = simplejpeg.decode_jpeg_header(encode(0))
     return JpegVideo(encode, len(sources), height, width, stored_fps(fps, frame_format), frame_format.fps)
 
 
@@ -198,14 +199,7 @@ def decode_file(
 def read_video(
     path: Path, short_side: int, max_frames: int | None = None, normalize_contrast: bool = False
 ) -> tuple[np.ndarray, float]:
-    """Read a video's frames at its own rate. Log a warning if it has more than ``max_frames``.
-
-    Returns:
-        uint8 (T, H, W, 3) RGB frames and the fps.
-
-    Raises:
-        UserError: If the file is missing or is not a video.
-    """
+    """Return a video's uint8 (T, H, W, 3) RGB frames and its fps. Warn if it has more than ``max_frames``."""
     probe = probe_video(path)
     assert probe.height and probe.width and probe.num_frames
     scale = min(1.0, short_side / min(probe.height, probe.width))
@@ -362,9 +356,6 @@ def read_stdin(config: InferenceConfig) -> Iterator[tuple[Iterator[StreamFrame],
     """Decode a video from standard input for a model, and yield its frames, their rate and their frame format.
 
     A pipe needs a container that can be read without seeking: Matroska, NUT, MPEG-TS, YUV4MPEG, FLV, fragmented MP4.
-
-    Raises:
-        UserError: If the input is not a video.
     """
     try:
         with _probed_stdin() as (path, probe):

@@ -107,7 +107,7 @@ def class_activation(network: VideoNetwork, clip_BCTHW: Tensor, endpoint: str, l
             (gradient,) = torch.autograd.grad(transposed, direction, gradient)
     finally:
         handle.remove()
-    if not bool(gradient.any()):
+    if not gradient.any():
         return None
     weights = gradient.float().mean((3, 4) if over == "space" else (2, 3, 4), keepdim=True)
     return F.relu((weights * activation.detach().float()).sum(1))
@@ -127,22 +127,22 @@ def spatial_layers(network: VideoNetwork, num_frames: int, side: int) -> dict[st
     return {name: shape[2:] for name, shape in shapes.items() if len(shape) == 4 and max(shape[2:]) > 1}  # type: ignore[misc]
 
 
-def _candidates(network: VideoNetwork, wanted: str | None, num_frames: int, side: int) -> list[str]:
-    """Return the layers to try in order: ``wanted`` if given and valid, otherwise the deepest first."""
+def _candidates(network: VideoNetwork, layer: str | None, num_frames: int, side: int) -> list[str]:
+    """Return the layers to try in order: ``layer`` if given and valid, otherwise the deepest first."""
     spatial = spatial_layers(network, num_frames, side)
     if not spatial:
         raise UserError(f"no endpoint of this network has a spatial extent for clips of {side}×{side} pixels.")
-    if wanted is None:
+    if layer is None:
         deepest_first = list(spatial)[::-1]
         return [name for name in deepest_first if min(spatial[name]) >= MIN_MAP_SIZE] or deepest_first
-    network.check_names([wanted])
-    if wanted not in spatial:
-        reason = "is one number per class" if wanted == LOGITS else "has one position"
+    network.check_names([layer])
+    if layer not in spatial:
+        reason = "is one number per class" if layer == LOGITS else "has one position"
         raise UserError(
-            f"endpoint {wanted} {reason} for clips of {side}×{side} pixels, so Grad-CAM cannot localize anything; use "
+            f"endpoint {layer} {reason} for clips of {side}×{side} pixels, so Grad-CAM cannot localize anything; use "
             f"one of {', '.join(spatial)}."
         )
-    return [wanted]
+    return [layer]
 
 
 def grad_cam(

@@ -16,12 +16,15 @@ from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.inference.export import window_weights
+from pipeline_lib.inference.load import find_weights
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.build_model import build_network
+from pipeline_lib.utils.errors import UserError
 
 
 def trained(root: Path, **sampling: object) -> torch.nn.Module:
@@ -164,6 +167,14 @@ def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys
     trained(tmp_path)
     assert main(["export", "s3dg_flow", "--root", str(tmp_path)]) == 2
     assert f"Trained below {tmp_path}: d3d/1-0." in capsys.readouterr().err
+
+
+def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> None:
+    layout = Layout(tmp_path)
+    write_sealed_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
+    with pytest.raises(UserError) as caught:
+        find_weights(layout, "both", 1, 0)
+    assert f"--weights {layout.weights('rgb', 1, 0)} --weights {layout.weights('flow', 1, 0)}`" in str(caught.value)
 
 
 def test_an_export_without_onnx_needs_no_onnx(tmp_path: Path) -> None:
