@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from pipeline_lib.artifacts.progress import log_to_stderr
-from pipeline_lib.utils.errors import UserError, file_of, machine_fault
+from pipeline_lib.utils.errors import NO_ROOM, UserError, file_of, machine_fault
 
 SHAPES_NO_ARTIFACT = True
 
@@ -45,8 +45,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _dispatch(words: list[str]) -> int:
-    if any("\0" in word for word in words):
-        raise UserError("An argument contains a NUL character.")
     # Jobs run in minimal environments, which have neither Typer nor Rich.
     if words[:1] == ["job"]:
         from pipeline_lib.cli import stages
@@ -85,7 +83,7 @@ def _user_mistake(error: Exception) -> str | None:
     return f"invalid input to {error.title}: {details}{more}"
 
 
-def _tell_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+def _print_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Print a traceback, except for Ctrl-C."""
     if issubclass(kind, KeyboardInterrupt):
         print("interrupted", file=sys.stderr)
@@ -101,7 +99,7 @@ class _LossyFile(io.FileIO):
         try:
             return super().write(data) or 0
         except OSError as error:
-            if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            if error.errno not in (*NO_ROOM, errno.EFBIG):
                 raise
             return len(data)
 
@@ -111,7 +109,7 @@ def script() -> NoReturn:
     # Errors go to the log of the rule, which mostly lies on the disk that is full.
     log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
-    sys.excepthook = _tell_uncaught
+    sys.excepthook = _print_uncaught
     status = main()
     # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
     gc.freeze()

@@ -90,13 +90,9 @@ def _line(before: bytes, text: bytes) -> bytes:
 
 def _holds(blob: IO[bytes], entry: Entry) -> bool:
     """Return whether the next bytes of the blob match the entry."""
-    hasher, left = hashlib.sha256(), entry.num_bytes
-    while left:
-        piece = blob.read(min(left, _READ_BYTES))
-        if not piece:
-            return False
-        hasher.update(piece)
-        left -= len(piece)
+    hasher = hashlib.sha256()
+    for start in range(0, entry.num_bytes, _READ_BYTES):
+        hasher.update(blob.read(min(_READ_BYTES, entry.num_bytes - start)))
     return hasher.hexdigest() == entry.sha256
 
 

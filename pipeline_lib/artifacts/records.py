@@ -103,8 +103,8 @@ def make_record(
         These parts, the project's ``version`` and ``commit``, ``python`` and ``digest``. The digest covers only the
         stage, its code, the parameters and the inputs. Results and checkpoints with the same digest are reused.
     """
-    identity = {"stage": stage, "code": code_identity(stage, modules), "parameters": dict(parameters)}
-    identity["inputs"] = dict(inputs)
+    code = code_identity(stage, modules)
+    identity = {"stage": stage, "code": code, "parameters": dict(parameters), "inputs": dict(inputs)}
     software = {"version": __version__, "commit": project_commit(), "python": platform.python_version()}
     return identity | software | {"digest": digest(identity), "versions": dict(versions), "beside": dict(beside or {})}
 

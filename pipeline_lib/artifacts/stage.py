@@ -140,8 +140,7 @@ class Stage:
         end = time.time()
         torch = sys.modules.get("torch")
         # An unsupported GPU is initialized too, before the stage falls back to the CPU.
-        used_gpu = torch is not None and torch.cuda.max_memory_allocated() > 0
-        gpu = {"gpu": torch.cuda.get_device_name()} if torch is not None and used_gpu else {}
+        gpu = {"gpu": torch.cuda.get_device_name()} if torch and torch.cuda.max_memory_allocated() else {}
         write_sealed_json(
             sidecar_path(self.output),
             {

@@ -33,7 +33,7 @@ def _bytes(rows: "pa.Array") -> bytes:
     return lengths.encode() + bytes(rows.flatten().to_numpy(zero_copy_only=False).tobytes())
 
 
-def _count(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
+def _hash_rows(table: "pa.Table", digests: "dict[str, hashlib._Hash]") -> None:
     """Add a table's rows to the digest of each column."""
     for name in table.column_names:
         for first in range(0, table.num_rows, ROWS_AT_A_TIME):
@@ -59,12 +59,12 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
     with atomic_path(path) as temporary:
         with pq.ParquetWriter(temporary, first.schema, compression="zstd", store_schema=False) as writer:
             for piece in itertools.chain([first], pieces):
-                _count(piece, digests)
+                _hash_rows(piece, digests)
                 writer.write_table(piece)
                 num_rows += piece.num_rows
-            each = {name: hasher.hexdigest() for name, hasher in digests.items()}
-            content = digest([num_rows, each])
-            checksum_metadata = {_KEY: canonical_json({"rows": num_rows, "columns": each, "all": content})}
+            columns = {name: hasher.hexdigest() for name, hasher in digests.items()}
+            content = digest([num_rows, columns])
+            checksum_metadata = {_KEY: canonical_json({"rows": num_rows, "columns": columns, "all": content})}
             if record is not None:
                 checksum_metadata["provenance"] = json.dumps(sealed({**record, "content": content}))
             writer.add_key_value_metadata(checksum_metadata)
@@ -100,7 +100,7 @@ def read_table(path: Path, columns: Sequence[str] | None = None, maker: str = "`
         if table.num_rows != rows:
             raise CorruptFileError(path, f"it has {table.num_rows} rows, {rows} were written")
         digests = {name: hashlib.sha256() for name in table.column_names}
-        _count(table, digests)
+        _hash_rows(table, digests)
         for name, hasher in digests.items():
             if hasher.hexdigest() != expected[name]:
                 raise CorruptFileError(path, f"the column {name} does not match its checksum")

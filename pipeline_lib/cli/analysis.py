@@ -122,9 +122,7 @@ class FlowOptions:
 
     frame_offset: Annotated[int, Option(help="Compute motion from frame t to frame t + offset.")] = 1
     short_side: Annotated[int, Option(min=16, help="Downscale frames to this short side.")] = 256
-    max_frames: Annotated[int | None, Option(min=2, help="Frames to read at most.", show_default="1 GiB of flow")] = (
-        None
-    )
+    max_frames: Annotated[int | None, Option(min=2, help="Frame limit.", show_default="1 GiB of flow")] = None
     normalize_contrast: Annotated[bool, Option("--normalize-contrast", help="Stretch nearly flat frames.")] = False
     device: common.Device = "auto"
     threads: common.Threads = None
@@ -290,10 +288,9 @@ def gradcam(
 
     from pipeline_lib.inference.gradcam.plots import write_gradcam
 
-    cams = []
-    for name, layer in [(experiment, endpoint), *([(compare_to, compare_endpoint or endpoint)] if compare_to else [])]:
-        predictor = options.load(name)
-        cams.append(predictor.gradcam(video, class_name, layer, num_clips, over))
+    cams = [options.load(experiment).gradcam(video, class_name, endpoint, num_clips, over)]
+    if compare_to:
+        cams.append(options.load(compare_to).gradcam(video, class_name, compare_endpoint or endpoint, num_clips, over))
     write_gradcam(output, cams, num_columns or 6)
     for cam in cams:
         note = "" if cam.maps.any() else "; the map is empty, because no activation supports this class"

@@ -52,13 +52,11 @@ class Result:
             data["classes"] = [{"label": name, "probability": round(p, 6)} for name, p in self.ranked(k)]
         return json.dumps(data, ensure_ascii=False)
 
-    def to_rows(self, k: int) -> list[tuple[object, ...]]:
+    def to_rows(self, k: int) -> Sequence[tuple[object, ...]]:
         """Format the result as CSV rows with ``COLUMNS``, one per class. A stream's rows also have the ``second``."""
         second = () if self.second is None else (f"{self.second:.3f}",)
-        ranked = enumerate(self.ranked(k), 1)
-        return [(self.video, rank, name, f"{p:.6f}", *second) for rank, (name, p) in ranked] or [
-            (self.video, "", "", "")
-        ]
+        rows = [(self.video, rank, name, f"{p:.6f}", *second) for rank, (name, p) in enumerate(self.ranked(k), 1)]
+        return rows or [(self.video, "", "", "")]
 
     def to_text(self, models: Sequence[str], k: int) -> str:
         """Format the prediction as a table for a video, or as one line for a stream window."""
@@ -156,10 +154,8 @@ def predict(
     if boxes is not None:
         if is_stream or not is_single:
             raise UserError("--boxes takes exactly one video file and one model.")
-        csv_every = boxes.endswith(".csv") and every
-        common.reject_options(
-            f"--boxes {boxes}", clips=clips, crops=crops, window=window, json=as_json, every=csv_every
-        )
+        common.reject_options(f"--boxes {boxes}", clips=clips, crops=crops, window=window, json=as_json)
+        common.reject_options(f"--boxes {boxes}", every=boxes.endswith(".csv") and every)
     elif is_stream:
         if not is_single or num_clips == "all_frames":
             raise UserError("-: a stream takes exactly one model, no other videos, and a numeric --clips.")
@@ -193,10 +189,8 @@ def expand_videos(patterns: Sequence[str]) -> Iterator[tuple[str, str]]:
         path = Path(pattern)
         matches, problem = [pattern], ""
         if path.is_dir():
-            files = (
-                file for file in sorted(path.rglob("*")) if file.suffix.lower() in VIDEO_SUFFIXES and file.is_file()
-            )
-            matches = [str(file) for file in files if not any(map(is_hidden, file.relative_to(path).parts))]
+            files = (file for file in path.rglob("*") if file.suffix.lower() in VIDEO_SUFFIXES and file.is_file())
+            matches = [str(file) for file in sorted(files) if not any(map(is_hidden, file.relative_to(path).parts))]
             problem = f"the folder has no video files ({', '.join(sorted(VIDEO_SUFFIXES))})"
         elif not path.exists() and glob.has_magic(pattern):
             matches = sorted(name for name in glob.glob(pattern, recursive=True) if not Path(name).is_dir())  # noqa: PTH207
@@ -319,9 +313,8 @@ def _predict_stream(predictor: "Predictor", window: int | None, every: float, nu
         raise UserError("-: standard input is a terminal. Pipe a video into it: predict - … < VIDEO")
     with read_stdin(predictor.config) as (frames, fps, frame_format):
         # A source that is slower than the model has fewer frames in the same time.
-        length = (
-            math.ceil(window * fps / (frame_format.fps or fps)) if window else predictor.clip_span(fps, frame_format)
-        )
+        model_fps = frame_format.fps or fps
+        length = math.ceil(window * fps / model_fps) if window else predictor.clip_span(fps, frame_format)
         stride = max(1, round(every * fps))
         for prediction in predictor.predict_windows(frames, fps, frame_format, length, stride, num_clips):
             yield Result(STDIN, prediction, ((prediction.last_frame or 0) + 1) / fps)

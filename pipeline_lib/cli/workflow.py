@@ -52,12 +52,11 @@ def fit(
     from pipeline_lib.orchestration.terminal import run_workflow
 
     project, config = find_project().absolute(), output.absolute() / "config.yaml"
-    options = [
-        os.path.normpath(videos.absolute()),
-        *["--backbone", str(backbone)] * bool(backbone),
-        *["--folds", str(folds)] * bool(folds),
-    ]
-    options += ["--crop-to-motion"] * crop_to_motion + ["--large"] * large + ["--clips"] * clips
+    options = [os.path.normpath(videos.absolute())]
+    for option, value in (("--backbone", backbone), ("--folds", folds)):
+        options += [option, str(value)] if value else []
+    flags = {"--crop-to-motion": crop_to_motion, "--large": large, "--clips": clips}
+    options += [flag for flag, is_set in flags.items() if is_set]
     header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
     previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
     if output.is_file() or not previous.startswith(HEADER):
@@ -68,9 +67,8 @@ def fit(
         from pipeline_lib.fit.setup import config_text
         from pipeline_lib.models.options import DEFAULT_BACKBONE
 
-        text = config_text(
-            videos, None if backbone == "none" else backbone or DEFAULT_BACKBONE, folds, crop_to_motion, large, clips
-        )
+        backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
+        text = config_text(videos, backbone, folds, crop_to_motion, large, clips)
         write_bytes(config, f"{header}\n{text}".encode())
         logger.info(f"Wrote {output / config.name}")
     with chdir(output):
@@ -206,11 +204,7 @@ def _format_number(value: float | None) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.2f}" if value >= 1 else f"{round(value, 4):.2g}"
 
 
-def results(
-    target: common.Target,
-    *,
-    config: common.ResultOptions,
-) -> None:
+def results(target: common.Target, *, config: common.ResultOptions) -> None:
     """Print a target's results and the path of its report."""
     _print_results(config.plan, config.target(target), config.layout)
 

@@ -109,17 +109,17 @@ class Jobs:
         _require(f"{experiment}/{run}", list(map(str, self.plan.runs(experiment))))
         return self.plan.run(experiment, *run.split("-"))
 
-    def _inputs(self, paths: Iterable[Path], part: str = CONTENT) -> list[Input]:
-        return [Input(name, part) for name in dict.fromkeys(map(self.name, paths))]
+    def _inputs(self, paths: Iterable[Path], part: str = CONTENT) -> tuple[Input, ...]:
+        return tuple(Input(name, part) for name in dict.fromkeys(map(self.name, paths)))
 
-    def _listed(self, dataset: str, part: str = CONTENT) -> list[Input]:
+    def _listed(self, dataset: str, part: str = CONTENT) -> tuple[Input, ...]:
         return self._inputs([self.layout.summary(dataset)], part)
 
-    def _shards(self, run: Run, paths: Sequence[Path]) -> list[Input]:
+    def _shards(self, run: Run, paths: Sequence[Path]) -> tuple[Input, ...]:
         """Group complete sets of shards into one input each."""
         count = self.config.datasets[run.dataset].shards
         patterns = (path.with_name("*" + "".join(path.suffixes)) for path in paths[::count])
-        return [Input(self.name(pattern), CONTENT, count) for pattern in patterns]
+        return tuple(Input(self.name(pattern), CONTENT, count) for pattern in patterns)
 
     def _generate(self, name: str, dataset: str) -> Planned:
         _require(dataset, self.plan.synthetic_names)
@@ -131,7 +131,8 @@ class Jobs:
         _require(dataset, self.config.datasets)
         check_data(f"The manifest of {dataset}", [dataset], self.config.datasets)
         spec = self.plan.manifest(dataset)
-        parameters, inputs, source = non_default(spec), [], spec.dataset
+        parameters, source = non_default(spec), spec.dataset
+        inputs: tuple[Input, ...] = ()
         if source.subset_of is not None:
             inputs = self._listed(source.subset_of, EVERYTHING)
         elif dataset in self.plan.synthetic_names:
@@ -140,7 +141,7 @@ class Jobs:
             are_folders = FORMATS[source.format].folders_of_frames
             parameters["videos"] = videos_fingerprint([*source.videos, *source.replacements], are_folders)
         files = {path: path for path in self.plan.annotation_files(dataset)}
-        job = Job(name, "manifest", tuple(stage_modules.manifest_modules(source)), parameters, tuple(inputs), files)
+        job = Job(name, "manifest", tuple(stage_modules.manifest_modules(source)), parameters, inputs, files)
         return job, _command("manifest", spec, output=self.layout.manifest_folder(dataset), threads=THREADS)
 
     def _shard_options(self, name: str, dataset: str) -> dict[str, Any]:
@@ -149,7 +150,7 @@ class Jobs:
 
     def _frames(self, name: str, dataset: str, frame_format: str, shard: str) -> Planned:
         spec, inputs = self.plan.frames(dataset, frame_format), self._listed(dataset, f"videos of {shard}")
-        job = Job(name, "extract_frames", ("pipeline_lib.data.video.extract_frames",), non_default(spec), tuple(inputs))
+        job = Job(name, "extract_frames", ("pipeline_lib.data.video.extract_frames",), non_default(spec), inputs)
         videos = self.layout.shard_list(dataset, shard)
         return job, _command("extract-frames", spec, videos=videos, **self._shard_options(name, dataset))
 
@@ -157,7 +158,7 @@ class Jobs:
         _require(motion, self.config.motions)
         if not name.endswith(".h5"):
             path = self.layout.motion(dataset, frame_format, motion, shard)
-            job = Job(name, "motion_strength", stage_modules.STRENGTH, {}, tuple(self._inputs([path])))
+            job = Job(name, "motion_strength", stage_modules.STRENGTH, {}, self._inputs([path]))
             return job, _command("motion-strength", None, motion=path, output=self.layout.root / name)
         config, frames = self.config.motions[motion], self.layout.frames(dataset, frame_format, shard)
         inputs, options = self._inputs([frames]), self._shard_options(name, dataset)
@@ -167,7 +168,7 @@ class Jobs:
         weights = config.parsed_parameters.weights_file
         parameters = non_default(config) | {"parameters": non_default(config.parsed_parameters)}
         files = {} if weights is None else {f"motions.{motion}": str(weights)}
-        job = Job(name, "extract_motion", tuple(stage_modules.motion_modules(config)), parameters, tuple(inputs), files)
+        job = Job(name, "extract_motion", tuple(stage_modules.motion_modules(config)), parameters, inputs, files)
         spec = self.plan.motion(dataset, frame_format, motion)
         return job, _command("extract-motion", spec, frames=frames, **options)
 
@@ -177,7 +178,7 @@ class Jobs:
         file = Path(config.path).expanduser() if isinstance(config, BoxFile) else None
         file = config.weights_file if isinstance(config, TorchvisionDetector) else file
         files = {} if file is None else {f"proposals.{proposals}": str(file)}
-        inputs = (*self._inputs([frames]), *self._listed(dataset))
+        inputs = self._inputs([frames]) + self._listed(dataset)
         modules = tuple(stage_modules.proposal_modules(config))
         job = Job(name, "propose", modules, non_default(config, {"path"}), inputs, files)
         spec, manifest = self.plan.proposals(dataset, frame_format, proposals), self.layout.manifest_folder(dataset)
@@ -190,7 +191,7 @@ class Jobs:
         files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
         window = self.config.datasets[dataset].window
         parameters = {"backbone": backbone} | ({"window": window} if window else {})
-        job = Job(name, "embed", ("pipeline_lib.fit.model",), parameters, (*self._inputs([frames]),), files)
+        job = Job(name, "embed", ("pipeline_lib.fit.model",), parameters, self._inputs([frames]), files)
         options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
         return job, _command("embed", None, **parameters, **options, threads=hardware.num_threads)
 
@@ -227,12 +228,12 @@ class Jobs:
     def _train(self, name: str, run: Run) -> Planned:
         spec = run.training
         inputs = self._shards(run, run.training_shards) + self._inputs(source.weights for source in run.sources)
-        for subset in dict.fromkeys([*spec.subsets, *["validation"] * bool(spec.recipe.val_every)]):
+        for subset in dict.fromkeys([*spec.subsets, "validation"] if spec.recipe.val_every else spec.subsets):
             inputs += self._listed(run.dataset, f"{subset} videos of split {run.split}")
         files = {weights: str(self.layout.start(weights)) for weights in run.imported_weights}
         if spec.model.name == "hub":
             files |= {f"backbone/{path.name}": str(path) for path in local_files(spec.model.options["backbone"])}
-        job = Job(name, "train", tuple(stage_modules.training_modules(spec)), spec.identity, tuple(inputs), files)
+        job = Job(name, "train", tuple(stage_modules.training_modules(spec)), spec.identity, inputs, files)
         runtime = {
             "activation_checkpointing": spec.hardware.activation_checkpointing,
             "runtime_options": json.dumps(spec.recipe.care),
@@ -245,16 +246,14 @@ class Jobs:
         if isinstance(run.entry, Ensemble) and file == SCORES:
             ensemble = run.ensemble(protocol)
             inputs = self._inputs(member.scores(protocol) for member in run.members) + self._listed(run.dataset)
-            job = Job(
-                name, "ensemble", tuple(stage_modules.ensemble_modules(run.task)), non_default(ensemble), (*inputs,)
-            )
+            job = Job(name, "ensemble", tuple(stage_modules.ensemble_modules(run.task)), non_default(ensemble), inputs)
             return job, _command("ensemble", ensemble, **paths)
         stage, modules = _EVALUATIONS[file]
         spec = run.stored_features(protocol) if file == FEATURES else run.evaluation(protocol)
         inputs = self._shards(run, run.evaluation_shards + run.proposals(protocol))
         inputs += self._inputs([run.weights]) + self._listed(run.dataset)
         parameters = non_default(spec) | {"training": spec.training.identity}
-        job = Job(name, stage, tuple(modules(run.trained.model.name, run.task)), parameters, tuple(inputs))
+        job = Job(name, stage, tuple(modules(run.trained.model.name, run.task)), parameters, inputs)
         return job, _command(stage, spec, **paths)
 
     def _report(self, name: str, target: str) -> Planned:
@@ -262,6 +261,6 @@ class Jobs:
         paths = [*map(self.layout.summary, self.plan.datasets_behind(target)), *self.plan.report_inputs(target)]
         # Digests and no defaults, because a command-line argument holds at most 128 KiB.
         parameters = {key: digest(value) for key, value in non_default(spec).items()}
-        job = Job(name, "report", stage_modules.REPORT, parameters, tuple(self._inputs(paths, EVERYTHING)))
+        job = Job(name, "report", stage_modules.REPORT, parameters, self._inputs(paths, EVERYTHING))
         options = {"specification": spec.model_dump_json(exclude_defaults=True), "root": self.layout.root}
         return job, _command("report", None, **options, output=self.layout.root / name)

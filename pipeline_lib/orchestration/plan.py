@@ -168,15 +168,15 @@ class Plan:
         for name in names:
             if name in self.configuration.experiments:
                 experiments.append(name)
-            elif name != SELECTED and (name != self.selected or name in self.targets):
-                experiments += self._target(name).experiments
-            elif self.configuration.select:
+            elif name == SELECTED or (name == self.selected and name not in self.targets):
+                if not self.configuration.select:
+                    raise UserError(
+                        "`select` in the configuration is empty, so the targets `report` and `evaluate` have nothing "
+                        "to do. List experiments or targets there, for example select: [demo]."
+                    )
                 experiments += self.experiments_of(*self.configuration.select)
             else:
-                raise UserError(
-                    "`select` in the configuration is empty, so the targets `report` and `evaluate` have nothing to "
-                    "do. List experiments or targets there, for example select: [demo]."
-                )
+                experiments += self._target(name).experiments
         return list(dict.fromkeys(experiments))
 
     def _target(self, name: str) -> Target:
@@ -241,7 +241,7 @@ class Plan:
         seed = self._seeds(experiment)[0] if seed is None else int(seed)
         for run in self.runs(experiment):
             if (run.split, run.seed) == (split, seed):
-                with_sources([run])
+                with_sources([run])  # Raises if a source lacks this split.
                 return run
         raise UserError(
             f"There is no run {experiment}/{split}-{seed}: experiments.{experiment} has the splits "
@@ -424,20 +424,18 @@ class Plan:
         target = self.targets.get(name)
         described = target or self.configuration.experiments.get(name)
         names = self.configuration.select if described is None else [name]
-        requested_targets = [self.targets[one] for one in names if one in self.targets]
-        tables = {one: self.configuration.tables[one] for named in requested_targets for one in named.tables}
+        targets = [self.targets[key] for key in names if key in self.targets]
+        tables = {key: self.configuration.tables[key] for entry in targets for key in entry.tables}
         experiments = [self.reported(experiment, list(tables)) for experiment in self.experiments_of(name)]
-        protocols = dict.fromkeys(protocol for one in experiments for protocol in one.protocols)
+        protocols = [protocol for entry in experiments for protocol in entry.protocols]
+        datasets = [entry.dataset for entry in experiments if entry.features]
+        class_groups = {dataset: self.configuration.datasets[dataset].class_groups for dataset in datasets}
         return ReportSpec(
             name=name,
             title="Selected experiments" if described is None else described.description,
             experiments=experiments,
-            protocols={one: self.configuration.protocols[one] for one in protocols},
-            class_groups={
-                one.dataset: groups
-                for one in experiments
-                if one.features and (groups := self.configuration.datasets[one.dataset].class_groups)
-            },
+            protocols={key: self.configuration.protocols[key] for key in protocols},
+            class_groups={dataset: groups for dataset, groups in class_groups.items() if groups},
             tables=tables,
             compare=[] if target is None else target.compare,
             notes=[] if target is None else target.notes,

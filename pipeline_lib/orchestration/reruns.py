@@ -95,8 +95,8 @@ class Reruns:
 
     def _manifests(self, name: str) -> tuple[str, ...]:
         """Return the manifests that an artifact depends on, each after those that it is derived from."""
-        chains = ((*self.manifests(other), *[other] * other.startswith("manifests/")) for other in self.upstream(name))
-        return tuple(dict.fromkeys(manifest for chain in chains for manifest in chain))
+        names = [manifest for other in self.upstream(name) for manifest in (*self.manifests(other), other)]
+        return tuple(other for other in dict.fromkeys(names) if other.startswith("manifests/"))
 
     def closure(self, names: Iterable[str]) -> list[str]:
         """Return the artifacts and all that they depend on, nearest first."""

@@ -349,8 +349,7 @@ class Run:
         layers = endpoints or self.trained.features
         if not layers:
             raise UserError(
-                f"experiments.{self.experiment}.features names no endpoint: write some there, or --endpoint logits … "
-                "(the message about one that does not exist lists them all)."
+                f"experiments.{self.experiment}.features names no endpoint. Add some, or pass --endpoint NAME."
             )
         return FeaturesSpec(**dict(self.evaluation(protocol)), endpoints=layers)
 

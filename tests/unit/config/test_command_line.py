@@ -34,7 +34,7 @@ def wrong(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     with h5py.File(tmp_path / "wrong" / "other.h5", "w") as file:
         file["x"] = 1
     names = [*files, "folder", "other.h5", "absent", "text.txt/below"]
-    return [str(tmp_path / "wrong" / name) for name in names] + ["/dev/null", "a\0b"]
+    return [str(tmp_path / "wrong" / name) for name in names] + ["/dev/null"]
 
 
 def commands(path: str) -> Iterator[list[str]]:
