@@ -180,16 +180,16 @@ def read_sources(
         )
     layers = [(read_yaml(path), str(path)) for path in (base, *overlays)]
     layers.append((_with_text_keys(dict(changes)), COMMAND_LINE))
-    sources, workflow = Sources(), base.parent / WORKFLOW_FOLDER
-    for path in _entries(workflow / "presets"):
+    sources, folder = Sources(), base.parent / WORKFLOW_FOLDER
+    for path in _entries(folder / "presets"):
         sources.merge(read_yaml(path), str(path))
         sources.workflow.add(str(path))
-    for path in _entries(workflow / "recipes"):
+    for path in _entries(folder / "recipes"):
         _add_entry(sources, "recipes", path.stem, read_yaml(path), path)
     files = {
-        "experiments": _entries(workflow / "experiments"),
-        "targets": list(workflow.glob("targets.yaml")),
-        "tables": _entries(workflow / "tables"),
+        "experiments": _entries(folder / "experiments"),
+        "targets": list(folder.glob("targets.yaml")),
+        "tables": _entries(folder / "tables"),
     }
     needed = (
         None if requested is None else _needed_entries(files, _words([*requested, *(values for values, _ in layers)]))
