@@ -234,11 +234,12 @@ def embed(
     device: str = "auto",
     threads: PositiveInt = 1,
     window: float | None = None,
+    center_crops: bool = False,
 ) -> None:
     """Compute a pretrained backbone's frozen features of one frames shard."""
     from pipeline_lib.fit.model import embed
 
-    embed(backbone, frames, output, device, threads, window)
+    embed(backbone, frames, output, device, threads, window, center_crops)
 
 
 def fuse(specification: Json[FusionSpec], root: Path) -> None:

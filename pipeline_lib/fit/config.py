@@ -41,6 +41,12 @@ def find_model(path: Path) -> Path | None:
     return layout.fusion(NAME)
 
 
+def embedding_parameters(backbone: str, window: float | None, center_crops: bool) -> dict[str, Any]:
+    """Return the settings that determine frozen features, without those that are off."""
+    parameters = {"backbone": backbone, "window": window, "center_crops": center_crops}
+    return {name: value for name, value in parameters.items() if value}
+
+
 class Fusion(Section):
     """A weighted sum of two branches' logits, with weights from out-of-fold predictions (docs/fit.md)."""
 
@@ -49,6 +55,9 @@ class Fusion(Section):
     Logistic regression on its frozen features is the appearance branch. Null leaves that branch out."""
     frame_format: str | None = None
     """The frames that the backbone sees."""
+    center_crops: bool = False
+    """Show the backbone the central square of all frames but the first and the last, which stay whole. That is more
+    accurate if the action is always near the center. False resizes every whole frame to a square."""
     student: str
     """The experiment that is the motion branch. Its dataset must set ``cross_validation``."""
     teacher: str

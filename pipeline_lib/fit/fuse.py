@@ -35,7 +35,7 @@ from pipeline_lib.data.loading.sampling import DEFAULT_FPS
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.evaluation.evaluate import TrainedNetwork, load_trained
 from pipeline_lib.fit.config import FusionSpec
-from pipeline_lib.fit.model import Branch, FusedConfig, read_clips, rgb_clips
+from pipeline_lib.fit.model import Branch, FusedConfig, read_clips
 from pipeline_lib.fit.report import report_html
 from pipeline_lib.fit.stacking import (
     Statistic,
@@ -170,8 +170,8 @@ class Branches:
 
     def clip(self, video: JpegVideo) -> Clip:
         """Return the student's input for a video."""
-        frames = rgb_clips(video, self.model("student", 1).sampling)[0].numpy()
-        return Clip(frames, video.num_frames / (video.fps or DEFAULT_FPS))
+        frames = read_clips(ClipReader(memory_index(video), ["rgb"]), 0, self.model("student", 1).sampling)["rgb"]
+        return Clip(frames[0].numpy(), video.num_frames / (video.fps or DEFAULT_FPS))
 
     def finish(self) -> dict[str, float]:
         """Return the median inference time per video and branch, after decoding. The teacher's includes its flow."""
@@ -280,9 +280,7 @@ class Branches:
             for position, name in enumerate(("classifier.weight", "classifier.bias")):
                 terms = [weight * self.classifier(spec.final_split, key)[position] for key, weight in probes.items()]
                 tensors[name] = torch.tensor(np.sum(terms, axis=0), dtype=torch.float32)
-            fields["inputs"]["appearance"] = Branch(
-                frame_format=self.embedding["frame_format"], sampling=self.embedding["sampling"]
-            )
+            fields["inputs"]["appearance"] = self.embedding["branch"]
             fields["backbone"] = fusion.backbone
         if weight := weights["student"]:
             student = self.model("student", spec.final_split)

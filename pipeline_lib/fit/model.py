@@ -6,10 +6,10 @@ import math
 import os
 import time
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import pyarrow as pa
@@ -31,8 +31,10 @@ from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.batches import normalize_rgb
 from pipeline_lib.data.loading.dataset import Batch, ClipReader
-from pipeline_lib.data.loading.sampling import DEFAULT_FPS, video_requests
+from pipeline_lib.data.loading.index import ClipIndex
+from pipeline_lib.data.loading.sampling import DEFAULT_FPS, ClipRequest, video_requests
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.fit.config import embedding_parameters
 from pipeline_lib.inference.predictor import Prediction
 from pipeline_lib.inference.video import (
     JpegVideo,
@@ -49,7 +51,26 @@ from pipeline_lib.training.build_model import build_network, load_state, place
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
+if TYPE_CHECKING:
+    from pipeline_lib.models.backbone import Backbone
+
 logger = logging.getLogger(__name__)
+
+INNER_FRAMES = slice(1, -1)
+
+
+class CenterCropReader(ClipReader):
+    """Reads the ``INNER_FRAMES`` of a clip as their central square, which is undistorted and shows a subject larger.
+
+    The first and the last frame stay whole.
+    """
+
+    def read(self, requests: Sequence[ClipRequest], modalities: Sequence[str] | None = None) -> Batch:
+        """Read RGB clips."""
+        batch = super().read(requests, modalities)
+        crops = [replace(request, resize=None, short_side=request.crop) for request in requests]
+        batch["rgb"][:, INNER_FRAMES] = super().read(crops, modalities)["rgb"][:, INNER_FRAMES]
+        return batch
 
 
 class Branch(Section):
@@ -59,6 +80,15 @@ class Branch(Section):
     sampling: SamplingConfig
     num_clips: int = 1
     zoom: float = 1.0
+    center_crops: bool = False
+
+    def reader(self, index: ClipIndex) -> ClipReader:
+        """Return the reader of this branch's clips."""
+        return (CenterCropReader if self.center_crops else ClipReader)(index, ["rgb"])
+
+    def clips(self, index: ClipIndex, row: int = 0) -> Tensor:
+        """Return the clips of one video, as uint8 (num_clips, T, H, W, 3)."""
+        return read_clips(self.reader(index), row, self.sampling, self.num_clips, self.zoom)["rgb"]
 
 
 class FusedConfig(Section):
@@ -101,9 +131,12 @@ def read_clips(reader: ClipReader, row: int, sampling: SamplingConfig, num_clips
     return reader.read(requests)
 
 
-def rgb_clips(video: JpegVideo, sampling: SamplingConfig, num_clips: int = 1, zoom: float = 1.0) -> Tensor:
-    """Return the evaluation clips of a video in memory, as uint8 (num_clips, T, H, W, 3)."""
-    return read_clips(ClipReader(memory_index(video), ["rgb"]), 0, sampling, num_clips, zoom)["rgb"]
+def frozen_backbone(name: str, center_crops: bool) -> "Backbone":
+    """Load a backbone for frozen features. Motion is pooled only over frames that show the same region."""
+    # transformers takes seconds to import.
+    from pipeline_lib.models.backbone import Backbone
+
+    return Backbone(name, INNER_FRAMES if center_crops else slice(None)).eval()
 
 
 class FusedModel(nn.Module):
@@ -123,10 +156,7 @@ class FusedModel(nn.Module):
             self.classifier = nn.Linear(tensors["classifier.weight"].shape[1], len(config.classes))
         load_state(self, tensors, path)
         if config.backbone is not None:
-            # transformers takes seconds to import.
-            from pipeline_lib.models.backbone import Backbone
-
-            self.backbone = Backbone(config.backbone)
+            self.backbone = frozen_backbone(config.backbone, config.inputs["appearance"].center_crops)
         self.eval().requires_grad_(False)
 
     def logits(self, name: str, clips: Tensor) -> Tensor:
@@ -178,7 +208,7 @@ class FusedPredictor:
                 frames = decode_file(Path(video), frame_format, self.num_threads, probe)
             else:
                 frames = encode_frames(video, fps or frame_format.fps or DEFAULT_FPS, frame_format)
-            inputs[name] = rgb_clips(frames, branch.sampling, branch.num_clips, branch.zoom).numpy()
+            inputs[name] = branch.clips(memory_index(frames)).numpy()
         if probe and (seconds := probe.seconds or 0) > max(20, 5 * self.config.window):
             logger.warning(
                 f"{video} lasts {seconds:.0f} s and gets one prediction, but a typical training video lasts "
@@ -218,7 +248,9 @@ class FusedPredictor:
         return error
 
 
-def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, window: float | None) -> None:
+def embed(
+    name: str, frames: Path, output: Path, device: str, num_threads: int, window: float | None, center_crops: bool
+) -> None:
     """Write a table with each video's ``id`` and float32 ``features``, resuming after the last finished video.
 
     Args:
@@ -228,19 +260,19 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, 
         device: ``auto``, ``cpu`` or ``cuda``.
         num_threads: CPU threads, which determine the rounding.
         window: Divide each video into windows of this many seconds, with one row each.
+        center_crops: Read clips with ``CenterCropReader``.
     """
-    from pipeline_lib.models.backbone import Backbone
-
     torch.set_num_threads(num_threads)
     torch_device, shard = choose_device(device), Shard(frames)
     inputs = {frames: content_digest(frames)} | {path: file_digest(path) for path in local_files(name)}
     versions = torch_versions(torch_device.type) | distribution_versions(["transformers", "timm"])
     with Stage("embed", [__name__], output) as stage:
-        if stage.reuse({"backbone": name} | ({"window": window} if window else {}), inputs, versions):
+        if stage.reuse(embedding_parameters(name, window, center_crops), inputs, versions):
             return
-        backbone = Backbone(name).to(torch_device).eval()
+        backbone = frozen_backbone(name, center_crops).to(torch_device)
         _, num_frames, side, _ = backbone.clip_shape
-        sampling, seconds = whole_frames(num_frames, side), []
+        frame_format, sampling = shard.record["parameters"]["frames"], whole_frames(num_frames, side)
+        branch, seconds = Branch(frame_format=frame_format, sampling=sampling, center_crops=center_crops), []
         with (
             Journal(output, stage.record["digest"]) as journal,
             Progress(f"features {output.stem}", len(shard.videos), "videos", journal.num_resumed) as progress,
@@ -253,7 +285,7 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, 
                 if window:
                     starts = window * np.arange(math.ceil(video.num_frames / video.fps / window - 1e-6))
                     index = index.windows(np.zeros(len(starts), int), starts, starts + window)
-                clips = (read_clips(ClipReader(index, ["rgb"]), row, sampling)["rgb"] for row in range(len(index)))
+                clips = (branch.clips(index, row) for row in range(len(index)))
                 rows = (backbone(normalize_rgb(clip.to(torch_device))).cpu().numpy().tobytes() for clip in clips)
                 journal.append({"id": video.id, "rows": len(index)}, rows)
                 seconds.append(time.perf_counter() - start)
@@ -261,8 +293,7 @@ def embed(name: str, frames: Path, output: Path, device: str, num_threads: int, 
             ids = [entry.item["id"] for entry in journal.entries for _ in range(entry.item["rows"])]
             features = np.split(np.fromfile(journal.blob, np.float32), len(ids)) if ids else []
             table = pa.table({"id": pa.array(ids, pa.string()), "features": pa.array(features, pa.list_(pa.float32()))})
-            preprocessing = {"sampling": sampling.model_dump(), "frame_format": shard.record["parameters"]["frames"]}
             widths = [part.shape[1] for part in backbone.pooled(torch.zeros(1, *backbone.clip_shape).to(torch_device))]
-            write_table(output, table, stage.record | preprocessing | {"widths": widths})
+            write_table(output, table, stage.record | {"branch": branch.model_dump(mode="json"), "widths": widths})
             journal.remove()
         stage.finish({"videos": len(ids), "seconds_per_video": float(np.median(seconds)) if seconds else None})

@@ -270,9 +270,9 @@ TUNED_FOR = 660
 """The number of training videos that ``EPOCHS`` are for. Smaller datasets get more epochs, but fewer steps."""
 
 
-def pin(backbone: str) -> tuple[str, int]:
-    """Download a backbone. Return its name with the revision (or its absolute folder), and its input size in pixels."""
-    from pipeline_lib.models.backbone import preprocessing
+def pin(backbone: str) -> tuple[str, int, bool]:
+    """Download a backbone. Return its pinned name or its folder, its input size in pixels, and ``embeds_frames``."""
+    from pipeline_lib.models.backbone import embeds_frames, preprocessing
 
     try:
         folder = hub.fetch(backbone)
@@ -280,19 +280,33 @@ def pin(backbone: str) -> tuple[str, int]:
         raise UserError(f"--backbone: {error} Or pass `--backbone none`, which needs no download.") from None
     # The Hub's cache names a model's folder after its commit.
     name = str(folder.absolute()) if hub.local_files(backbone) else f"{backbone.partition('@')[0]}@{folder.name}"
-    return name, preprocessing(folder).side
+    return name, preprocessing(folder).side, embeds_frames(folder)
 
 
-def has_small_subject(stats: VideoStats) -> bool:
-    """Return whether, in most of a few videos, little moves and nearly all of it lies within the motion crop."""
+def motion_maps(stats: VideoStats) -> list[np.ndarray]:
+    """Compute where things move in each short video of the sample."""
+    frame_format = FrameFormat(short_side=48, jpeg_quality=95, normalize_contrast=stats.is_flat)
+    videos = (decode_file(path, frame_format, 1) for path in stats.short_files)
+    return [motion_map([video.jpeg(position) for position in range(video.num_frames)]) for video in videos]
+
+
+def has_small_subject(maps: Sequence[np.ndarray]) -> bool:
+    """Return whether, in most videos, little moves and nearly all of it lies within the motion crop."""
     fits = []
-    for path in stats.short_files[:8]:
-        video = decode_file(path, FrameFormat(short_side=48, jpeg_quality=95, normalize_contrast=stats.is_flat), 1)
-        motion = motion_map([video.jpeg(position) for position in range(video.num_frames)])
+    for motion in maps:
         height, width = motion.shape
         inside = motion[motion_square(motion, height, width, MOTION_CROP)].sum()
         fits.append((motion > 0).mean() < 0.15 and inside > 0.9 * motion.sum())
     return bool(fits) and np.mean(fits) >= 0.75
+
+
+def is_centered(maps: Sequence[np.ndarray]) -> bool:
+    """Return whether, in 19 of 20 videos, the central square holds most of the motion."""
+    fits = []
+    for motion in maps:
+        top, left = ((length - min(motion.shape)) // 2 for length in motion.shape)
+        fits.append(motion[top : top + min(motion.shape), left : left + min(motion.shape)].sum() > 0.5 * motion.sum())
+    return bool(fits) and np.mean(fits) >= 0.95
 
 
 def _yaml(value: Any) -> str:
@@ -329,8 +343,9 @@ def config_text(
             f"{2 * num_folds}. Add videos, or use fewer --folds."
         )
     stats = measure(scan, cores())
-    backbone, backbone_side = (None, 0) if backbone is None else pin(backbone)
-    if not crop_to_motion and not scan.num_windows and has_small_subject(stats):
+    backbone, backbone_side, embeds_frames = (None, 0, False) if backbone is None else pin(backbone)
+    maps = [] if crop_to_motion or scan.num_windows else motion_maps(stats)
+    if has_small_subject(maps):
         logger.info("The camera seems fixed and the subject small: --crop-to-motion may be more accurate.")
     # A rate that nine of ten videos reach. Faster videos are thinned out evenly.
     slowest = float(np.quantile(stats.rates, 0.1, method="lower"))
@@ -359,4 +374,5 @@ def config_text(
         large=large,
         epochs={name: max(1, round(count * scale)) for name, count in EPOCHS.items()},
         backbone=backbone,
+        center_crops=embeds_frames and is_centered(maps),
     )

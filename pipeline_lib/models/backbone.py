@@ -5,6 +5,7 @@ V-JEPA 2) embed the clip. Image models and X-CLIP also give motion-pooled featur
 no code from a repository is run.
 """
 
+import json
 import math
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -78,12 +79,19 @@ def motion_pool(features: Tensor, video_BTCHW: Tensor) -> Tensor:
     return torch.sum(torch.unflatten(patches, 0, video_BTCHW.shape[:2]).mean(dim=1) * weights[..., None], dim=1)
 
 
+def embeds_frames(folder: Path) -> bool:
+    """Return whether a model embeds frames one by one, as image models and X-CLIP do, rather than in tubelets."""
+    config = json.loads((folder / "config.json").read_text())
+    return not {"num_frames", "frames_per_clip"} & set(config)
+
+
 class Backbone(nn.Module):
     """Maps float clips (B, 3, T, H, W) in [-1, 1] to pooled features (B, D), using pretrained weights.
 
     Args:
         name: ``OWNER/NAME[@REVISION]`` on the Hub, or a folder with the model's files.
-        motion_pooling: Append the middle layer's ``motion_pool`` to the global features, for image models and X-CLIP.
+        motion_frames: The frames over which image models and X-CLIP append the middle layer's ``motion_pool`` to the
+            global features. None leaves it out.
 
     Attributes:
         input: The clip length and size that the model needs. Image models take any length.
@@ -97,7 +105,7 @@ class Backbone(nn.Module):
         torch.Size([1, 640])
     """
 
-    def __init__(self, name: str, motion_pooling: bool = True) -> None:
+    def __init__(self, name: str, motion_frames: slice | None = slice(None)) -> None:
         super().__init__()
         folder, device = fetch(name), torch.get_default_device()
         with torch.device("cpu"):
@@ -126,8 +134,8 @@ class Backbone(nn.Module):
             self.projection, self.temporal = model.visual_projection, model.mit
         config = self.model.config
         # Not every timm model exposes its intermediate layers.
-        timm_model = getattr(model, "timm_model", None)
-        self.motion_pooling = motion_pooling and (timm_model is None or hasattr(timm_model, "forward_intermediates"))
+        is_opaque = self.family == "timm_wrapper" and not hasattr(model.timm_model, "forward_intermediates")
+        self.motion_frames = None if is_opaque else motion_frames
         self.input = ClipInput(3, getattr(config, "num_frames", getattr(config, "frames_per_clip", None)), side)
         self.scale: Tensor
         self.shift: Tensor
@@ -148,7 +156,7 @@ class Backbone(nn.Module):
             return [self.model(video, skip_predictor=True).last_hidden_state.mean(dim=1)]
         if self.family != "xclip" and self.input.num_frames:
             return [self.model(pixel_values=video).last_hidden_state.mean(dim=1)]
-        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=self.motion_pooling)
+        output = self.model(pixel_values=video.flatten(0, 1), output_hidden_states=self.motion_frames is not None)
         if self.family in _POOLED:
             features = output.pooler_output
         elif output.last_hidden_state.ndim == 4:
@@ -160,10 +168,11 @@ class Backbone(nn.Module):
         features = frames.mean(dim=1)
         if self.family == "xclip":
             features = torch.cat([features, self.temporal(self.projection(frames)).pooler_output], dim=1)
-        if not self.motion_pooling:
+        if self.motion_frames is None:
             return [features]
         # Later layers have traded local shape, such as a posture, for the categories of their pretraining.
-        return [features, motion_pool(output.hidden_states[len(output.hidden_states) // 2], video)]
+        middle = torch.unflatten(output.hidden_states[len(output.hidden_states) // 2], 0, video.shape[:2])
+        return [features, motion_pool(middle[:, self.motion_frames].flatten(0, 1), video[:, self.motion_frames])]
 
     def forward(self, clip_BCTHW: Tensor) -> Tensor:
         """Embed a batch of clips."""
@@ -179,7 +188,7 @@ def build(num_classes: int, in_channels: int = 3, **options: Any) -> StagedNetwo
     config = parsed(PretrainedOptions, options, "model.options")
     if in_channels != 3:
         raise UserError(f"{config.backbone} takes RGB; choose another model for flow.")
-    backbone = Backbone(config.backbone, motion_pooling=False)
+    backbone = Backbone(config.backbone, motion_frames=None)
     with torch.no_grad():
         width = backbone.eval()(torch.zeros(1, *backbone.clip_shape)).shape[1]
     # These never get a gradient.

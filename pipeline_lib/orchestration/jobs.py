@@ -16,7 +16,7 @@ from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble
 from pipeline_lib.config.registry import FORMATS, PLUGINS, plugin_sources
 from pipeline_lib.data.manifest.matching import videos_fingerprint
-from pipeline_lib.fit.config import FusionSpec
+from pipeline_lib.fit.config import FusionSpec, embedding_parameters
 from pipeline_lib.models.pretrained.hub import local_files
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.orchestration.plan import Plan
@@ -43,7 +43,8 @@ class UnknownArtifactError(UserError):
 def _command(name: str, specification: Section | None, /, **options: Any) -> list[str]:
     words = [name] if specification is None else [name, "--specification", specification.model_dump_json()]
     for key, value in options.items():
-        words += [f"--{key}".replace("_", "-"), str(value)]
+        flag = f"--{key}".replace("_", "-")
+        words += [flag] if value is True else [flag, str(value)]
     return words
 
 
@@ -190,7 +191,7 @@ class Jobs:
         frames = self.layout.frames(dataset, frame_format, shard)
         files = {f"fusions.{fusion}.backbone/{path.name}": str(path) for path in local_files(backbone)}
         window = self.config.datasets[dataset].window
-        parameters = {"backbone": backbone} | ({"window": window} if window else {})
+        parameters = embedding_parameters(backbone, window, self.config.fusions[fusion].center_crops)
         job = Job(name, "embed", ("pipeline_lib.fit.model",), parameters, self._inputs([frames]), files)
         options = {"frames": frames, "output": self.layout.root / name, "device": hardware.device}
         return job, _command("embed", None, **parameters, **options, threads=hardware.num_threads)

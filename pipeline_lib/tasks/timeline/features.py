@@ -4,6 +4,7 @@ import hashlib
 import json
 import shutil
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -16,6 +17,7 @@ from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams
+from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.evaluation.features import pooled_features
 from pipeline_lib.fit.config import find_model
@@ -116,8 +118,8 @@ class Extractor:
             rate = min(fps, frames.fps or fps)
             span = model.clip_span(rate, frames) / rate
         forward = trained.computed(pooled_features(model.model, model.config.modality))
-        modalities = streams(model.config.modality)
-        return Track(span, step, frames, trained.sampling, forward, trained.device, modalities, model.index)
+        reader = partial(ClipReader, modalities=streams(model.config.modality))
+        return Track(span, step, frames, trained.sampling, forward, trained.device, reader, model.index)
 
     def write(self, video: Path, output: Path) -> str:
         """Write a float32 array unless one is newer than the video, and describe it.

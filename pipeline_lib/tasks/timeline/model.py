@@ -153,6 +153,7 @@ def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path |
             branch.sampling,
             lambda batch, name=name: predictor.model.logits(name, batch["rgb"]),  # type: ignore[misc]
             predictor.device,
+            branch.reader,
         )
         for name, branch in config.inputs.items()
     ]

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -80,7 +80,7 @@ class Track(NamedTuple):
     sampling: SamplingConfig
     forward: Forward
     device: torch.device
-    modalities: Sequence[str] = ("rgb",)
+    reader: Callable[[ClipIndex], ClipReader] = partial(ClipReader, modalities=["rgb"])
     read: Callable[[JpegVideo], ClipIndex] = memory_index
 
 
@@ -133,7 +133,7 @@ def _outputs(track: Track, video: JpegVideo, centers: np.ndarray) -> Iterator[np
         # A clip with a fixed stride cannot shrink at the ends of a recording, so it moves inward.
         starts = starts.clip(0, max(0, video.num_frames / video.fps - track.span))
     index = track.read(video).windows(np.zeros(len(starts), int), starts, starts + track.span)
-    reader = ClipReader(index, track.modalities)
+    reader = track.reader(index)
     size = max(1, min(_WINDOWS_PER_PASS, PIXELS_PER_PASS // (8 * sampling.num_frames * sampling.crop**2)))
     for first in range(0, len(starts), size):
         rows = range(first, min(first + size, len(starts)))

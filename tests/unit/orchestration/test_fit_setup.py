@@ -9,9 +9,11 @@ import simplejpeg
 import torch
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.extract_frames import crop_to_motion
-from pipeline_lib.fit.setup import config_text, has_small_subject, look, measure
-from pipeline_lib.inference.video import JpegFlow, decode_file
+from pipeline_lib.fit.model import Branch, whole_frames
+from pipeline_lib.fit.setup import config_text, has_small_subject, is_centered, look, measure, motion_maps
+from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames, memory_index
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.quantize import decode_image
 from pipeline_lib.orchestration.plan import load_plan
@@ -120,9 +122,19 @@ def test_the_config_is_valid_and_the_baseline_gets_equal_steps(
 
 @pytest.mark.slow
 @pytest.mark.media
-@pytest.mark.parametrize(("folder", "expected"), [("rodents", True), ("jhmdb/videos", False), ("egogestar", False)])
-def test_the_crop_is_offered_for_a_fixed_camera_only(folder: str, expected: bool, media: Path) -> None:
-    assert has_small_subject(measure(look(media / folder), 1)) == expected
+@pytest.mark.parametrize(("folder", "is_small", "centered"), [("rodents", True, False), ("jhmdb/videos", False, True)])
+def test_crops_follow_from_where_things_move(folder: str, is_small: bool, centered: bool, media: Path) -> None:
+    maps = motion_maps(measure(look(media / folder), 1))
+    assert (has_small_subject(maps), is_centered(maps)) == (is_small, centered)
+
+
+def test_center_crops_keep_the_edges_in_the_first_and_the_last_frame() -> None:
+    frames = np.zeros((8, 32, 96, 3), np.uint8)
+    frames[:, :, :24] = 255
+    frame_format = FrameFormat(short_side=32)
+    branch = Branch(frame_format=frame_format, sampling=whole_frames(8, 32), center_crops=True)
+    (clip,) = branch.clips(memory_index(encode_frames(frames, 25, frame_format)))
+    assert (clip / 255).mean(dim=(1, 2, 3)).tolist() == pytest.approx([0.25, *[0] * 6, 0.25], abs=0.02)
 
 
 @pytest.mark.slow
