@@ -102,6 +102,8 @@ def run(
     if {"-h", "--help"} & set(options or ()):
         print(context.get_help())
         return 0
+    if options and not options[0].startswith("-"):
+        raise UserError(f"`run` takes one target, but got `{target}` and `{options[0]}`.")
     # These are Snakemake's options, so they are parsed as Snakemake parses them.
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)

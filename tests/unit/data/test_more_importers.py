@@ -283,7 +283,8 @@ def test_whatever_the_lists_hold_the_user_gets_a_message(tmp_path: Path, format:
         else:
             path.write_bytes(GARBAGE[content])
         annotations[key] = str(path)
-    dataset = DatasetConfig(format=format, annotations=annotations, videos=[str(tmp_path)], probe="none", num_shards=1)
+    options = {"probe": "none", "num_shards": 1, "window": 1.0 if format == "events" else None}
+    dataset = DatasetConfig(format=format, annotations=annotations, videos=[str(tmp_path)], **options)
     with pytest.raises(UserError) as caught:
         build_manifest(ManifestSpec(name="mine", dataset=dataset), tmp_path / "manifest", 1)
     assert str(tmp_path) in str(caught.value) or "mine" in str(caught.value)
