@@ -375,7 +375,7 @@ def test_a_training_job_declares_the_subsets_and_shards_that_it_reads(
                 inputs.open_val_index(run.training, plan.layout)
         declared = Reruns(plan).job(plan.layout.key(run.weights)).inputs
         assert {source.part for source in declared if source.name.startswith("manifests/")} == {
-            f"{index['subset']} videos of split {index['split']}" for index in read
+            f"{subset} videos of split {index['split']}" for index in read for subset in index["subset"].split("+")
         }, run
         names = {name for source in declared for name in source.names}
         for index in read:
