@@ -306,7 +306,7 @@ def is_centered(maps: Sequence[np.ndarray]) -> bool:
     for motion in maps:
         top, left = ((length - min(motion.shape)) // 2 for length in motion.shape)
         fits.append(motion[top : top + min(motion.shape), left : left + min(motion.shape)].sum() > 0.5 * motion.sum())
-    return bool(fits) and np.mean(fits) >= 0.95
+    return bool(fits) and bool(np.mean(fits) >= 0.95)
 
 
 def _yaml(value: Any) -> str:

@@ -34,6 +34,9 @@ class Ragged(Sequence[Item]):
     def __init__(self, values: np.ndarray, offsets: np.ndarray) -> None:
         self.values, self.offsets = values, offsets
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.values!r}, {self.offsets!r})"
+
     @classmethod
     @abstractmethod
     def of(cls, rows: Sequence[Item]) -> Self:

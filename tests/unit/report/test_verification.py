@@ -184,7 +184,8 @@ def test_damage_is_found_by_verify_and_by_the_stage_that_reads(kind: str, projec
     @given(st.data())
     def check(data: st.DataObject) -> None:
         changed = damaged(content, data)
-        if changed == content:
+        # A sidecar's checksum covers its JSON value, which the last newline is no part of.
+        if changed == content or (kind == "sidecar" and changed == content.rstrip()):
             return
         path.write_bytes(changed)
         found = check_file(root, path, digests.get(path))
