@@ -79,7 +79,7 @@ def test_random_damage_is_a_message_or_the_tubes(tmp_path: Path, num_cases: int)
     done = run_in_subprocess(MANY, [str(tmp_path)], 3600)
     answers = [json.loads(line) for line in done.stdout.splitlines()]
     assert done.returncode == 0 and len(answers) == num_cases, done.stderr[-2000:]
-    assert all("problem" in answer or "missing" in answer for answer in answers)
+    assert all("problem" in answer or "gttubes" in answer for answer in answers)
     assert {"problem" in answer for answer in answers} == {True, False}
 
 
