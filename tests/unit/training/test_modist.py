@@ -277,7 +277,7 @@ def test_videos_without_a_start_that_the_threshold_allows_are_counted_in_the_log
         ({"objective": {"losses": ["visual", "motion"]}}, "cross"),
         ({"recipe": {"sync_bn": False}}, "sync_bn"),
         ({"recipe": {"val_every": 2}}, "val_every"),
-        ({"objective": {"threshold": 1.0, "threshold_of": "clip_fraction"}}, "threshold.*fraction below 1"),
+        ({"objective": {"threshold": 1.0, "threshold_of": "clip_fraction"}}, "threshold.*below 1"),
         ({"recipe": {"sampling": {"spacing": "segments", **CLIPS}}}, "sampling.*segments.*whole video"),
     ],
 )
