@@ -57,6 +57,8 @@ def combine_errors():
 
 
 def check_repeated_options():
+    if sum(word.startswith("set=") for word in sys.argv) > 1:
+        raise UserError('Snakemake would ignore all but the last `set=`. Give one: --config set="KEY=VALUE KEY=VALUE".')
     for option, pattern in {"--configfile": r"--configf\w*(=.*)?", "--config": r"--config(=.*)?|-C.*"}.items():
         if sum(bool(re.fullmatch(pattern, word)) for word in sys.argv) > 1:
             raise UserError(

@@ -44,7 +44,7 @@ class ManifestSummary:
 
 def read_summary(path: Path) -> ManifestSummary:
     """Read ``manifests/{dataset}/summary.json`` and verify its checksum."""
-    maker = f"the manifest of {path.parent.name} has to be built first, `snakemake --cores all {path}` does"
+    maker = f"build the manifest of {path.parent.name} first, with `flowdistill run {path}`"
     content = read_sealed_json(path, maker)
     with corruption_named(path, maker):
         known = {entry.name for entry in fields(ManifestSummary)}

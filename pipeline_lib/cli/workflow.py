@@ -92,7 +92,9 @@ def fit(
 def run(
     context: Context,
     target: Annotated[str, Argument(help="A target such as demo, an experiment, or the path of a result.")],
-    options: Annotated[list[str] | None, Argument(help="--configfile FILE and Snakemake's other options.")] = None,
+    options: Annotated[
+        list[str] | None, Argument(help="After TARGET: --configfile, --set, Snakemake's options.")
+    ] = None,
 ) -> int:
     """Run the workflow for a target and print its results."""
     from pipeline_lib.config.load import find_project
@@ -108,17 +110,23 @@ def run(
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--configfile", "--configfiles", nargs="+", action="extend", default=[], type=Path)
     parser.add_argument("--config", "-C", nargs="+", action="extend", default=[])
+    parser.add_argument("--set", action="append", default=[])
     parser.add_argument("--directory", "-d", type=Path)
     parsed, forwarded = parser.parse_known_args(options or [])
+    # Snakemake keeps only the last value of a key, so all settings go into one.
+    settings = [word.removeprefix("set=") for word in parsed.config if word.startswith("set=")] + parsed.set
+    changes = dict(word.partition("=")[::2] for word in parsed.config) | (
+        {"set": " ".join(settings)} if settings else {}
+    )
     files = [path.absolute() if parsed.directory else path for path in parsed.configfile]
     project = find_project().absolute()
     if parsed.directory:
         parsed.directory.mkdir(parents=True, exist_ok=True)
         os.chdir(parsed.directory)
     # Validate here first: these errors can name the config file, which the Snakefile does not know.
-    plan = load_plan(project, files, dict(setting.partition("=")[::2] for setting in parsed.config), requested=[target])
+    plan = load_plan(project, files, changes, requested=[target])
     # Snakemake keeps only the last of repeated options.
-    for option, values in (("--configfile", files), ("--config", parsed.config)):
+    for option, values in (("--configfile", files), ("--config", list(map("=".join, changes.items())))):
         forwarded += [option, *map(str, values)] if values else []
     status = run_workflow(project, [target], forwarded)
     target = plan.selected if target == "report" else target
@@ -131,7 +139,7 @@ def run(
 
 def estimate(
     target: common.Target = "selected",
-    profile: Annotated[Path | None, Option(help="Snakemake profile (profiles/slurm) whose limits apply.")] = None,
+    profile: Annotated[Path | None, Option(help="Snakemake profile (slurm, or a folder) whose limits apply.")] = None,
     cores: Annotated[int | None, Option(min=1, help="CPU cores, without --profile.", show_default="all")] = None,
     as_json: common.AsJson = False,
     *,
@@ -139,13 +147,15 @@ def estimate(
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
     from pipeline_lib.artifacts.sealing import read_sealed_json
+    from pipeline_lib.config.load import find_project
     from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, workload
+    from pipeline_lib.orchestration.terminal import find_profile
     from pipeline_lib.utils.text import text_table
 
     common.reject_options("--profile", cores=profile and cores)
     plan = config.plan
     hardware, target = plan.configuration.hardware, config.target(target)
-    limits = Limits.of_profile(profile) if profile else Limits.of_machine(cores, hardware)
+    limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
     measured = read_sealed_json(plan.layout.speeds()) if plan.layout.speeds().exists() else {"rates": {}}
     has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
     on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)

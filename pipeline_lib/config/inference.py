@@ -130,7 +130,7 @@ class InferenceConfig(Section):
         if config.model.name not in NETWORKS:
             raise UserError(
                 f"{path} holds the unknown model {config.model.name!r}. Load the plug-in that registers it, with "
-                "`--plugin FILE` or `load_model(..., plugins=[FILE])`, or upgrade pipeline_lib if it is a newer model."
+                "`--plugin FILE` or `load_model(..., plugins=[FILE])`, or upgrade flowdistill if it is a newer model."
             )
         return config
 

@@ -48,7 +48,7 @@ def split_setting(setting: str) -> tuple[Key, str]:
     if not sign or not all(names):
         raise UserError(
             f"{SET} {setting}: write KEY=VALUE, for example experiments.d3d_demo.objective.distill_weight=10. "
-            "docs/configuration.md has every key."
+            "docs/keys.md has every key."
         )
     return names, text
 

@@ -111,7 +111,7 @@ FORMATS: dict[str, Format] = {
     ),
     "jhmdb": Format(
         "pipeline_lib.tasks.detection.box_files:read_jhmdb",
-        any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`: docs/manifests.md)"},
+        any_list={"boxes": "JHMDB-GT.pkl, the ground-truth tubes (or set `masks` and `splits`)"},
         has_boxes=True,
         seconds_per_video=1.1,
     ),

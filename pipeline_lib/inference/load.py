@@ -55,7 +55,7 @@ def load_model(
         >>> predictor.model.training
         False
     """
-    load_plugins(plugins)
+    load_plugins([plugins] if isinstance(plugins, str | Path) else plugins)
     layout, path = Layout(Path(root)), Path(name)
     is_file, is_pretrained = path.suffix == ".safetensors", str(name).startswith((*PUBLISHERS, IMPORTED))
     fused = find_model(path)

@@ -100,15 +100,18 @@ def runs_jobs(options: Sequence[str]) -> bool:
     return not any(map(_NO_JOBS.match, options))
 
 
-def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[str]) -> list[str]:
-    """Build the command that runs the project's workflow in the current folder, on all cores unless told otherwise.
+def find_profile(project: Path, name: Path) -> Path:
+    """Return the project's profile of this name (``slurm``, ``profiles/slurm``), unless such a folder exists here."""
+    shipped = project / "profiles" / name.name
+    return shipped if not name.exists() and shipped.is_dir() and str(name.parent) in (".", "profiles") else name
 
-    ``--profile slurm`` and ``--profile small`` name the project's profiles, unless such a folder exists here.
-    """
+
+def snakemake_command(project: Path, targets: Sequence[str], options: Sequence[str]) -> list[str]:
+    """Build the command that runs the project's workflow in the current folder, on all cores unless told otherwise."""
     words = list(options)
     for position, word in enumerate(words[1:], 1):
-        if words[position - 1] == "--profile" and not Path(word).exists() and (project / "profiles" / word).is_dir():
-            words[position] = str(project / "profiles" / word)
+        if words[position - 1] == "--profile":
+            words[position] = str(find_profile(project, Path(word)))
     has_cores = any(word.startswith(("-c", "--cores", "-j", "--jobs", "--profile")) for word in words)
     cores = [] if has_cores else ["--cores", "all"]
     snakemake = [sys.executable, "-m", "snakemake", "--snakefile", str(project / "Snakefile")]
@@ -183,9 +186,15 @@ def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) 
         pipes: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": errors.open("w"), "text": True}
         # Its own session, so that it gets each signal once: from this process, and not from the terminal too.
         process = subprocess.Popen(command, env=os.environ | {STATUS_FOLDER: folder}, start_new_session=True, **pipes)
+        interrupted = threading.Event()
+
+        def interrupt(*_: object) -> None:
+            interrupted.set()
+            process.send_signal(signal.SIGINT)
+
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, lambda *_: process.send_signal(signal.SIGINT))
+                signal.signal(number, interrupt)
 
         def relay() -> None:
             for line in process.stdout or ():
@@ -200,6 +209,6 @@ def run_workflow(project: Path, targets: Sequence[str], options: Sequence[str]) 
             display.update()
             reader.join(5)
         pipes["stderr"].close()
-        if process.returncode and not display.num_failed:
+        if process.returncode and not display.num_failed and not interrupted.is_set():
             display.print(_tail(errors))
     return process.returncode

@@ -36,6 +36,12 @@ def test_a_run_prints_a_line_per_job_and_ends_with_the_results(project: Project)
 
 
 @pytest.mark.slow
+def test_no_repeated_setting_is_dropped(project: Project) -> None:
+    for words in (["--config", "set=nonsense=1", "--config", "set=output=other"], ["--set", "nonsense=1"]):
+        done = run(project, "demo", "-n", *words, "--set", "hardware.num_threads=1")
+        assert done.returncode == 2 and "nonsense" in done.stdout
+
+
 def test_a_failed_job_shows_its_error(project: Project) -> None:
     (project.folder / STUDENT).unlink()
     project.edit("small.yaml", "  d3d_demo: {", "  d3d_demo: {objective: {distill_weight: 1.0e+38}, ")

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../schemas/experiments.json
 # torchvision's video networks as they are published, evaluated as its documentation describes. The numbers in the descriptions are
-# theirs (`meta` of each weights' entry): who gets them has sound frames and lists. They may teach, too (docs/using.md).
+# theirs (`meta` of each weights' entry): reproducing them validates your frames and lists. They can also be teachers.
 _public: &public
   stage: train_baseline
   dataset: kinetics400_validation

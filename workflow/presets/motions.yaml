@@ -7,7 +7,7 @@ motions:
   # For two-phase distillation, as in `flowdistill fit`.
   dis_pairs: {method: dis, frame_offset: 2, subtract_median: true, compress: 0.05, bound: 16.0}
   # For videos of 64 px that move little. A bound of 8 px keeps 8 bits precise; a fifth of the work has the same error
-  # against the synthetic videos' true flow (docs/flow.md).
+  # against the synthetic videos' true flow.
   tvl1_small:
     method: tvl1
     frame_offset: 1

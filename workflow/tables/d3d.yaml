@@ -286,7 +286,7 @@ d3d_table5:
     - >-
       D3D's and S3D-G's detector is that of the AVA paper (Gu et al. 2018), a Faster R-CNN whose proposals come from a
       ResNet of its own, with three changes of Girdhar et al. 2018; its input is 50 RGB frames (section 5.5). So is ours.
-      Rate, schedule, clips a GPU and the size of the frames are not printed; docs/detection.md says what was chosen.
+      The paper gives no lr, schedule, batch size per GPU or frame size; the recipes in workflow/recipes say what we chose.
 
 d3d_table6:
   paper: D3D

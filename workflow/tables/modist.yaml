@@ -227,7 +227,7 @@ modist_table3c:
   notes:
     - >-
       The paper does not print how its Sobel filter is scaled. With the usual kernel γ = 0.02 hardly drops a clip of real video, so
-      that "− motion thresh" may train as the first row does; a training's log says what γ allows (docs/experiments.md).
+      that "− motion thresh" may train as the first row does; a training's log says what γ allows.
 
 modist_table3d:
   paper: MoDist

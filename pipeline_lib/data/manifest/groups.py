@@ -17,7 +17,7 @@ from pipeline_lib.data.manifest.schema import ListedVideo
 from pipeline_lib.data.manifest.signatures import decode_signatures, similar_pairs
 from pipeline_lib.data.manifest.split import SOURCE_PATTERNS, group_of
 
-# Cosine similarities of signatures. docs/manifests.md has their precision and recall on real datasets.
+# Cosine similarities of signatures. They favor precision over recall.
 _SAME_SCENE, _NEAR_IDENTICAL = 0.45, 0.96
 # A group with more than this fraction of its classes leaves too little for the other side of the split.
 _MAX_FRACTION, _MAX_PIECE_FRACTION = 2 / 3, 1 / 4

@@ -46,7 +46,7 @@ def has_large_motion(u: _Array, num_levels: int, parameters: TVL1Parameters) -> 
     """Return which pairs need ``MAX_ITERATIONS`` at finer levels: those where over 1% of pixels move over 4 px.
 
     ``u`` is the (…, 2, h, w) flow at the coarsest level, in that level's pixels, and the result is bool (…). Doubling
-    the iterations barely changes the flow of the other pairs (docs/flow.md).
+    the iterations barely changes the flow of the other pairs.
     """
     limit = _FAR * parameters.scale_step ** (num_levels - 1)
     far = (u * u).sum(axis=-3) > limit * limit  # type: ignore[call-overload]
