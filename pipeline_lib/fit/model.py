@@ -214,6 +214,12 @@ class FusedPredictor:
                 f"{video} lasts {seconds:.0f} s and gets one prediction, but a typical training video lasts "
                 f"{self.config.window:.1f} s. `predict --timeline` tells what happens when."
             )
+        needed, rate = branch.sampling.num_frames, frame_format.fps or frames.fps
+        if frames.num_frames < needed or 0 < frames.fps < rate / 2:
+            logger.warning(
+                f"{video if probe else 'The video'} has {frames.num_frames} frames at {frames.fps:.3g} fps. The model "
+                f"takes {needed} frames from videos with {rate:.3g} fps, so the prediction is unreliable."
+            )
         return inputs, frames.num_frames
 
     def predict(self, video: Video, fps: float | None = None) -> Prediction:

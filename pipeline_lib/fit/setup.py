@@ -34,7 +34,7 @@ from pipeline_lib.utils.text import templates
 logger = logging.getLogger(__name__)
 
 SAMPLE = 32
-"""Maximum number of videos to measure."""
+"""Number of random videos to measure."""
 DECODED_SECONDS = 30.0
 """Longer videos are measured from their headers instead of being decoded."""
 TIMEOUT_SECONDS = 20.0
@@ -73,13 +73,13 @@ class VideoStats:
     Attributes:
         aspects: Width / height of each video.
         rates: Frame rate of each video in fps.
-        short_files: The files among them that are quick to decode.
+        short_files: The files among them that are quick to decode, with their labels.
         is_flat: Whether most of them use only a few gray levels.
     """
 
     aspects: np.ndarray
     rates: np.ndarray
-    short_files: list[Path]
+    short_files: dict[Path, tuple[str, ...]]
     is_flat: bool
 
 
@@ -230,9 +230,12 @@ def look(path: Path, clips: bool = False) -> DatasetScan:
 
 
 def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
-    """Select up to ``SAMPLE`` videos deterministically, independent of their order."""
+    """Select ``SAMPLE`` videos, and one of each class that they miss, independent of the videos' order."""
     ranked = sorted(videos, key=lambda video: hashlib.sha256(video.id.encode("utf-8", "backslashreplace")).digest())
-    return ranked[:SAMPLE]
+    others = {video.labels: video for video in reversed(ranked)}
+    for video in ranked[:SAMPLE]:
+        others.pop(video.labels, None)
+    return ranked[:SAMPLE] + list(others.values())[: 3 * SAMPLE]
 
 
 def measure(scan: DatasetScan, num_workers: int) -> VideoStats:
@@ -255,7 +258,8 @@ def measure(scan: DatasetScan, num_workers: int) -> VideoStats:
     aspects = [(probe.width or 1) / (probe.height or 1) for probe in usable.values()]
     rates = [probe.fps for probe in usable.values()]
     is_flat = 2 * sum(probe.is_flat for probe in usable.values()) > len(usable)
-    files = [Path(path) for path in short if path in usable]
+    labels = dict(zip(paths, (video.labels for video in sample), strict=True))
+    files = {Path(path): labels[path] for path in short if path in usable}
     return VideoStats(np.array(aspects), np.array(rates, float), files, is_flat)
 
 
@@ -300,13 +304,13 @@ def has_small_subject(maps: Sequence[np.ndarray]) -> bool:
     return bool(fits) and np.mean(fits) >= 0.75
 
 
-def is_centered(maps: Sequence[np.ndarray]) -> bool:
-    """Return whether, in 19 of 20 videos, the central square holds most of the motion."""
+def is_centered(maps: Sequence[np.ndarray], labels: Sequence[tuple[str, ...]]) -> bool:
+    """Return whether the central square holds most of the motion in 19 of 20 videos, and in some of every class."""
     fits = []
     for motion in maps:
         top, left = ((length - min(motion.shape)) // 2 for length in motion.shape)
         fits.append(motion[top : top + min(motion.shape), left : left + min(motion.shape)].sum() > 0.5 * motion.sum())
-    return bool(fits) and bool(np.mean(fits) >= 0.95)
+    return bool(fits and np.mean(fits) >= 0.95 and set(itertools.compress(labels, fits)) == set(labels))
 
 
 def _yaml(value: Any) -> str:
@@ -344,7 +348,12 @@ def config_text(
         )
     stats = measure(scan, cores())
     backbone, backbone_side, embeds_frames = (None, 0, False) if backbone is None else pin(backbone)
-    maps = [] if crop_to_motion or scan.num_windows else motion_maps(stats)
+    maps = [] if crop_to_motion or clips or scan.num_windows else motion_maps(stats)
+    if center_crops := embeds_frames and is_centered(maps, list(stats.short_files.values())):
+        logger.info(
+            "The motion is near the center, so the backbone sees mostly center crops. If something at the edges tells "
+            "your classes apart, set `center_crops: false` in the config."
+        )
     if has_small_subject(maps):
         logger.info("The camera seems fixed and the subject small: --crop-to-motion may be more accurate.")
     # A rate that nine of ten videos reach. Faster videos are thinned out evenly.
@@ -374,5 +383,5 @@ def config_text(
         large=large,
         epochs={name: max(1, round(count * scale)) for name, count in EPOCHS.items()},
         backbone=backbone,
-        center_crops=embeds_frames and is_centered(maps),
+        center_crops=center_crops,
     )

@@ -100,6 +100,14 @@ def test_predict_and_onnx_give_the_labels_of_the_evaluation(fitted: Path) -> Non
     assert [node.name for node in session.get_inputs()] == used
 
 
+@pytest.mark.parametrize(("num_frames", "fps", "warns"), [(16, 25, False), (2, 25, True), (16, 5, True)])
+def test_too_few_or_too_slow_frames_get_a_warning(
+    fitted: Path, num_frames: int, fps: int, warns: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    load_model(fitted / "my run").predict(np.zeros((num_frames, 64, 64, 3), np.uint8), fps)
+    assert ("unreliable" in caplog.text) == warns
+
+
 def test_the_same_command_does_nothing_and_a_lost_model_comes_back_equal(fitted: Path) -> None:
     model = fitted / "my run/output/fusions/model/model.safetensors"
     before = model.read_bytes()

@@ -55,7 +55,7 @@ _TIMED_PACKETS = 128
 # ffmpeg closes larger jumps in the clock of MPEG-TS and MPEG-PS (its option dts_delta_threshold).
 _JUMP_SECONDS = 10.0
 # With fewer of the 255 levels, JPEG compression leaves too little texture for optical flow.
-_FLAT_LEVELS = 32
+FLAT_LEVELS = 32
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ class Probe:
     @property
     def is_flat(self) -> bool:
         """Whether the frames use very few gray levels, as those of a thermal camera do."""
-        return self.contrast is not None and self.contrast < _FLAT_LEVELS
+        return self.contrast is not None and self.contrast < FLAT_LEVELS
 
     def to_json(self) -> dict[str, Any]:
         """Convert to a JSON-serializable dict."""

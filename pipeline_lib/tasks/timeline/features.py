@@ -111,7 +111,9 @@ class Extractor:
         if isinstance(model, Backbone):
             _, num_frames, side, _ = model.clip_shape
             backbone, sampling = model.to(self.device).eval(), whole_frames(num_frames, side)
-            frames = FrameFormat(short_side=side, jpeg_quality=90)
+            formats = [one.config.frame_format_for(fps) for one in self.models if isinstance(one, Predictor)]
+            normalize = any(frame_format.normalize_contrast for frame_format in formats)
+            frames = FrameFormat(short_side=side, jpeg_quality=90, normalize_contrast=normalize)
             return Track(self.window, step, frames, sampling, lambda batch: backbone(batch["rgb"]), self.device)
         trained, frames, span = model.trained, model.config.frame_format_for(fps), self.window
         if trained.sampling.spacing != "segments":

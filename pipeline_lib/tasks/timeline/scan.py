@@ -26,6 +26,7 @@ from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.eval_clips import PIXELS_PER_PASS
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DEFAULT_FPS, video_requests
+from pipeline_lib.data.manifest.probe import FLAT_LEVELS
 from pipeline_lib.data.video.decode import (
     ROUNDING_SECONDS,
     DecodingError,
@@ -98,6 +99,10 @@ def open_file(path: Path, formats: Callable[[float], Sequence[FrameFormat]], num
     needed = formats(native_fps)
     if any(frame_format.motion_crop for frame_format in needed):
         raise UserError("This model crops whole clips to their motion, so it cannot take windows of a recording.")
+    if len({frame_format.normalize_contrast for frame_format in needed}) > 1:
+        raise UserError(
+            "These models differ in `normalize_contrast`, so they cannot share frames. Run them separately."
+        )
     fps = min(native_fps, max(frame_format.fps or native_fps for frame_format in needed))
     frame_format = max(needed, key=lambda frame_format: frame_format.short_side)
     # Frames are selected by their timestamps, which gives the same ones after a seek.
@@ -187,6 +192,7 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
     first_block = min(int(max(0, count - 1) * track.step / length) for track, count in zip(tracks, done, strict=True))
     offset = max(0, int((first_block * length - 2 * margin) * fps))
     jpegs: deque[bytes] = deque()
+    contrast = 0
     total, resumed = max(1, round(source.seconds)), round(first_block * length)
     with closing(source.frames(offset)) as frames, Progress(source.name, total, "s", resumed) as progress:
         for block in itertools.count(first_block):
@@ -199,6 +205,7 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
             if not jpegs:
                 raise UserError(f"{source.name}: no frame decodes after {offset / fps:.0f} s.")
             video = JpegVideo.from_jpegs(list(jpegs), fps, source.frame_format.fps)
+            contrast = max(contrast, *(int(np.ptp(video.rgb(len(jpegs) * k // 4))) for k in range(4)))
             for number, (track, journal) in enumerate(zip(tracks, journals, strict=True)):
                 # A block has the windows whose step begins in it.
                 last = math.ceil(min(end, seconds) / track.step - 1e-6)
@@ -210,6 +217,8 @@ def _scan(source: Source, tracks: Sequence[Track], journals: Sequence[Journal]) 
             progress.advance(min(total, round(end)) - progress.count)
             if seconds <= end:
                 break
+    if contrast < FLAT_LEVELS:
+        logger.warning(f"{source.name}: the frames are nearly flat. Train with `normalize_contrast: true`.")
     if seconds < 0.98 * source.seconds - 1:
         logger.warning(f"{source.name}: only {seconds:.1f} of its {source.seconds:.1f} s decode.")
     return seconds

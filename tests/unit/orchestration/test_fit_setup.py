@@ -124,8 +124,18 @@ def test_the_config_is_valid_and_the_baseline_gets_equal_steps(
 @pytest.mark.media
 @pytest.mark.parametrize(("folder", "is_small", "centered"), [("rodents", True, False), ("jhmdb/videos", False, True)])
 def test_crops_follow_from_where_things_move(folder: str, is_small: bool, centered: bool, media: Path) -> None:
-    maps = motion_maps(measure(look(media / folder), 1))
-    assert (has_small_subject(maps), is_centered(maps)) == (is_small, centered)
+    scan = look(media / folder)
+    stats = measure(scan, 1)
+    maps, labels = motion_maps(stats), list(stats.short_files.values())
+    assert sorted({label for (label,) in labels}) == scan.classes
+    assert (has_small_subject(maps), is_centered(maps, labels)) == (is_small, centered)
+
+
+def test_a_rare_class_at_the_edge_keeps_the_frames_whole() -> None:
+    center, edge = np.zeros((2, 48, 96))
+    center[:, 40:56], edge[:, :16] = 1, 1
+    assert is_centered([center] * 31 + [edge], [("rise",)] * 32)
+    assert not is_centered([center] * 31 + [edge], [("rise",)] * 31 + [("door",)])
 
 
 def test_center_crops_keep_the_edges_in_the_first_and_the_last_frame() -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
+import simplejpeg
 import torch
 from sklearn.metrics import f1_score
 
@@ -123,6 +124,18 @@ def test_the_data_checks_tell_chunks_from_videos(folder: Path, tmp_path: Path) -
     build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
     text = " ".join(check_table(tmp_path / "manifests" / "a").split())
     assert "3 chunks of 2 classes" in text and "3 chunks in 2 groups" in text and "3 videos" not in text
+
+
+@pytest.mark.parametrize("levels", [15, 255])
+def test_a_flat_recording_gets_a_warning(levels: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    frames, image = FrameFormat(short_side=32), np.zeros((32, 32, 3), np.uint8)
+    image[:16] = levels
+    track = scan.Track(
+        1.0, 1.0, frames, whole_frames(4, 16), lambda batch: batch["rgb"][:, 0, 0, 0], torch.device("cpu")
+    )
+    source = scan.Source("a", lambda _: (simplejpeg.encode_jpeg(image) for _ in range(20)), frames, 10.0, 2.0, 10.0)
+    scan.Scan(source, [track], tmp_path, "key")
+    assert ("normalize_contrast" in caplog.text) == (levels == 15)
 
 
 def test_a_video_that_does_not_decode_leaves_no_part_folder(
