@@ -155,7 +155,7 @@ def _read_header(file: BinaryIO, path: Path) -> tuple[str | None, dict[str, Any]
     if isinstance(version, int) and version > FORMAT_VERSION:
         raise UserError(
             f"{path} has format version {version}, but this version of pipeline_lib reads only up to "
-            f"{FORMAT_VERSION}. Upgrade pipeline_lib to load it."
+            f"{FORMAT_VERSION}. Upgrade flowdistill to load it."
         )
     seal = parse_json(texts.pop(SEAL)) if SEAL in texts else None
     if seal is None and "provenance" in texts:

@@ -92,7 +92,7 @@ def test_imported_weights_start_an_experiment(tmp_path: Path) -> None:
     assert main(command) == 0
     out = root / "imported" / "torchvision" / "mc3_18.safetensors"
     first = out.read_bytes()
-    assert read_metadata(out)["format_version"] == 2
+    assert read_metadata(out)["format_version"] == 3
     metadata = read_metadata(out)["config"]
     assert metadata["model"] == {"name": "torchvision/mc3_18", "options": {}}
     assert metadata["classes"][0] == "abseiling"
