@@ -166,7 +166,7 @@ def test_missing_data_are_named_in_one_message(repository: Path, tmp_path: Path,
 def test_a_wrong_configuration_is_one_message(repository: Path, tmp_path: Path, overlay: str, told: str) -> None:
     project = copy_sources(repository, tmp_path / "project")
     (project.folder / "small.yaml").write_text(overlay)
-    outcome = project.run("demo")
+    outcome = project.run("demo_d3d")
     assert outcome.status != 0
     assert told in outcome.text
     assert "Traceback" not in outcome.text

@@ -59,7 +59,7 @@ def test_an_ensemble_cannot_be_loaded_and_its_members_are_named(
     tree: Layout, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["predict", "x.mp4", "--experiment", "both", "--root", str(tree.root)]) == 2
-    paths = " ".join(str(tree.weights(name, 1, 0)) for name in ("d3d", "baseline"))
+    paths = " --weights ".join(str(tree.weights(name, 1, 0)) for name in ("d3d", "baseline"))
     told = capsys.readouterr().err
     assert "ensemble" in told and f"predict VIDEO --weights {paths}`" in told
 
