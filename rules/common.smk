@@ -81,7 +81,8 @@ def requested_names():
 
     Snakemake tells a Snakefile nothing about its targets. They are on the command line, as are a cluster job's wildcards.
     """
-    is_command = Path(sys.argv[0].removesuffix("/__main__.py")).name == "snakemake"
+    program = Path(sys.argv[0])
+    is_command = (program.parent if program.stem == "__main__" else program).name == "snakemake"
     lists_rules = any(re.fullmatch(r"-l|--lt|--list.*", word) for word in sys.argv)
     return ["demo", *sys.argv[1:]] if is_command and not lists_rules else None
 
