@@ -57,9 +57,10 @@ class DatasetScan:
         return sorted({label for video in self.videos for label in video.labels})
 
     @property
-    def num_train(self) -> int:
-        """Number of videos in the folds. Beside a test set, these include the validation videos."""
-        return self.count("train") + (self.count("validation") if self.count("test") else 0)
+    def training_videos(self) -> list[ListedVideo]:
+        """The videos in the folds. Beside a test set, these include the validation videos."""
+        subsets = ("train", "validation") if self.count("test") else ("train",)
+        return [video for video in self.videos if video.subsets[0] in subsets]
 
     def count(self, subset: str) -> int:
         """Count the videos in a subset."""
@@ -240,7 +241,8 @@ def _sample(videos: Sequence[ListedVideo]) -> list[ListedVideo]:
 
 def measure(scan: DatasetScan, num_workers: int) -> VideoStats:
     """Measure the shape and frame rate of a sample of the videos. Long files are measured from their headers."""
-    sample = _sample(scan.videos)
+    # Settings follow from this sample, so it leaves out the held-out videos.
+    sample = _sample(scan.training_videos)
     paths = match(sample, FileIndex(scan.dataset.videos))
     probes = dict(probe_each(sorted(set(paths) - {""}), num_workers, False, TIMEOUT_SECONDS))
     short = sorted(path for path, probe in probes.items() if probe.usable and (probe.seconds or 0.0) <= DECODED_SECONDS)
@@ -330,6 +332,7 @@ def config_text(
 ) -> str:
     """Measure a sample of the videos, and render the config. The arguments are the options of ``flowdistill fit``."""
     scan = look(videos, clips)
+    num_train = len(scan.training_videos)
     # Beside a held-out set the folds only give the fusion weights.
     num_folds = num_folds or (2 if scan.count("test") or scan.count("validation") else 3)
     if scan.num_windows:
@@ -341,9 +344,9 @@ def config_text(
             )
         if crop_to_motion:
             raise UserError("--crop-to-motion applies to trimmed clips, not to recordings with events.")
-    elif scan.num_train < 2 * num_folds:
+    elif num_train < 2 * num_folds:
         raise UserError(
-            f"{videos}: {scan.num_train} training videos are too few for {num_folds} folds, which need "
+            f"{videos}: {num_train} training videos are too few for {num_folds} folds, which need "
             f"{2 * num_folds}. Add videos, or use fewer --folds."
         )
     stats = measure(scan, cores())
@@ -363,7 +366,7 @@ def config_text(
     aspect = 1.0 if crop_to_motion else float(np.median(stats.aspects))
     size = scan.num_windows // 4 or len(scan.videos)
     # Windows overlap, so a long recording needs fewer epochs too.
-    scale = math.sqrt(TUNED_FOR / (scan.num_windows or min(scan.num_train, TUNED_FOR)))
+    scale = math.sqrt(TUNED_FOR / (scan.num_windows or min(num_train, TUNED_FOR)))
     environment = templates(__package__, DATA_FILES)
     environment.filters["yaml"] = _yaml
     return environment.get_template(DATA_FILES[0]).render(

@@ -131,6 +131,16 @@ def test_crops_follow_from_where_things_move(folder: str, is_small: bool, center
     assert (has_small_subject(maps), is_centered(maps, labels)) == (is_small, centered)
 
 
+@pytest.mark.slow
+@pytest.mark.media
+def test_held_out_videos_take_no_part_in_the_settings(media: Path, tmp_path: Path) -> None:
+    paths, table = sorted(media.glob("jhmdb/videos/*/*.mp4"))[::200], tmp_path / "labels.csv"
+    subsets = ("train", "train", "validation", "test", "test")
+    rows = (f"{path},{path.parent.name},{subset}\n" for path, subset in zip(paths, subsets, strict=True))
+    table.write_text("path,label,subset\n" + "".join(rows))
+    assert sorted(measure(look(table), 1).short_files) == paths[:3]
+
+
 def test_a_rare_class_at_the_edge_keeps_the_frames_whole() -> None:
     center, edge = np.zeros((2, 48, 96))
     center[:, 40:56], edge[:, :16] = 1, 1
