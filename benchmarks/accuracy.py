@@ -1,6 +1,6 @@
 """Compare `flowdistill fit` with its defaults against frozen X-CLIP features + logistic regression, on the same splits.
 
-    python benchmarks/accuracy.py --media FOLDER --output RUNS [DATASET ...]
+    python benchmarks/accuracy.py --media FOLDER --output RUNS [--controls] [DATASET ...]
 
 FOLDER holds jhmdb, egogestar, rodents and surveillance_fights (docs/results.md). All four take hours on 2 cores.
 The runs and the reference's features are kept in RUNS, so the same command resumes; CPU times count only this call.
@@ -19,12 +19,17 @@ import av
 import cv2
 import numpy as np
 import pandas as pd
+import yaml
 from common import emit, say
 from sklearn.linear_model import LogisticRegression
 from sklearn.model_selection import GridSearchCV, GroupKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
+from pipeline_lib.tasks.classification.predictions import predicted
+from pipeline_lib.tasks.classification.scores import ScoreFile
+
+FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 DATASETS = ("jhmdb", "egogestar", "rodents", "surveillance_fights")
 
@@ -89,14 +94,14 @@ def reference_features(paths: list[str], cache: Path) -> tuple[dict[str, np.ndar
 
 def reference_predictions(table: pd.DataFrame, features: dict[str, np.ndarray]) -> pd.Series:
     """Predict the held-out videos by logistic regression, with C chosen by grouped folds of the training videos."""
-    inputs, predicted = np.stack([features[path] for path in table["path"]]), {}
+    inputs, labels = np.stack([features[path] for path in table["path"]]), {}
     held_out = [table["subset"] == "test"] if "subset" in table else [table["fold"] == k for k in set(table["fold"])]
     for test in held_out:
         model = make_pipeline(StandardScaler(), LogisticRegression(max_iter=1000))
         search = GridSearchCV(model, {"logisticregression__C": [0.001, 0.01, 0.1, 1.0]}, cv=GroupKFold(3))
         search.fit(inputs[~test], table["label"][~test], groups=table["group"][~test])
-        predicted |= dict(zip(table["path"][test], search.predict(inputs[test]), strict=True))
-    return pd.Series(predicted)
+        labels |= dict(zip(table["path"][test], search.predict(inputs[test]), strict=True))
+    return pd.Series(labels)
 
 
 def run_fit(table: pd.DataFrame, run: Path) -> tuple[pd.DataFrame, float]:
@@ -106,10 +111,35 @@ def run_fit(table: pd.DataFrame, run: Path) -> tuple[pd.DataFrame, float]:
         # With as many sources as folds, each fold is one of them.
         table, options = table.assign(group=table["fold"]), ["--folds", str(table["fold"].nunique())]
     table.to_csv(listing, index=False)
-    command = [sys.executable, "-m", "pipeline_lib", "fit", listing, "-o", run, *options]
-    subprocess.run(command, check=True, stdout=sys.stderr)
+    subprocess.run([*FLOWDISTILL, "fit", listing, "-o", run, *options], check=True, stdout=sys.stderr)
     videos = pd.DataFrame(json.loads((run / "output/fusions/model/results.json").read_text())["videos"])
     return videos.set_index(videos["id"] + ".mp4"), sum(os.times()[2:4]) - before
+
+
+def run_controls(run: Path) -> pd.DataFrame:
+    """Train a second seed of the small networks, and a baseline with twice the steps, on the splits that are reported.
+
+    Returns:
+        Whether each network (a column) is right about each held-out video (the index), averaged over its seeds.
+    """
+    config = yaml.safe_load((run / "config.yaml").read_text())
+    experiments, names = config["experiments"], ["teacher", "student", "baseline", "long_baseline"]
+    for experiment in experiments.values():
+        experiment |= {"splits": list(experiments["baseline"]["splits"]), "seeds": [0, 1]}
+    epochs = 2 * experiments["baseline"]["overrides"]["epochs"]
+    longer = {"epochs": epochs, "schedule": {"warmup_epochs": 0.05 * epochs}}
+    experiments["long_baseline"] = {"extends": "baseline", "seeds": [0], "overrides": longer}
+    config |= {"fusions": {}, "targets": {"controls": {"description": "Does distillation help?", "experiments": names}}}
+    (run / "controls.yaml").write_text(yaml.safe_dump(config))
+    command = [*FLOWDISTILL, "run", "controls", "--configfile", "controls.yaml"]
+    subprocess.run(command, check=True, cwd=run, stdout=sys.stderr)
+    rows = [
+        (f"{video.id}.mp4", name, best[0][0] in video.labels)
+        for name in names
+        for path in (run / "output/evaluations" / name).glob("*/two_clips/scores.h5")
+        for video, best in predicted(ScoreFile(path), 1)
+    ]
+    return pd.DataFrame(rows, columns=["path", "name", "correct"]).pivot_table("correct", "path", "name")
 
 
 def interval(differences: pd.Series, groups: pd.Series) -> list[float]:
@@ -119,23 +149,28 @@ def interval(differences: pd.Series, groups: pd.Series) -> list[float]:
     return np.quantile(100 * samples[:, 0] / samples[:, 1], [0.025, 0.975]).round(1).tolist()
 
 
-def measure(media: Path, dataset: str, output: Path) -> dict:
+def measure(media: Path, dataset: str, output: Path, controls: bool) -> dict:
     """Return the top-1 accuracy of the reference and of every model of `fit`, and their CPU seconds."""
-    tables = listings(media, dataset)
-    # The splits share a folder, so that only the first one pays for frames, flow and features.
-    runs, seconds = zip(*(run_fit(table, output / dataset) for table in tables), strict=True)
+    tables, parts, seconds = listings(media, dataset), [], []
     features, reference_seconds = reference_features(sorted(tables[0]["path"]), output / f"{dataset}.npz")
-    parts = [
-        videos.assign(reference=reference_predictions(table, features), group=table.set_index("path")["group"])
-        for table, videos in zip(tables, runs, strict=True)
-    ]
-    videos = pd.concat(parts, ignore_index=True)
-    correct = videos.drop(columns=["id", "label", "group"]).eq(videos["label"], axis=0).astype(int)
+    for table in tables:
+        # The splits share a folder, so that only the first one pays for frames, flow and features.
+        videos, spent = run_fit(table, output / dataset)
+        videos = videos.assign(reference=reference_predictions(table, features))
+        correct = videos.drop(columns=["id", "label", "group"]).eq(videos["label"], axis=0).astype(int)
+        if controls:
+            correct = correct.join(run_controls(output / dataset).add_prefix("control: "))
+        say(f"{dataset}, {spent:.0f} CPU seconds: {(100 * correct.mean()).round(1).to_dict()}")
+        parts.append(correct.assign(group=table.set_index("path")["group"]))
+        seconds.append(round(spent))
+    correct = pd.concat(parts, ignore_index=True)
+    groups = correct.pop("group")
+    pairs = [("appearance + student", "reference"), ("appearance + student", "appearance"), ("student", "baseline")]
+    pairs += [("control: student", f"control: {name}") for name in ("teacher", "baseline", "long_baseline") if controls]
     return {
         "top1": (100 * correct.mean()).round(1).to_dict(),
-        "ahead_by": interval(correct["appearance + student"] - correct["reference"], videos["group"]),
-        "student_ahead_by": interval(correct["student"] - correct["baseline"], videos["group"]),
-        "cpu_seconds": [round(spent) for spent in seconds],
+        "intervals": {f"{one} - {other}": interval(correct[one] - correct[other], groups) for one, other in pairs},
+        "cpu_seconds": seconds,
         "reference_cpu_seconds": round(reference_seconds),
     }
 
@@ -146,11 +181,12 @@ def main() -> None:
     parser.add_argument("datasets", nargs="*", default=DATASETS)
     parser.add_argument("--media", type=Path, default=MEDIA)
     parser.add_argument("--output", type=Path, default=Path("output/accuracy"))
+    parser.add_argument("--controls", action="store_true", help="also train a second seed, and a longer baseline")
     arguments = parser.parse_args()
     arguments.output.mkdir(parents=True, exist_ok=True)
     results = {}
     for dataset in arguments.datasets:
-        results[dataset] = measure(arguments.media.absolute(), dataset, arguments.output)
+        results[dataset] = measure(arguments.media.absolute(), dataset, arguments.output, arguments.controls)
         say(f"{dataset}: {results[dataset]}")
     ours, reference = (
         float(np.mean([result["top1"][name] for result in results.values()]))

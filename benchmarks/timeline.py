@@ -17,11 +17,11 @@ from pathlib import Path
 import av
 import imageio_ffmpeg
 import pandas as pd
-from accuracy import MEDIA, listings
+from accuracy import FLOWDISTILL, MEDIA, listings
 from common import emit, say
 
 FPS, CLIPS_PER_RECORDING = 25, 30
-FLOWDISTILL, FFMPEG = [sys.executable, "-m", "pipeline_lib"], [imageio_ffmpeg.get_ffmpeg_exe(), "-v", "error", "-y"]
+FFMPEG = [imageio_ffmpeg.get_ffmpeg_exe(), "-v", "error", "-y"]
 
 
 def join(clips: pd.DataFrame, path: Path) -> list[dict]:
