@@ -134,11 +134,16 @@ def _sources_by_name(videos: Sequence[ListedVideo], in_pool: np.ndarray) -> list
     return sources
 
 
-def _shared_numbers(videos: Sequence[ListedVideo], in_pool: np.ndarray, scene_pairs: np.ndarray) -> list[str]:
-    """Return the numbers that end the names (up_07, down_07) as sources, unless the scenes show them to be counters."""
+def _shared_numbers(
+    videos: Sequence[ListedVideo], in_pool: np.ndarray, classes: np.ndarray, scene_pairs: np.ndarray
+) -> list[str]:
+    """Return the numbers that end the names (up_07, down_07) as sources, unless they appear to be counters."""
     numbers = np.array([group_of(video.id, "([0-9]+)$") for video in videos])
     agree = numbers[scene_pairs[:, 0]] == numbers[scene_pairs[:, 1]]
-    if (_sizes(_codes(numbers)) > 1).mean() < 0.9 or agree.sum() < len(agree) / 4:
+    partition = _codes(numbers)
+    # Counters that start anew with every source (movie_0, movie_1, other_0) give much of a class the same number.
+    is_common = _fractions(partition, classes, np.ones(len(videos))).max() > _MAX_FRACTION / 2
+    if (_sizes(partition) > 1).mean() < 0.9 or (agree.mean() < 1 / 4 if len(agree) else is_common):
         return []
     # This is too weak a hint to accuse a given split of leaking.
     return list(map(str, np.where(in_pool, numbers, "")))
@@ -201,7 +206,7 @@ def group_videos(
     links = similar_pairs([np.zeros(0) if signatures is None else signatures["scene"]], _SAME_SCENE)
     sources = _sources_by_name(videos, pool) if uses_names else []
     if uses_names and not any(sources) and not any(names):
-        sources = _shared_numbers(videos, pool, links[0])
+        sources = _shared_numbers(videos, pool, classes, links[0])
     if any(sources):
         merged = _merge(partition, _codes(sources))
         if len(np.unique(merged[counted > 0])) >= min(needed, len(np.unique(partition[counted > 0]))):

@@ -179,6 +179,7 @@ def test_a_test_folder_is_never_trained_or_validated_on(tmp_path: Path, train: s
         (["up/up_01", "up/up_02", "up/up_03", "down/down_01", "down/down_02", "down/down_03"], 3),
         # Counters say nothing of sources.
         (["a/a_01", "a/a_02", "a/a_03"], 3),
+        (["a/Amelie_0", "a/Babe_0", "a/Cars_1", "b/Dune_0", "b/Elf_1", "b/Fargo_1"], 6),
         (["a/IMG_0001", "a/IMG_0002", "a/MVI_7", "b/IMG_0003", "b/IMG_0004", "b/MVI_8"], 6),
     ],
 )
