@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from typer import Argument, Option
 
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
 from pipeline_lib.cli import common
 from pipeline_lib.utils.errors import UserError
 
@@ -89,8 +89,9 @@ def export(
 
 
 def _check_folder(output: Path) -> None:
-    if (output / "README.md").exists() and not any(output.glob("model.*")):
-        raise UserError(f"{output / 'README.md'} exists and is not from an export. Choose another --output.")
+    has_model = any((output / name).exists() for name in ("model.onnx", "model.safetensors"))
+    if (card := output / "README.md").exists() and not has_model:
+        raise UserError(f"{card} exists and is not from an export. Choose another --output.")
 
 
 def _export_fused(path: Path, output: Path) -> None:
@@ -99,6 +100,8 @@ def _export_fused(path: Path, output: Path) -> None:
     from pipeline_lib.fit.report import read_results, render
 
     _check_folder(output)
+    if not path.with_name(FUSION_RESULTS).exists():
+        raise UserError(f"{path} is a copy without the results for its model card. Give the output folder of `fit`.")
     predictor = FusedPredictor(path, "cpu")
     if predictor.temporal:
         raise UserError(f"A model of timelines has no ONNX export. To share it, copy {path}, which `predict` takes.")

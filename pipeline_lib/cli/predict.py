@@ -4,7 +4,6 @@ import csv
 import glob
 import json
 import math
-import os
 import shutil
 import sys
 from collections import Counter
@@ -130,7 +129,7 @@ def predict(
         common.check_output(output, (".csv", ".json") if boxes is None else (".mp4",))
         common.reject_options("--output, whose suffix selects the format", json=as_json)
     if not models:
-        from pipeline_lib.fit.config import find_model
+        from pipeline_lib.fit.config import annotation_files, find_model
 
         run, *videos = videos
         if find_model(Path(run)) is None:
@@ -139,6 +138,8 @@ def predict(
             raise UserError(f"Give video files or folders after {run}. A fused model does not take a stream.")
         unused = {"average": average != "scores", "root": options.root != common.DEFAULT_ROOT}
         common.reject_options(run, clips=clips, crops=crops, every=every, window=window, boxes=boxes, **unused)
+        for path in filter(None, [*(outputs or ()), probabilities]):
+            common.check_output(path, inputs=annotation_files(Path(run)))
         if timeline:
             return _timelines(run, videos, outputs or [], probabilities, options)
         fused = options.load_any(run)
@@ -221,10 +222,7 @@ def _timelines(
     paths = [*outputs, *filter(None, [probabilities])]
     for path in paths:
         common.check_output(path, (".csv",) if path is probabilities else tuple(write.WRITERS))
-        config = Path(run, "config.yaml")
-        if path.is_file() and config.is_file() and os.path.normpath(path.absolute()) in config.read_text("utf-8"):
-            raise UserError(f"{path} holds the labels that {run} was trained on. Choose another --output.")
-    if len(set(paths)) < len(paths):
+    if len({path.resolve() for path in paths}) < len(paths):
         raise UserError("Give each --output and --probabilities its own file.")
     if any(path.suffix == ".vtt" for path in paths) and len(set(expand_videos(videos))) > 1:
         raise UserError("A .vtt file holds the subtitles of one video, but several were given.")
@@ -353,6 +351,8 @@ def _report(
             interrupted = not is_stream
             if interrupted and not num_results:
                 raise
+        if output and output.exists() and num_failed == num_results:
+            raise UserError(f"There is no prediction, so {output} is left as it was.")
         if suffix == ".json":
             file.write("\n]\n")
     if suffix:

@@ -30,6 +30,12 @@ def run_layout(run: Path) -> Layout | None:
     return Layout(run / read_yaml(config).get("output", "output"))
 
 
+def annotation_files(run: Path) -> list[Path]:
+    """List the label files that an output folder of ``flowdistill fit`` is configured with; none for any other path."""
+    datasets = read_yaml(run / "config.yaml").get("datasets", {}) if run_layout(run) else {}
+    return [run / path for dataset in datasets.values() for path in dataset.get("annotations", {}).values()]
+
+
 def find_model(path: Path) -> Path | None:
     """Return the weights of the fused model that ``path`` is, or is the output folder of; None for any other path."""
     if path.suffix == ".safetensors" and path.is_file():

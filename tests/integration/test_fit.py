@@ -123,3 +123,11 @@ def test_other_options_do_not_silently_resume(fitted: Path, capsys: pytest.Captu
     assert "--force" in capsys.readouterr().err
     assert main(["predict", str(fitted / "my run"), str(fitted / "my videos"), "--clips", "3"]) == 2
     assert "--clips" in capsys.readouterr().err
+
+
+def test_predict_and_export_replace_no_file_of_the_user(fitted: Path, tmp_path: Path) -> None:
+    for name in ("earlier.csv", "README.md", "model.py"):
+        (tmp_path / name).write_text("mine")
+    assert main(["predict", str(fitted / "my run"), "typo.mp4", "-o", str(tmp_path / "earlier.csv")]) == 2
+    assert main(["export", str(fitted / "my run"), "-o", str(tmp_path)]) == 2
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"] * 3
