@@ -11,19 +11,20 @@ from typing import cast
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
-from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
 from pipeline_lib.artifacts.records import read_metadata
 from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams
 from pipeline_lib.data.loading.dataset import ClipReader
-from pipeline_lib.data.manifest.content import file_identity
+from pipeline_lib.data.manifest.content import content_digest, file_identity
 from pipeline_lib.evaluation.features import pooled_features
 from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor, whole_frames
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.backbone import Backbone
+from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
@@ -42,7 +43,9 @@ def load_parts(
     parts: list[Part] = []
     window, path = 1.0, find_model(Path(name))
     if path is not None:
-        metadata, layout = read_metadata(path), Layout(path.parents[2])
+        if not path.with_name(FUSION_RESULTS).exists():
+            raise UserError(f"{path} is a copy without the teacher and the student. Give the output folder of `fit`.")
+        metadata, layout = read_metadata(path), Layout(path.absolute().parents[2])
         spec, window = metadata["provenance"]["parameters"], metadata["config"]["window"]
         # Not the fused model's own tensors, which lack a branch with weight 0.
         student, teacher = (
@@ -52,13 +55,19 @@ def load_parts(
         parts += [Backbone(spec["fusion"]["backbone"])] if "backbone" in spec["fusion"] else []
         name, flow = student, flow or teacher
     is_ours = name.endswith(".safetensors") or name.startswith((*PUBLISHERS, IMPORTED)) or "/" not in name
-    is_backbone = (Path(name) / "config.json").is_file() or not is_ours
+    # `timm/` begins the names of both kinds.
+    is_timm = name.startswith("timm/") and name not in SOURCES
+    is_backbone = (Path(name) / "config.json").is_file() or not is_ours or is_timm
     parts.append(Backbone(name) if is_backbone else cast(Predictor, load(name)))
     if flow not in (None, "none"):
         parts.append(cast(Predictor, load(str(flow))))
         if getattr(parts[-1].config, "modality", None) != "flow":
             raise UserError(f"--flow {flow}: this model does not take optical flow.")
     return parts, window
+
+
+def _sampled_digest(video: Path) -> str:
+    return content_digest(video, video.stat().st_size, whole=False)
 
 
 class Extractor:
@@ -100,7 +109,8 @@ class Extractor:
             models.append({"name": name, "sha256": hasher.hexdigest()})
         layout = "(D, T)" if self.transpose else "(T, D)"
         settings = {"models": models, "stride": self.stride, "window": self.window, "layout": layout}
-        if (path := folder / "features.json").is_file() and json.loads(path.read_text()) != settings:
+        path, is_used = folder / "features.json", any(folder.glob("*.npy")) or any(folder.glob("*.part"))
+        if is_used and path.is_file() and json.loads(path.read_text()) != settings:
             raise UserError(
                 f"{folder} holds features of other models or settings ({path.name}). Choose another folder."
             )
@@ -127,12 +137,12 @@ class Extractor:
         """Write a float32 array unless one is newer than the video, and describe it.
 
         Row i describes the window around frames [i · stride, (i + 1) · stride), so T = ⌈frames / stride⌉. A file
-        ``.npy.json`` beside it records the video, and the frame rate and duration that were decoded.
+        ``.npy.json`` beside it records the video, its first frame's time, and the decoded frame rate and duration.
         """
         sidecar = output.with_suffix(".npy.json")
         if output.is_file() and sidecar.is_file() and video.exists():
             record = json.loads(sidecar.read_text())
-            is_same = record["size"] == file_identity(video)[0]
+            is_same = record.get("digest") == _sampled_digest(video)
             if not is_same and record["video"] != str(video.resolve()):
                 raise UserError(f"{video}: {output} holds the features of {record['video']}. Choose another folder.")
             if is_same and output.stat().st_mtime >= video.stat().st_mtime:
@@ -160,7 +170,7 @@ class Extractor:
             )  # type: ignore[no-untyped-call]
             for first in range(0, length, _ROWS_PER_WRITE):
                 file.write(np.hstack([scan.read(i, first, _ROWS_PER_WRITE) for i in range(len(tracks))]).tobytes())
-        record = {"video": str(video.resolve()), "size": file_identity(video)[0]}
+        record = {"video": str(video.resolve()), "digest": _sampled_digest(video), "start": source.start}
         write_json(sidecar, record | {"fps": source.native_fps, "seconds": scan.seconds})
         shutil.rmtree(cache)
         return f"{output}: {shape}, D = {' + '.join(map(str, widths))}, {source.native_fps:g} fps"
