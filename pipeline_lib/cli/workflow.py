@@ -6,6 +6,7 @@ import os
 import shlex
 from contextlib import chdir
 from dataclasses import asdict, replace
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -50,6 +51,7 @@ def fit(
     from pipeline_lib.fit.report import next_commands, read_results, results_text
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.terminal import run_workflow
+    from pipeline_lib.tasks.timeline.events import check_single_label
 
     project, config = find_project().absolute(), output.absolute() / "config.yaml"
     options = [os.path.normpath(videos.absolute())]
@@ -60,7 +62,10 @@ def fit(
     header = (HEADER + shlex.join(options)).encode("unicode_escape").decode()
     previous = config.read_text("utf-8").partition("\n")[0] if config.is_file() else header
     if output.is_file() or not previous.startswith(HEADER):
-        raise UserError(f"--output {output} is not a folder that `fit` made. Choose another one.")
+        raise UserError(
+            f"--output {output} is not a folder that `fit` made, whose config.yaml begins with `{HEADER}`. Choose "
+            "another one, or restore that line."
+        )
     if previous != header and not force:
         raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
     if force or not config.is_file():
@@ -68,18 +73,25 @@ def fit(
         from pipeline_lib.models.options import DEFAULT_BACKBONE
 
         backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
-        text = config_text(videos, backbone, folds, crop_to_motion, large, clips)
-        write_bytes(config, f"{header}\n{text}".encode())
+        content = f"{header}\n{config_text(videos, backbone, folds, crop_to_motion, large, clips)}".encode()
+        if config.is_file() and (old := config.read_bytes()) != content:
+            backup = next(path for n in count(1) if not (path := output / f"config.{n}.yaml").exists())
+            write_bytes(backup, old)
+            logger.warning(f"The previous config is now {backup}. Copy any edits of yours from there.")
+        write_bytes(config, content)
         logger.info(f"Wrote {output / config.name}")
     with chdir(output):
         plan = load_plan(project, [config], requested=())
         if NAME not in plan.configuration.fusions:
             raise UserError(f"{config}: fusions.{NAME} is missing. Restore it, or pass --force to rewrite the config.")
-        dataset, model = plan.runs(plan.configuration.fusions[NAME].student)[0].dataset, plan.layout.fusion(NAME)
+        student = plan.runs(plan.configuration.fusions[NAME].student)[0]
+        dataset, model = student.dataset, plan.layout.fusion(NAME)
         arguments = ["--configfile", str(config), *["--cores", str(cores)] * bool(cores)]
         if status := run_workflow(project, [str(plan.layout.summary(dataset))], arguments):
             return status
         print(findings_text(read_findings(plan.layout.manifest_folder(dataset))), end="\n\n", flush=True)
+        if plan.configuration.datasets[dataset].window and not getattr(student.objective, "multi_label", False):
+            check_single_label(plan.layout, dataset)
         if dry_run or (status := run_workflow(project, ["fit"], arguments)):
             return status
         results, milliseconds = read_results(model)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import pandas as pd
 import yaml
 
 from pipeline_lib.artifacts.layout import WINDOWS
@@ -194,6 +195,9 @@ def _look_at_events(path: Path, rows: Sequence[Row]) -> DatasetScan:
     if not (durations := [row.event.end - row.event.start for row in rows if row.event]):
         raise UserError(f"{path} has no events with a start and an end.")
     roots, window = _roots(path, [row.path for row in rows]), round(float(np.clip(np.median(durations), 0.5, 4)), 1)
+    by_label = pd.Series(durations).groupby([row.event.label for row in rows if row.event]).median()
+    if brief := ", ".join(by_label.index[by_label < window / 8]):
+        logger.warning(f"Events of {brief} are brief for a window of {window} s, and may be missed. Lower `window`.")
     dataset = DatasetConfig(format="events", annotations={"events": str(path)}, videos=roots, window=window)
     listing = read_listing(dataset.model_copy(update={"validation_fraction": 0.0}))
     return DatasetScan(dataset, tuple(listing.videos), has_overlaps(rows), len(listing.tables[WINDOWS]))

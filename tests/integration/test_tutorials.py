@@ -89,18 +89,49 @@ def test_features_are_finished_once_and_never_mixed(recordings: Path, monkeypatc
     assert main([*command, "features"]) == 0 and Path("features/long.npy").stat().st_mtime_ns == before.st_mtime_ns
     assert main([*command, "features", "--flow", "none"]) == 2
     Path("other").mkdir()
-    shutil.copyfile("videos/subject3_adl_07.mp4", "other/long.mp4")
+    # Uncompressed recordings of equal length have equal sizes.
+    Path("other/long.mp4").write_bytes(Path("long.mp4").read_bytes()[::-1])
+    os.utime("other/long.mp4", (0, 0))
     assert main(["features", "run", "other/long.mp4", "--stride", "8", "-o", "features"]) == 1
     assert main([*command, "transposed", "--layout", "ms-tcn", "--flow", "none"]) == 0
     np.testing.assert_allclose(np.load("transposed/long.npy").T, np.load("features/long.npy")[:, :128], atol=1e-4)
 
 
 @pytest.mark.parametrize(
-    "words", ["predict run long.mp4", "predict run long.mp4 --timeline -o events.csv", "export run"]
+    "words",
+    [
+        "predict run long.mp4",
+        "predict run long.mp4 --timeline -o events.csv",
+        "predict run long.mp4 --timeline -o a.csv --probabilities videos/../a.csv",
+        "export run",
+        "features copy.safetensors long.mp4 -o copied",
+    ],
 )
 def test_misuse_is_refused_and_keeps_the_labels(recordings: Path, monkeypatch: pytest.MonkeyPatch, words: str) -> None:
     monkeypatch.chdir(recordings)
+    shutil.copyfile("run/output/fusions/model/model.safetensors", "copy.safetensors")
     assert main(words.split()) == 2 and Path("events.csv").read_text().startswith("path,")
+
+
+def test_a_timm_backbone_gives_features(recordings: Path, tmp_path: Path) -> None:
+    command = ["features", "timm/resnet18.a1_in1k", "-o", str(tmp_path)]
+    # A run without any result does not claim the folder for its settings.
+    assert main([*command, "missing.mp4"]) == 1
+    assert main([*command, str(recordings / "long.mp4"), "--stride", "1000"]) == 0
+    assert np.load(tmp_path / "long.npy").shape == (1, 512 + 128)
+
+
+def test_new_overlaps_need_a_new_config_and_the_old_one_is_kept(media: Path, tmp_path: Path) -> None:
+    first, second = sorted(media.glob("falls/videos/*.mp4"))[:2]
+    events, run = tmp_path / "events.csv", tmp_path / "run"
+    events.write_text(f"path,label,start,end\n{first},walk,0,1\n{second},walk,0,1\n")
+    command = ["fit", str(events), "-o", str(run), "--backbone", "none", "--folds", "2", "--dry-run"]
+    assert main(command) == 0
+    events.write_text(f"{events.read_text()}{first},talk,0.5,1.5\n")
+    (run / "config.yaml").write_text(edited := (run / "config.yaml").read_text() + "# An edit.\n")
+    assert main(command) == 2
+    assert main([*command, "--force"]) == 0
+    assert "multi_label: true" in (run / "config.yaml").read_text() and (run / "config.1.yaml").read_text() == edited
 
 
 def test_a_click_in_the_ethogram_seeks(recordings: Path) -> None:
@@ -141,3 +172,4 @@ def test_several_labels_per_clip_get_a_probability_each(media: Path, tmp_path: P
     table = pd.read_csv(tmp_path / "out.csv")
     assert table.groupby("video", sort=False)["label"].agg(set).tolist() == [{"red", "night"}, {"blue"}]
     assert table["probability"][:2].sum() > 1.2
+    assert main(["predict", run, *videos, "-o", str(tmp_path / "labels.csv")]) == 2

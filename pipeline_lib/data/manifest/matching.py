@@ -148,6 +148,8 @@ class FileIndex:
                 exact = self._paths.get(path) or self._paths.get(composed(path))
                 if exact is not None:
                     return exact
+        if name in self._paths:
+            return name
         name = composed(name)
         stem, suffix = split_suffix(name)
         if self.folders or suffix not in VIDEO_SUFFIXES:
@@ -164,6 +166,14 @@ class FileIndex:
                 if _spelling(path.rsplit("/", 2)[-2]) in class_names:
                     return path
         return candidates[0] if candidates else None
+
+    def ending_in(self, parts: Sequence[str]) -> list[str]:
+        """List the files whose paths end in these components. The suffix of the last one may be left out."""
+        tail, (stem, suffix) = composed("/".join(["", *parts])), split_suffix(composed(parts[-1]))
+        if suffix in VIDEO_SUFFIXES:
+            return [path for path in self._by_stem.get(stem, []) if composed(path).endswith(tail)]
+        paths = self._by_stem.get(composed(parts[-1]), [])
+        return [path for path in paths if split_suffix(composed(path))[0].endswith(tail)]
 
     def find_by_youtube_id(self, youtube_id: str) -> str | None:
         """Return the only file whose name starts with the 11-character YouTube ID, or None if not exactly one does."""

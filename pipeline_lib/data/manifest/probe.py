@@ -71,7 +71,7 @@ class Probe:
         stream: Index among the file's video streams, excluding cover art.
         passing: Whether the problem may be transient (caused by the machine), so the file must be probed again.
         num_flows: Number of flow fields in a frame directory.
-        seconds: Duration of the decoded frames, or the duration in the header.
+        seconds: Duration of the decoded frames, or the duration in the header from the first frame on.
         sampled_digest: Digest of the size, head and tail, set if ``content_digest`` covers the whole file.
         late: Offset in seconds of the first frame from the start of the file; 0 if below ``MIN_START_OFFSET``.
         min_fps: The lowest sustained rate if the frame rate or size is variable, else None.
@@ -387,7 +387,9 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         if not truncation and ends_early(path, size, container.format.name, frame_end):
             truncation = f"truncated: the file's end is missing, after {num_frames} frames"
         problem = truncation or problem or timing.problem
-    seconds = container.duration / av.time_base if container.duration else None
+    late = 0.0 if is_avi(head) or first.time is None else first.time - (container.start_time or 0) / av.time_base
+    late = round(late, 3) if late >= MIN_START_OFFSET else 0.0
+    seconds = container.duration / av.time_base - late if container.duration else None
     if decode and rate:
         seconds = round(float(intervals.sum()) + (num_frames - len(intervals)) / rate, 6)
     aspect = float(stream.sample_aspect_ratio or 1)
@@ -396,7 +398,6 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
     height, width = size_shown[::-1] if round(first.rotation) % 180 else size_shown
     context = stream.codec_context
     is_hdr = context.color_trc in _HDR_TRANSFERS
-    late = 0.0 if is_avi(head) or first.time is None else first.time - (container.start_time or 0) / av.time_base
     return Probe(
         num_frames=num_frames if decode else None,
         fps=rate,
@@ -408,7 +409,7 @@ def _decode(container: "av.container.InputContainer", path: Path, size: int, hea
         passing=transient,
         seconds=seconds,
         sampled_digest=content_digest(path, size, whole=False) if decode else "",
-        late=round(late, 3) if late >= MIN_START_OFFSET else 0.0,
+        late=late,
         # ffmpeg counts frames anew after a change of size, so only the timestamps can select them.
         min_fps=(timing.min_fps or (rate if len(sizes) > 1 else None)) if decode else None,
         stated_fps=stated if stated and rate and not timing.min_fps and abs(stated / rate - 1) > 0.05 else None,

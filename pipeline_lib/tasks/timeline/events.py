@@ -13,13 +13,15 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from os.path import normpath
 from pathlib import Path, PureWindowsPath
 from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 
-from pipeline_lib.artifacts.layout import EVENTS, WINDOWS
+from pipeline_lib.artifacts.layout import EVENTS, WINDOWS, Layout
+from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.datasets.annotation_files import (
     all_sources,
@@ -45,7 +47,7 @@ WINDOWS_PER_SPAN = 4
 # Annotators round the end of the last event up.
 _TOLERANCE_SECONDS = 1.0
 _OVERLAP_SECONDS = 0.1
-_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))")
+_TIME_COLUMN = re.compile(r"(?<![a-z])(start|begin|onset|end|stop|offset)(time|frame|(?![a-z]))|^(from|to|duration)$")
 
 
 class Event(NamedTuple):
@@ -72,6 +74,7 @@ class Recording:
     """An annotated video file. ``name`` is its path as annotated, and ``seconds`` its duration."""
 
     name: str
+    file: str
     group: str
     subset: str
     seconds: float
@@ -142,6 +145,8 @@ def _read_boris_project(path: Path) -> Iterator[Row]:
         if observation["type"] != "MEDIA" or not observation["events"]:
             logger.warning(f"{origin} has no video or no events, and is left out.")
             continue
+        if any(observation.get("observation time interval") or ()):
+            logger.warning(f"{origin} has a time interval, but its whole video is used. The rest counts as background.")
         files = observation["file"]["1"]
         lengths = [observation["media_info"]["length"][file] for file in files[:-1]]
         for time, subject, label, modifier, *_ in sorted(observation["events"], key=lambda entry: float(entry[0])):
@@ -162,7 +167,7 @@ def read_rows(path: Path) -> list[Row] | None:
     if ".boris" in path.suffixes[-2:]:
         try:
             return list(_read_boris_project(path))
-        except (ValueError, LookupError, TypeError, OSError) as error:
+        except (ValueError, LookupError, TypeError, AttributeError, OSError) as error:
             raise UserError(f"{path} is not a BORIS project of version 7 or later ({error!r}).") from error
     _, first = next(sniff_rows(path, ()), (0, {}))
     if "observation id" in first:
@@ -179,16 +184,34 @@ def read_rows(path: Path) -> list[Row] | None:
     return None
 
 
-def _open_recording(row: Row, file: str, dataset: DatasetConfig) -> Recording:
+def _find_file(name: str, index: FileIndex, is_foreign: bool) -> str:
+    """Return the one file that a path names. A path from another computer is matched by its longest known end."""
+    path, found = PureWindowsPath(name), index.find(name)
+    if found and any(normpath(Path(root, name)) == normpath(found) for root in index.roots):
+        return found
+    parts = [part for part in path.parts[bool(path.anchor) :] if part != ".."]
+    for first in range(len(parts) if is_foreign or path.drive or "\\" in name else min(1, len(parts))):
+        # Roots may overlap.
+        if len(files := list(dict.fromkeys(index.ending_in(parts[first:])))) > 1:
+            raise UserError(f"{name} may be {' or '.join(files[:3])}. Give more of its path.")
+        if files:
+            return files[0]
+    raise UserError(f"there is no file {name} in {', '.join(index.roots)}.")
+
+
+def _open_recording(row: Row, file: str, others: Iterable[Recording]) -> Recording:
     """Return a recording without events, given the first row that names it and the file that matches it."""
-    if not file:
-        raise UserError(f"there is no file {row.path} in {', '.join(dataset.videos)}.")
+    for other in others:
+        if other.file == file:
+            raise UserError(f"{row.path} and {other.name} are both matched with {file}. Correct their paths.")
+        if split_suffix(other.name)[0] == split_suffix(row.path)[0]:
+            raise UserError(f"{row.path} and {other.name} differ only in their suffix. Rename one of them.")
     probe = probe_safely(file, decode=False)
     if probe.usable and not probe.seconds:
         probe = probe_safely(file)
     if not probe.usable or not probe.seconds:
         raise UserError(f"{row.path} cannot be used ({probe.problem or 'no duration'}).")
-    return Recording(row.path, row.group, row.subset, probe.late + probe.seconds)
+    return Recording(row.path, file, row.group, row.subset, probe.late + probe.seconds)
 
 
 def _add_event(recording: Recording, row: Row) -> None:
@@ -209,27 +232,22 @@ def read_recordings(dataset: DatasetConfig) -> list[Recording]:
     path = annotation(dataset, "events")
     if not (rows := read_rows(path)):
         raise UserError(f"{path} has no events. It needs the columns path,label,start,end (docs/timelines.md).")
-    index, files = FileIndex(dataset.videos), {}
-    for name in {row.path for row in rows}:
-        files[name] = index.find(name) or ""
-        if not files[name] and (".boris" in path.suffixes or "\\" in name):
-            # A BORIS project often comes from another computer.
-            files[name] = index.find(PureWindowsPath(name).name) or ""
-    recordings: dict[str, Recording] = {}
+    # BORIS stores the paths of the computer on which the videos were annotated.
+    is_foreign = ".boris" in path.suffixes or "observation id" in next(sniff_rows(path, ()))[1]
+    index, recordings = FileIndex(dataset.videos), dict[str, Recording]()
     problems, unusable = [], set[str]()
     for row in rows:
         # A bad file is reported once, so that its many events do not hide the other problems.
-        if row.path in unusable:
+        if (key := normpath(row.path)) in unusable:
             continue
-        file = files[row.path]
         try:
-            if file not in recordings:
-                recordings[file] = _open_recording(row, file, dataset)
-            _add_event(recordings[file], row)
+            if key not in recordings:
+                recordings[key] = _open_recording(row, _find_file(row.path, index, is_foreign), recordings.values())
+            _add_event(recordings[key], row)
         except UserError as error:
             problems.append(f"{row.origin}: {error}")
-            if file not in recordings:
-                unusable.add(row.path)
+            if key not in recordings:
+                unusable.add(key)
     raise_bad_rows(problems)
     return list(recordings.values())
 
@@ -246,13 +264,23 @@ def active(events: Iterable[Event], classes: Sequence[str], times: np.ndarray) -
 def has_overlaps(rows: Iterable[Row]) -> bool:
     """Return whether events of different classes overlap by more than an annotator's imprecision."""
     ends: dict[str, dict[str, float]] = defaultdict(dict)
-    events = [(row.event, row.path) for row in rows if row.event and row.event.label != BACKGROUND]
+    events = [(row.event, normpath(row.path)) for row in rows if row.event and row.event.label != BACKGROUND]
     for event, path in sorted(events, key=lambda pair: pair[0].start):
         other_ends = [end for label, end in ends[path].items() if label != event.label]
         if any(min(end, event.end) - event.start > _OVERLAP_SECONDS for end in other_ends):
             return True
         ends[path][event.label] = max(event.end, ends[path].get(event.label, 0.0))
     return False
+
+
+def check_single_label(layout: Layout, dataset: str) -> None:
+    """Raise if the events of a manifest overlap, which a model with a softmax cannot learn."""
+    table = read_table(layout.manifest_folder(dataset) / EVENTS).to_pylist()
+    if has_overlaps(Row("", row["id"], Event(row["label"], row["start"], row["end"])) for row in table):
+        raise UserError(
+            f"Events of {dataset} overlap now, but the config trains one label at a time. Let `flowdistill fit "
+            "--force` rewrite it."
+        )
 
 
 def read_events(dataset: DatasetConfig) -> Listing:
@@ -266,6 +294,9 @@ def read_events(dataset: DatasetConfig) -> Listing:
         starts = [float(round(recording.seconds * chunk / num_chunks)) for chunk in range(num_chunks)]
         for start, end in itertools.pairwise([*starts, recording.seconds]):
             id, centers = f"{name}_{start:06.0f}", np.arange(min(step, end - start) / 2, end - start, step)
+            # An event that is shorter than a step may lie between two centers, so it gets its own window.
+            middles = np.array([(one.start + one.end) / 2 for one in recording.events if one.end - one.start < step])
+            centers = np.union1d(centers, middles[(start <= middles) & (middles < end)] - start)
             targets = active(recording.events, classes, start + centers)
             for center, row in zip(centers.tolist(), targets, strict=True):
                 labels = tuple(itertools.compress(classes, row))
@@ -273,9 +304,8 @@ def read_events(dataset: DatasetConfig) -> Listing:
             inside = [event for event in recording.events if event.start < end and event.end > start]
             events += [{"id": id, "label": event.label, "start": event.start, "end": event.end} for event in inside]
             labels = tuple(name for name, column in zip(classes, targets.T, strict=True) if column.any())
-            names = (recording.name, PureWindowsPath(recording.name).name)
             subsets, group = in_all_splits(recording.subset, dataset), recording.group or name
-            videos.append(ListedVideo(id, labels, subsets, names, start, end, group, trim=True))
+            videos.append(ListedVideo(id, labels, subsets, (recording.file,), start, end, group, trim=True))
     # Hours of background would fill every batch, so frequent labels are thinned out.
     limit = max(200, 3 * int(np.median([len(rows) for rows in windows.values()])))
     kept = [row for rows in windows.values() for row in rows[:: math.ceil(len(rows) / limit)]]

@@ -22,7 +22,7 @@ from pipeline_lib.fit.fuse import Branches, Fused, Probe
 from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, per_class
 from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.report.parts import MAX_MISTAKES, Mistake
-from pipeline_lib.tasks.timeline.events import BACKGROUND, Event, active
+from pipeline_lib.tasks.timeline.events import BACKGROUND, Event, active, check_single_label
 from pipeline_lib.tasks.timeline.metrics import match_segments, segmentation_metrics, segments
 from pipeline_lib.tasks.timeline.model import centers, decide, fit_bias, interpolate, posterior, smooth, time_step
 from pipeline_lib.tasks.timeline.scan import Scan, Source, Track
@@ -83,6 +83,8 @@ class TimelineBranches(Branches):
     def __init__(self, spec: FusionSpec, layout: Layout, key: str) -> None:
         super().__init__(spec, layout, key)
         assert spec.window is not None
+        if not self.multi_label:
+            check_single_label(layout, spec.dataset)
         self.window, self.step = spec.window, time_step(spec.window)
         self.cache = layout.fusion(spec.name).with_name(".windows")
         events = read_table(layout.manifest_folder(spec.dataset) / EVENTS).to_pandas()

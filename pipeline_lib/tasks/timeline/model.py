@@ -1,5 +1,6 @@
 """The temporal model that turns the logits of sliding windows into a timeline, and prediction with it."""
 
+import logging
 import math
 import tempfile
 from collections.abc import Sequence
@@ -18,6 +19,8 @@ from pipeline_lib.tasks.timeline.events import BACKGROUND, Event
 from pipeline_lib.tasks.timeline.metrics import segments
 from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
 from pipeline_lib.utils.errors import UserError
+
+logger = logging.getLogger(__name__)
 
 STEPS_PER_WINDOW, MAX_STEPS_PER_SECOND = 8, 8
 
@@ -158,6 +161,8 @@ def predict_timeline(predictor: FusedPredictor, video: str | Path, cache: Path |
         for name, branch in config.inputs.items()
     ]
     source = open_file(Path(video), lambda _: [track.frame_format for track in tracks], predictor.num_threads)
+    if source.native_fps < (rate := max(track.frame_format.fps or 0 for track in tracks)) / 2:
+        logger.warning(f"{video} has {source.native_fps:.3g} fps and the model takes {rate:.3g}, so it is unreliable.")
     key = digest([predictor.digest, predictor.device.type, str(Path(video).resolve()), file_identity(Path(video))])
     with tempfile.TemporaryDirectory() as temporary:
         scan = Scan(source, tracks, cache or Path(temporary), key)

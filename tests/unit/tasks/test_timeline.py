@@ -3,11 +3,13 @@
 import itertools
 import json
 import re
+import shutil
 import subprocess
 from pathlib import Path
 
 import av
 import numpy as np
+import pandas as pd
 import pytest
 import simplejpeg
 import torch
@@ -151,10 +153,50 @@ def test_a_video_that_does_not_decode_leaves_no_part_folder(
     assert not list(tmp_path.iterdir())
 
 
-def test_times_under_other_names_are_not_ignored(folder: Path) -> None:
-    (folder / "other.csv").write_text("path,label,start_time,end_time\nlong.mp4,walk,0,4")
-    with pytest.raises(UserError, match="start_time, end_time"):
+@pytest.mark.parametrize("columns", ["start_time,end_time", "from,to", "onset,duration"])
+def test_times_under_other_names_are_not_ignored(folder: Path, columns: str) -> None:
+    (folder / "other.csv").write_text(f"path,label,{columns}\nlong.mp4,walk,0,4")
+    with pytest.raises(UserError, match=columns.replace(",", ", ")):
         look(folder / "other.csv")
+
+
+@pytest.fixture
+def days(folder: Path, tmp_path: Path) -> Path:
+    """Make a folder in which several recordings are called `cam`."""
+    for name in ("day1/cam.mp4", "day1/cam.mov", "day2/cam.mp4", "day2/door.mp4"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copyfile(folder / "short.mp4", tmp_path / name)
+    return tmp_path
+
+
+def test_paths_from_another_computer_match_by_their_longest_end(days: Path, tmp_path: Path) -> None:
+    dataset = look(listed(days, "C:/study/day2/cam.mp4,fall,0,4", "C:\\study\\day1\\cam.mp4,walk,0,4")).dataset
+    build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
+    videos = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
+    assert {path: set(labels) - {"background"} for path, labels in videos[["path", "labels"]].to_numpy()} == {
+        str(days / "day1/cam.mp4"): {"walk"},
+        str(days / "day2/cam.mp4"): {"fall"},
+    }
+
+
+@pytest.mark.parametrize("name", ["cam.mp4", "door.avi", "day1/door.mp4", "day1/cam.mov", "C:/day3/door.mp4"])
+def test_events_never_go_to_another_video(days: Path, name: str) -> None:
+    with pytest.raises(UserError, match=r"events\.csv:4: "):
+        look(listed(days, "day1/cam.mp4,walk,0,4", "C:/day2/door.mp4,walk,0,4", f"{name},fall,0,4"))
+
+
+def test_a_brief_event_gets_a_window_and_a_warning(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+    scanned = look(listed(folder, "short.mp4,walk,0,4", "long.mp4,walk,0,4", "long.mp4,blink,70,70.1"))
+    windows = read_listing(scanned.dataset).tables["windows.parquet"].to_pylist()
+    (window,) = [window for window in windows if window["labels"] == ["blink"]]
+    assert 62 + (window["start"] + window["end"]) / 2 == pytest.approx(70.05) and "blink" in caplog.text
+
+
+def test_a_video_that_starts_late_ends_with_its_file(folder: Path, tmp_path: Path) -> None:
+    inputs = ["-f", "lavfi", "-i", "sine=d=13", "-itsoffset", "3", "-i", folder / "short.mp4"]
+    subprocess.run([ffmpeg_executable(), "-v", "error", *inputs, "-c:v", "copy", tmp_path / "late.mkv"], check=True)
+    (recording,) = read_recordings(look(listed(tmp_path, "late.mkv,walk,4,6")).dataset)
+    assert recording.seconds == pytest.approx(13, abs=0.2)
 
 
 def test_fewer_recordings_than_folds_are_refused(folder: Path) -> None:
