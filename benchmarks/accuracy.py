@@ -13,12 +13,14 @@ import re
 import subprocess
 import sys
 import time
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import av
 import cv2
 import numpy as np
 import pandas as pd
+import torch
 import yaml
 from common import emit, say
 from sklearn.linear_model import LogisticRegression
@@ -26,8 +28,13 @@ from sklearn.model_selection import GridSearchCV, GroupKFold
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from pipeline_lib.tasks.classification.predictions import predicted
-from pipeline_lib.tasks.classification.scores import ScoreFile
+from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.data.loading.batches import to_model_input
+from pipeline_lib.data.loading.dataset import ClipReader
+from pipeline_lib.data.loading.index import ClipIndex, build_index
+from pipeline_lib.evaluation.evaluate import load_trained
+from pipeline_lib.fit.config import Fusion
+from pipeline_lib.fit.model import read_clips
 
 FLOWDISTILL = [sys.executable, "-m", "pipeline_lib"]
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
@@ -67,7 +74,6 @@ def listings(media: Path, dataset: str) -> list[pd.DataFrame]:
 def reference_features(paths: list[str], cache: Path) -> tuple[dict[str, np.ndarray], float]:
     """Embed a center crop of 8 frames per video with X-CLIP. Return the features by path, and the CPU seconds."""
     if not cache.exists():
-        import torch
         from transformers import XCLIPModel
 
         torch.set_num_threads(1)
@@ -116,6 +122,17 @@ def run_fit(table: pd.DataFrame, run: Path) -> tuple[pd.DataFrame, float]:
     return videos.set_index(videos["id"] + ".mp4"), sum(os.times()[2:4]) - before
 
 
+def evaluate(weights: Path, index: ClipIndex, rows: Iterable[int]) -> Iterator[bool]:
+    """Yield whether a small network is right about each video, from the clips that `fit` evaluates on."""
+    trained, views = load_trained(weights, "cpu"), Fusion(student="student", teacher="teacher")
+    reader = ClipReader(index, [trained.config.modality])
+    for row in rows:
+        clips = read_clips(reader, row, trained.sampling, views.num_clips, views.zoom)
+        with torch.inference_mode():
+            logits = trained.network(to_model_input(clips, trained.device)[trained.config.modality])
+        yield int(logits.mean(dim=0).argmax()) in index.labels[row]
+
+
 def run_controls(run: Path) -> pd.DataFrame:
     """Train a second seed of the small networks, and a baseline with twice the steps, on the splits that are reported.
 
@@ -133,12 +150,13 @@ def run_controls(run: Path) -> pd.DataFrame:
     (run / "controls.yaml").write_text(yaml.safe_dump(config))
     command = [*FLOWDISTILL, "run", "controls", "--configfile", "controls.yaml"]
     subprocess.run(command, check=True, cwd=run, stdout=sys.stderr)
-    rows = [
-        (f"{video.id}.mp4", name, best[0][0] in video.labels)
-        for name in names
-        for path in (run / "output/evaluations" / name).glob("*/two_clips/scores.h5")
-        for video, best in predicted(ScoreFile(path), 1)
-    ]
+    layout, num_shards, rows = Layout(run / "output"), config["datasets"]["videos"]["num_shards"], []
+    for split in experiments["baseline"]["splits"]:
+        index = build_index(layout, "videos", "for_motion", "pair_flow", num_shards, split, "validation")
+        for name in names:
+            for seed in experiments[name]["seeds"]:
+                correct = evaluate(layout.weights(name, split, seed), index, range(len(index)))
+                rows += [(f"{id}.mp4", name, value) for id, value in zip(index.ids, correct, strict=True)]
     return pd.DataFrame(rows, columns=["path", "name", "correct"]).pivot_table("correct", "path", "name")
 
 
