@@ -83,8 +83,8 @@ soak: $(STAMP) ## the same tests with larger counts (many kills, many seeds); ho
 
 .PHONY: benchmarks
 benchmarks: $(STAMP) ## every benchmark but accuracy.py and timeline.py (hours), a line of JSON each
-	@# probes.py starts from the demo's networks.
-	@$(BIN)/flowdistill run demo --cores $(CORES) >&2
+	@# probes.py starts from the networks of demo_d3d.
+	@$(BIN)/flowdistill run demo_d3d --cores $(CORES) >&2
 	@set -e; for file in $(filter-out benchmarks/common.py benchmarks/accuracy.py benchmarks/timeline.py,$(wildcard benchmarks/*.py)); do $(BIN)/python $$file; done
 
 .PHONY: benchmarks-gpu
