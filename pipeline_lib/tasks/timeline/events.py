@@ -60,13 +60,17 @@ class Event(NamedTuple):
 
 
 class Row(NamedTuple):
-    """An annotated event, or None for a recording without any. ``origin`` locates it for error messages."""
+    """An annotated event, or None for a recording without any. ``origin`` locates it for error messages.
+
+    ``observed`` is the part of the file that was annotated, in seconds.
+    """
 
     origin: str
     path: str
     event: Event | None
     group: str = ""
     subset: str = ""
+    observed: tuple[float, float] = (0.0, math.inf)
 
 
 @dataclass
@@ -79,6 +83,20 @@ class Recording:
     subset: str
     seconds: float
     events: list[Event] = field(default_factory=list)
+    observed: set[tuple[float, float]] = field(default_factory=set)
+
+    def chunks(self) -> Iterator[tuple[float, float]]:
+        """Divide the annotated time into intervals of about ``CHUNK_SECONDS``."""
+        spans: list[list[float]] = []
+        for start, end in sorted(self.observed):
+            if spans and start <= spans[-1][1] + _TOLERANCE_SECONDS:
+                spans[-1][1] = max(end, spans[-1][1])
+            else:
+                spans.append([start, end])
+        for start, end in spans:
+            count = max(1, round((end - start) / CHUNK_SECONDS))
+            starts = [start + round((end - start) * chunk / count) for chunk in range(count)]
+            yield from itertools.pairwise([*starts, end])
 
 
 def _read_csv(path: Path) -> Iterator[Row]:
@@ -97,14 +115,26 @@ def _read_csv(path: Path) -> Iterator[Row]:
     return itertools.chain.from_iterable(parse_rows(path, ("path", "label", "start", "end"), parse))
 
 
-def _boris_rows(origin: str, name: str, files: Sequence[str], lengths: Sequence[float], event: Event) -> Iterator[Row]:
-    """Divide an event among the files that an observation plays one after the other."""
+def _boris_rows(
+    origin: str,
+    name: str,
+    files: Sequence[str],
+    lengths: Sequence[float],
+    event: Event,
+    interval: Sequence[float] = (0, 0),
+) -> Iterator[Row]:
+    """Divide an event among the files that an observation plays one after the other, and clip it to ``interval``.
+
+    As in BORIS, ``interval`` is in the player's time, and an end of 0 means no limit.
+    """
     starts = [0.0, *itertools.accumulate(lengths[: len(files) - 1]), math.inf]
     if not 0 <= event.start < event.end:
         raise UserError(f"{origin}: {event.label} from {event.start:g} to {event.end:g} s is empty or begins before 0.")
     for file, (start, end) in zip(files, itertools.pairwise(starts), strict=True):
-        part = Event(event.label, max(event.start, start) - start, min(event.end, end) - start)
-        yield Row(origin, file, part if part.start < part.end else None, name if len(files) > 1 else "")
+        first, last = max(start, float(interval[0])), min(end, float(interval[1]) or math.inf)
+        part = Event(event.label, max(event.start, first) - start, min(event.end, last) - start)
+        group, observed = name if len(files) > 1 else "", (first - start, last - start)
+        yield Row(origin, file, part if part.start < part.end else None, group, observed=observed)
 
 
 def _warn_of_points(path: Path, labels: Iterable[str]) -> None:
@@ -145,16 +175,14 @@ def _read_boris_project(path: Path) -> Iterator[Row]:
         if observation["type"] != "MEDIA" or not observation["events"]:
             logger.warning(f"{origin} has no video or no events, and is left out.")
             continue
-        if any(observation.get("observation time interval") or ()):
-            logger.warning(f"{origin} has a time interval, but its whole video is used. The rest counts as background.")
-        files = observation["file"]["1"]
+        files, interval = observation["file"]["1"], observation.get("observation time interval") or (0, 0)
         lengths = [observation["media_info"]["length"][file] for file in files[:-1]]
         for time, subject, label, modifier, *_ in sorted(observation["events"], key=lambda entry: float(entry[0])):
             key, second = (subject, label, modifier), float(time) - float(observation.get("time offset", 0))
             if label not in states:
                 points.append(label)
             elif key in started:
-                yield from _boris_rows(origin, name, files, lengths, Event(label, started.pop(key), second))
+                yield from _boris_rows(origin, name, files, lengths, Event(label, started.pop(key), second), interval)
             else:
                 started[key] = second
         for (_, label, _), second in started.items():
@@ -217,6 +245,8 @@ def _open_recording(row: Row, file: str, others: Iterable[Recording]) -> Recordi
 def _add_event(recording: Recording, row: Row) -> None:
     if (row.group, row.subset) != (recording.group, recording.subset):
         raise UserError(f"{row.path} has another group or subset in an earlier line.")
+    if (start := row.observed[0]) < (end := min(row.observed[1], recording.seconds)):
+        recording.observed.add((start, end))
     if (event := row.event) is None or event.label == BACKGROUND:
         return
     if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:
@@ -290,9 +320,8 @@ def read_events(dataset: DatasetConfig) -> Listing:
     classes = sorted({BACKGROUND, *(event.label for recording in recordings for event in recording.events)})
     videos, events, windows = [], list[dict[str, Any]](), defaultdict[tuple[str, ...], list[dict[str, Any]]](list)
     for recording in recordings:
-        num_chunks, name = max(1, round(recording.seconds / CHUNK_SECONDS)), split_suffix(recording.name)[0]
-        starts = [float(round(recording.seconds * chunk / num_chunks)) for chunk in range(num_chunks)]
-        for start, end in itertools.pairwise([*starts, recording.seconds]):
+        name = split_suffix(recording.name)[0]
+        for start, end in recording.chunks():
             id, centers = f"{name}_{start:06.0f}", np.arange(min(step, end - start) / 2, end - start, step)
             # An event that is shorter than a step may lie between two centers, so it gets its own window.
             middles = np.array([(one.start + one.end) / 2 for one in recording.events if one.end - one.start < step])

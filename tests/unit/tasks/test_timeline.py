@@ -204,6 +204,28 @@ def test_fewer_recordings_than_folds_are_refused(folder: Path) -> None:
         config_text(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2"), None, None, False, False)
 
 
+def test_time_outside_the_intervals_of_boris_observations_is_not_background(folder: Path, tmp_path: Path) -> None:
+    def observation(files: list[str], interval: list[float], *times: float) -> dict:
+        events = [[time + 100, "", "walk", "", ""] for time in times]
+        media = {"type": "MEDIA", "file": {"1": files}, "media_info": {"length": {"short.mp4": 10}}}
+        return media | {"time offset": 100, "observation time interval": interval, "events": events}
+
+    def chunks(*observations: dict) -> tuple[list, list]:
+        behaviors = {"0": {"code": "walk", "type": "State event"}}
+        project = {"behaviors_conf": behaviors, "observations": dict(enumerate(observations))}
+        (folder / "b.boris").write_text(json.dumps(project))
+        build_manifest(ManifestSpec(name="a", dataset=look(folder / "b.boris").dataset), tmp_path / "manifests/a", 1)
+        videos, events = (pd.read_parquet(tmp_path / f"manifests/a/{name}.parquet") for name in ("manifest", "events"))
+        return sorted(videos[["start", "end"]].to_numpy().tolist()), events[["start", "end"]].to_numpy().tolist()
+
+    first, second = observation(["long.mp4"], [10.5, 30], 2, 4, 8, 12), observation(["long.mp4"], [20, 40], 25, 27)
+    assert chunks(first, second, observation(["long.mp4"], [100, 0], 110, 112)) == (
+        [[10.5, 40], [100, 125]],
+        [[10.5, 12], [25, 27], [110, 112]],
+    )
+    assert chunks(observation(["short.mp4", "long.mp4"], [15, 35], 20, 22)) == ([[5, 25]], [[10, 12]])
+
+
 def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: Path) -> None:
     files = ["C:\\videos\\short.mp4", "C:\\videos\\long.mp4"]
     events = [[103, "a", "walk", "", ""], [105, "a", "peck", "", ""], [108, "b", "walk", "", ""]]
