@@ -13,6 +13,8 @@ from pipeline_lib.utils.errors import UserError
 logger = logging.getLogger(__name__)
 weights = common.App(name="weights", help="List or import pretrained weights.")
 
+_CARD_FOOTER = b"\n<!-- Written by `flowdistill export`. Remove this line to keep it from replacing the file. -->\n"
+
 
 def train(
     options: common.RunOptions,
@@ -81,7 +83,9 @@ def export(
         num_frames = sampling.num_frames * (1 + trained.network.input.takes_pairs)
         error, static_axes = export_onnx(trained.network, num_frames, sampling.crop, output / "model.onnx")
         files += f", model.onnx (max relative error {error:.1e})"
-    write_bytes(output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode())
+    write_bytes(
+        output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode() + _CARD_FOOTER
+    )
     print(f"{output}: {files}")
     for axis, reason in (static_axes or {}).items():
         print(f"model.onnx has static {axis}: {reason}")
@@ -89,9 +93,8 @@ def export(
 
 
 def _check_folder(output: Path) -> None:
-    has_model = any((output / name).exists() for name in ("model.onnx", "model.safetensors"))
-    if (card := output / "README.md").exists() and not has_model:
-        raise UserError(f"{card} exists and is not from an export. Choose another --output.")
+    if (card := output / "README.md").exists() and _CARD_FOOTER.strip() not in card.read_bytes():
+        raise UserError(f"{card} exists and is not from an export. Remove it, or choose another --output.")
 
 
 def _export_fused(path: Path, output: Path) -> None:
@@ -107,7 +110,7 @@ def _export_fused(path: Path, output: Path) -> None:
         raise UserError(f"A model of timelines has no ONNX export. To share it, copy {path}, which `predict` takes.")
     model_card = render("model_card.md.j2", *read_results(path), config=predictor.config)
     error = predictor.export(output / "model.onnx")
-    write_bytes(output / "README.md", model_card.encode())
+    write_bytes(output / "README.md", model_card.encode() + _CARD_FOOTER)
     print(f"{output}: model.onnx (max error {error:.1e}), README.md")
 
 

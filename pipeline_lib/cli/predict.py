@@ -2,13 +2,14 @@
 
 import csv
 import glob
+import io
 import json
 import math
 import shutil
 import sys
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -322,40 +323,41 @@ def _report(
     results: Iterable[Result], models: Sequence[str], k: int, output: Path | None, as_json: bool, is_stream: bool
 ) -> int:
     """Print or write results as they arrive. Return 1 if any video failed, and 130 if Ctrl-C skipped some."""
-    from pipeline_lib.artifacts.atomic import atomic_path
+    from pipeline_lib.artifacts.atomic import write_bytes
 
-    suffix = output and output.suffix
+    if output:
+        # Fail before the work if the folder is not writable.
+        output.parent.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=output.parent).close()
+    suffix, file = output and output.suffix, io.StringIO()
     num_results = num_failed = 0
     interrupted = False
-    with ExitStack() as stack:
-        if output:
-            partial = stack.enter_context(atomic_path(output))
-            file = stack.enter_context(open(partial, "w", encoding="utf-8", newline=""))
-            file.write(",".join(COLUMNS) + ",second" * is_stream + "\r\n" if suffix == ".csv" else "[")
-        try:
-            for result in results:
-                if result.prediction is None:
-                    num_failed += 1
-                    print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)
-                if suffix == ".csv":
-                    csv.writer(file).writerows(result.to_rows(k))
-                elif suffix == ".json":
-                    file.write(f"{',' if num_results else ''}\n{result.to_json(models, k)}")
-                elif as_json:
-                    print(result.to_json(models, k), flush=True)
-                elif result.prediction is not None:
-                    print(result.to_text(models, k), flush=True)
-                num_results += 1
-        except KeyboardInterrupt:
-            # Ctrl-C is the normal way to end a stream. For files, do not replace an earlier output with an empty one.
-            interrupted = not is_stream
-            if interrupted and not num_results:
-                raise
-        if output and output.exists() and num_failed == num_results:
+    file.write(",".join(COLUMNS) + ",second" * is_stream + "\r\n" if suffix == ".csv" else "[")
+    try:
+        for result in results:
+            if result.prediction is None:
+                num_failed += 1
+                print(f"{result.video}: {result.problem}", file=sys.stderr, flush=True)
+            if suffix == ".csv":
+                csv.writer(file).writerows(result.to_rows(k))
+            elif suffix == ".json":
+                file.write(f"{',' if num_results else ''}\n{result.to_json(models, k)}")
+            elif as_json:
+                print(result.to_json(models, k), flush=True)
+            elif result.prediction is not None:
+                print(result.to_text(models, k), flush=True)
+            num_results += 1
+    except KeyboardInterrupt:
+        # Ctrl-C is the normal way to end a stream.
+        interrupted = not is_stream
+        if interrupted and not num_results:
+            raise
+    if output:
+        if output.exists() and num_failed == num_results:
             raise UserError(f"There is no prediction, so {output} is left as it was.")
-        if suffix == ".json":
-            file.write("\n]\n")
-    if suffix:
+        # An incomplete list must not pass for a complete one, or replace one.
+        output = output.with_suffix(f".incomplete{suffix}") if interrupted else output
+        write_bytes(output, (file.getvalue() + "\n]\n" * (suffix == ".json")).encode())
         print(f"{output}: {num_results - num_failed} predictions" + (f", {num_failed} failed" if num_failed else ""))
     elif num_failed and num_results > 1:
         print(f"{num_failed} of {num_results} videos failed", file=sys.stderr)

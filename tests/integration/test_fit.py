@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -126,8 +127,35 @@ def test_other_options_do_not_silently_resume(fitted: Path, capsys: pytest.Captu
 
 
 def test_predict_and_export_replace_no_file_of_the_user(fitted: Path, tmp_path: Path) -> None:
-    for name in ("earlier.csv", "README.md", "model.py"):
+    for name in ("earlier.csv", "README.md", "model.onnx"):
         (tmp_path / name).write_text("mine")
     assert main(["predict", str(fitted / "my run"), "typo.mp4", "-o", str(tmp_path / "earlier.csv")]) == 2
     assert main(["export", str(fitted / "my run"), "-o", str(tmp_path)]) == 2
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"] * 3
+
+
+def test_an_interrupted_prediction_keeps_the_earlier_file_and_its_own_rows(fitted: Path, tmp_path: Path) -> None:
+    (tmp_path / "all.csv").write_text("mine")
+    video = next((fitted / "my videos").rglob("*.mp4"))
+    command = [
+        sys.executable,
+        "-m",
+        "pipeline_lib",
+        "predict",
+        fitted / "my run",
+        video,
+        "typo.mp4",
+        fitted / "my videos",
+    ]
+    with subprocess.Popen(
+        [*command, "-o", tmp_path / "all.csv"],
+        stderr=subprocess.PIPE,
+        text=True,
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
+    ) as process:
+        # The message about the missing file shows that the first video is done.
+        next(line for line in process.stderr if "typo.mp4" in line)
+        process.send_signal(signal.SIGINT)
+        process.communicate()
+    assert process.returncode in (130, -signal.SIGINT) and (tmp_path / "all.csv").read_text() == "mine"
+    assert pd.read_csv(tmp_path / "all.incomplete.csv")["video"][0] == str(video)

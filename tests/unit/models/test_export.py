@@ -73,6 +73,7 @@ def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
         found = session.run(["logits"], {"clip": clip})[0]
         np.testing.assert_allclose(found, expected, atol=1e-3 * np.abs(expected).max())
     _run_the_model_cards_code(out)
+    assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
 
 
 def _run_the_model_cards_code(out: Path) -> None:
