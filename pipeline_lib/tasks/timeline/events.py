@@ -89,7 +89,7 @@ class Recording:
         """Divide the annotated time into intervals of about ``CHUNK_SECONDS``."""
         spans: list[list[float]] = []
         for start, end in sorted(self.observed):
-            if spans and start <= spans[-1][1] + _TOLERANCE_SECONDS:
+            if spans and start <= spans[-1][1]:
                 spans[-1][1] = max(end, spans[-1][1])
             else:
                 spans.append([start, end])
@@ -121,20 +121,26 @@ def _boris_rows(
     files: Sequence[str],
     lengths: Sequence[float],
     event: Event,
-    interval: Sequence[float] = (0, 0),
+    interval: Sequence[float] = (0, math.inf),
 ) -> Iterator[Row]:
-    """Divide an event among the files that an observation plays one after the other, and clip it to ``interval``.
-
-    As in BORIS, ``interval`` is in the player's time, and an end of 0 means no limit.
-    """
+    """Divide an event among the files that an observation plays one after the other, and clip it to ``interval``."""
     starts = [0.0, *itertools.accumulate(lengths[: len(files) - 1]), math.inf]
     if not 0 <= event.start < event.end:
         raise UserError(f"{origin}: {event.label} from {event.start:g} to {event.end:g} s is empty or begins before 0.")
     for file, (start, end) in zip(files, itertools.pairwise(starts), strict=True):
-        first, last = max(start, float(interval[0])), min(end, float(interval[1]) or math.inf)
+        first, last = max(start, interval[0]), min(end, interval[1])
         part = Event(event.label, max(event.start, first) - start, min(event.end, last) - start)
         group, observed = name if len(files) > 1 else "", (first - start, last - start)
         yield Row(origin, file, part if part.start < part.end else None, group, observed=observed)
+
+
+def _join_groups(rows: Iterable[Row]) -> list[Row]:
+    """Give one group to all files that observations of several files link."""
+    rows, groups = list(rows), dict[str, str]()
+    for path, group in dict.fromkeys((row.path, row.group) for row in rows if row.group):
+        earlier = groups.setdefault(path, group)
+        groups |= {other: group for other in groups if groups[other] == earlier}
+    return [row._replace(group=groups.get(row.path, "")) for row in rows]
 
 
 def _warn_of_points(path: Path, labels: Iterable[str]) -> None:
@@ -176,17 +182,25 @@ def _read_boris_project(path: Path) -> Iterator[Row]:
             logger.warning(f"{origin} has no video or no events, and is left out.")
             continue
         files, interval = observation["file"]["1"], observation.get("observation time interval") or (0, 0)
+        # The interval is in the player's time, without the offset. An end of 0 means no limit.
+        first, last, num_outside = float(interval[0]), float(interval[1]) or math.inf, 0
+        if not 0 <= first < last:
+            raise UserError(f"{origin}: its time interval from {first:g} to {last:g} s is empty or begins before 0.")
         lengths = [observation["media_info"]["length"][file] for file in files[:-1]]
         for time, subject, label, modifier, *_ in sorted(observation["events"], key=lambda entry: float(entry[0])):
             key, second = (subject, label, modifier), float(time) - float(observation.get("time offset", 0))
             if label not in states:
                 points.append(label)
             elif key in started:
-                yield from _boris_rows(origin, name, files, lengths, Event(label, started.pop(key), second), interval)
+                event = Event(label, started.pop(key), second)
+                num_outside += event.end <= first or event.start >= last
+                yield from _boris_rows(origin, name, files, lengths, event, (first, last))
             else:
                 started[key] = second
         for (_, label, _), second in started.items():
             raise UserError(f"{origin}: {label} starts at {second:g} s and never stops. Fix unpaired events in BORIS.")
+        if num_outside:
+            logger.warning(f"{origin}: events outside its time interval are left out ({num_outside}).")
     _warn_of_points(path, points)
 
 
@@ -194,14 +208,14 @@ def read_rows(path: Path) -> list[Row] | None:
     """Read a BORIS project or export, or a CSV with ``path,label,start,end``. Return None for any other CSV."""
     if ".boris" in path.suffixes[-2:]:
         try:
-            return list(_read_boris_project(path))
+            return _join_groups(_read_boris_project(path))
         except (ValueError, LookupError, TypeError, AttributeError, OSError) as error:
             raise UserError(f"{path} is not a BORIS project of version 7 or later ({error!r}).") from error
     _, first = next(sniff_rows(path, ()), (0, {}))
     if "observation id" in first:
         if "start (s)" not in first:
             raise UserError(f"{path}: in BORIS, choose Export events → Aggregated events, or give the .boris project.")
-        return list(_read_boris_export(path))
+        return _join_groups(_read_boris_export(path))
     if {"start", "end"} & first.keys():
         return list(_read_csv(path))
     if len(times := [column for column in first if _TIME_COLUMN.search(column)]) > 1:
@@ -245,8 +259,11 @@ def _open_recording(row: Row, file: str, others: Iterable[Recording]) -> Recordi
 def _add_event(recording: Recording, row: Row) -> None:
     if (row.group, row.subset) != (recording.group, recording.subset):
         raise UserError(f"{row.path} has another group or subset in an earlier line.")
-    if (start := row.observed[0]) < (end := min(row.observed[1], recording.seconds)):
-        recording.observed.add((start, end))
+    start, end = row.observed
+    if start < end:
+        if start >= recording.seconds:
+            raise UserError(f"the time interval begins after the end of {row.path}, at {recording.seconds:.2f} s.")
+        recording.observed.add((start, min(end, recording.seconds)))
     if (event := row.event) is None or event.label == BACKGROUND:
         return
     if event.start >= recording.seconds or event.end > recording.seconds + _TOLERANCE_SECONDS:

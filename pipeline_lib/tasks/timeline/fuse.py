@@ -89,7 +89,7 @@ class TimelineBranches(Branches):
         self.cache = layout.fusion(spec.name).with_name(".windows")
         events = read_table(layout.manifest_folder(spec.dataset) / EVENTS).to_pandas()
         chunks = self.videos.assign(row=self.videos.index.map(self.rows["student"])).sort_values(["path", "start"])
-        # A chunk that cannot be decoded divides its recording.
+        # Time that is not annotated or cannot be decoded divides a recording.
         is_first = (chunks["path"] != chunks["path"].shift()) | (chunks["start"] != chunks["end"].shift())
         self.recordings = []
         for _, rows in chunks.groupby(is_first.cumsum()):
@@ -203,14 +203,14 @@ class TimelineBranches(Branches):
             "final": final,
             "gain": self.gain(f1s, final, "appearance" if len(self.roles) > 1 else "sliding windows", groups),
             "per_class": per_class(classes, *map(np.concatenate, (probabilities, decisions, truth))),
-            "num_evaluated": len(rows),
-            "num_train": len(self.held_out([self.spec.final_split], "train")),
+            "num_evaluated": len({self.recordings[row].name for row in rows}),
+            "num_train": len({self.recordings[row].name for row in self.held_out([self.spec.final_split], "train")}),
         }
         shown = list(zip([self.recordings[row] for row in rows], decisions, truth, strict=True))
-        ethograms = [
-            (Path(one.name).name, ethogram(classes, [self._events(classes, x) for x in pair], len(pair[0]) * self.step))
-            for one, *pair in shown[:MAX_ETHOGRAMS]
-        ]
+        ethograms = []
+        for one, *pair in shown[:MAX_ETHOGRAMS]:
+            layers = [self._events(classes, labels) for labels in pair]
+            ethograms.append((Path(one.name).name, ethogram(classes, layers, len(pair[0]) * self.step, one.start)))
         return results, {"mistakes": self._mistakes(classes, shown), "ethograms": ethograms}
 
     def _events(self, classes: Sequence[str], labels: np.ndarray) -> list[Event]:

@@ -95,10 +95,13 @@ def write_subtitles(file: TextIO, timelines: Sequence[Timeline], _: Path) -> Non
         file.write(f"\n{clock(event.start)} --> {clock(event.end)}\n{text}\n")
 
 
-def ethogram(classes: Sequence[str], layers: Sequence[Sequence[Event]], seconds: float) -> Markup:
-    """Render one row per class. A second layer of events, the labels, is drawn in gray below the first."""
+def ethogram(classes: Sequence[str], layers: Sequence[Sequence[Event]], seconds: float, start: float) -> Markup:
+    """Render one row per class. A second layer of events, the labels, is drawn in gray below the first.
+
+    Times count from ``start``, which is added where they are shown.
+    """
     module = templates(__package__, DATA_FILES).get_template(DATA_FILES[0]).make_module({"timelines": ()})
-    return Markup(module.ethogram(classes, layers, seconds, clock))  # type: ignore[attr-defined]
+    return Markup(module.ethogram(classes, layers, seconds, lambda time: clock(start + time)))  # type: ignore[attr-defined]
 
 
 def write_page(file: TextIO, timelines: Sequence[Timeline], folder: Path) -> None:

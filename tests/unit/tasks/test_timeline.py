@@ -204,7 +204,9 @@ def test_fewer_recordings_than_folds_are_refused(folder: Path) -> None:
         config_text(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2"), None, None, False, False)
 
 
-def test_time_outside_the_intervals_of_boris_observations_is_not_background(folder: Path, tmp_path: Path) -> None:
+def test_time_outside_the_intervals_of_boris_observations_is_not_background(
+    folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     def observation(files: list[str], interval: list[float], *times: float) -> dict:
         events = [[time + 100, "", "walk", "", ""] for time in times]
         media = {"type": "MEDIA", "file": {"1": files}, "media_info": {"length": {"short.mp4": 10}}}
@@ -224,6 +226,18 @@ def test_time_outside_the_intervals_of_boris_observations_is_not_background(fold
         [[10.5, 12], [25, 27], [110, 112]],
     )
     assert chunks(observation(["short.mp4", "long.mp4"], [15, 35], 20, 22)) == ([[5, 25]], [[10, 12]])
+    assert "outside its time interval" in caplog.text
+    both, one = observation(["short.mp4", "long.mp4"], [0, 15], 2, 4), observation(["long.mp4"], [5.5, 9], 6, 7)
+    assert chunks(both, one)[0] == [[0, 5], [0, 10], [5.5, 9]]
+    assert len({video.group for video in look(folder / "b.boris").videos}) == 1
+    for interval in ([8, 2], [60, 120]):
+        with pytest.raises(UserError, match=r"observation '1'.*time interval"):
+            chunks(one, observation(["short.mp4"], interval, 1, 2))
+
+
+def test_an_ethogram_shows_the_times_of_the_file() -> None:
+    html = write.ethogram(["walk"], [[Event("walk", 0, 2)]], 8.0, 3598.0)
+    assert "00:59:58.0 to 01:00:00.0" in html and "01:00:06" in html
 
 
 def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: Path) -> None:
