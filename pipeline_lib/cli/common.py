@@ -2,6 +2,7 @@
 
 import inspect
 import json
+import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, fields, is_dataclass
 from functools import cached_property, wraps
@@ -200,7 +201,10 @@ def reject_options(mode: str, **options: object) -> None:
 
 
 def check_output(output: Path, suffixes: Sequence[str] = (), inputs: Iterable[Path] = ()) -> None:
-    """Raise if ``output`` would overwrite one of the inputs, or has none of the given suffixes."""
+    """Raise if ``output`` is not writable, would overwrite one of the inputs, or has none of the given suffixes."""
+    folder = next(parent for parent in output.absolute().parents if parent.exists())
+    if not folder.is_dir() or not os.access(folder, os.W_OK):
+        raise UserError(f"Cannot write {output}: {folder} is not a writable folder. Choose another --output.")
     if output.exists() and any(path.exists() and output.samefile(path) for path in inputs):
         raise UserError(f"{output} is an input and would be overwritten. Choose another --output.")
     if suffixes and (output.suffix not in suffixes or output.is_dir()):

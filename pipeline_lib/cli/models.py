@@ -76,13 +76,16 @@ def export(
     trained, metadata = load_trained(path, "cpu"), read_metadata(path)
     output = output or layout.export(*run)
     _check_folder(output)
-    save_weights(output / "model.safetensors", trained.network.state_dict(), metadata)
     files, static_axes = "model.safetensors, README.md", None
     if onnx:
         sampling = trained.sampling
         num_frames = sampling.num_frames * (1 + trained.network.input.takes_pairs)
         error, static_axes = export_onnx(trained.network, num_frames, sampling.crop, output / "model.onnx")
         files += f", model.onnx (max relative error {error:.1e})"
+    else:
+        # That of an earlier export may have other weights.
+        (output / "model.onnx").unlink(missing_ok=True)
+    save_weights(output / "model.safetensors", trained.network.state_dict(), metadata)
     write_bytes(
         output / "README.md", model_card(layout, run, trained.config, metadata, static_axes).encode() + _CARD_FOOTER
     )
@@ -93,8 +96,9 @@ def export(
 
 
 def _check_folder(output: Path) -> None:
-    if (card := output / "README.md").exists() and _CARD_FOOTER.strip() not in card.read_bytes():
-        raise UserError(f"{card} exists and is not from an export. Remove it, or choose another --output.")
+    names = [name for name in ("README.md", "model.onnx", "model.safetensors") if (output / name).exists()]
+    if names and not ("README.md" in names and _CARD_FOOTER.strip() in (output / "README.md").read_bytes()):
+        raise UserError(f"{output} holds {', '.join(names)}, but no earlier export. Choose another --output.")
 
 
 def _export_fused(path: Path, output: Path) -> None:

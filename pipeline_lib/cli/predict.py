@@ -7,7 +7,6 @@ import json
 import math
 import shutil
 import sys
-import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -325,10 +324,6 @@ def _report(
     """Print or write results as they arrive. Return 1 if any video failed, and 130 if Ctrl-C skipped some."""
     from pipeline_lib.artifacts.atomic import write_bytes
 
-    if output:
-        # Fail before the work if the folder is not writable.
-        output.parent.mkdir(parents=True, exist_ok=True)
-        tempfile.TemporaryFile(dir=output.parent).close()
     suffix, file = output and output.suffix, io.StringIO()
     num_results = num_failed = 0
     interrupted = False

@@ -132,6 +132,8 @@ def test_predict_and_export_replace_no_file_of_the_user(fitted: Path, tmp_path: 
     assert main(["predict", str(fitted / "my run"), "typo.mp4", "-o", str(tmp_path / "earlier.csv")]) == 2
     assert main(["export", str(fitted / "my run"), "-o", str(tmp_path)]) == 2
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"] * 3
+    (tmp_path / "README.md").unlink()
+    assert main(["export", str(fitted / "my run"), "-o", str(tmp_path)]) == 2
 
 
 def test_an_interrupted_prediction_keeps_the_earlier_file_and_its_own_rows(fitted: Path, tmp_path: Path) -> None:

@@ -74,6 +74,7 @@ def test_an_export_holds_the_network_its_model_card_and_checked_onnx(
         np.testing.assert_allclose(found, expected, atol=1e-3 * np.abs(expected).max())
     _run_the_model_cards_code(out)
     assert main(["export", "d3d", "--root", str(tmp_path), "--no-onnx"]) == 0
+    assert not (out / "model.onnx").exists()
 
 
 def _run_the_model_cards_code(out: Path) -> None:
