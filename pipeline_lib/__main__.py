@@ -5,7 +5,9 @@ import errno
 import gc
 import io
 import os
+import signal
 import sys
+import threading
 from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, NoReturn
@@ -91,6 +93,14 @@ def _print_uncaught(kind: type[BaseException], error: BaseException, trace: Trac
         sys.__excepthook__(kind, error, trace)
 
 
+def _repeat_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Send Ctrl-C again if it arrived in a destructor or a fork handler, where Python ignores exceptions."""
+    if issubclass(unraisable.exc_type, KeyboardInterrupt):
+        threading.Timer(0.1, os.kill, (os.getpid(), signal.SIGINT)).start()
+    else:
+        sys.__unraisablehook__(unraisable)
+
+
 class _LossyFile(io.FileIO):
     """A log file that drops lines while its disk is full, so that logging never fails a job."""
 
@@ -109,7 +119,7 @@ def script() -> NoReturn:
     # Errors go to the log of the rule, which mostly lies on the disk that is full.
     log = io.BufferedWriter(_LossyFile(2, "wb", closefd=False))
     sys.stderr = io.TextIOWrapper(log, sys.stderr.encoding, "backslashreplace", line_buffering=True)
-    sys.excepthook = _print_uncaught
+    sys.excepthook, sys.unraisablehook = _print_uncaught, _repeat_interrupt
     status = main()
     # Python would search all of torch's objects for cycles before it ends, which costs every job most of a second.
     gc.freeze()

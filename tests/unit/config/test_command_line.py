@@ -202,6 +202,17 @@ def test_an_interrupt_is_no_traceback(repository: Path, tmp_path: Path) -> None:
         assert process.returncode == -signal.SIGINT
 
 
+def test_an_interrupt_during_a_fork_is_not_lost(repository: Path) -> None:
+    code = """import os, signal, time
+import pipeline_lib.__main__ as entry
+signal.signal(signal.SIGINT, signal.default_int_handler)
+os.register_at_fork(after_in_parent=lambda: signal.raise_signal(signal.SIGINT))
+entry.main = lambda: time.sleep(30) if os.fork() else os._exit(0)
+entry.script()"""
+    done = subprocess.run([sys.executable, "-c", code], cwd=repository, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (-signal.SIGINT, "interrupted\n")
+
+
 def test_what_holds_no_predictions_is_not_called_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -291,7 +291,8 @@ def test_a_list_that_was_interrupted_does_not_pass_for_a_whole_one(
         monkeypatch.setattr(Predictor, "predict", predict)
 
     interrupted_at("b.mkv")
-    assert main(command) == 130
+    assert main(command) == 130 and not out.exists()
+    out = tmp_path / "predictions.incomplete.csv"
     assert "interrupted" in capsys.readouterr().err
     assert [Path(row["video"]).name for row in csv.DictReader(io.StringIO(out.read_text()))] == ["a.mkv"]
     # Before the first one is evaluated, an earlier list stays.
