@@ -109,7 +109,8 @@ def test_hanging_and_crashing_decoders_cost_one_file_each(num_workers: int) -> N
     problems["c"] = "undecodable: the decoder crashed (signal 6)"
     for path in set(paths) - {"a", "bb", "ccc", "dddd"}:
         assert probes[path].problem == problems[path[0]]
-    assert multiprocessing.active_children() == []
+    # Probes run in forks. The simulated GPU of an earlier test may still have its spawned process.
+    assert all(isinstance(child, multiprocessing.context.SpawnProcess) for child in multiprocessing.active_children())
 
 
 @pytest.mark.slow
