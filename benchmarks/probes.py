@@ -27,7 +27,7 @@ from pipeline_lib.orchestration.plan import Plan, load_plan  # noqa: E402
 from pipeline_lib.orchestration.run import Run  # noqa: E402
 from pipeline_lib.tasks.files import read_metrics  # noqa: E402
 from pipeline_lib.tasks.flow_probe.metrics import mean_error  # noqa: E402
-from pipeline_lib.tasks.flow_probe.presentation import PRESENTATION  # noqa: E402
+from pipeline_lib.tasks.flow_probe.report import PRESENTATION  # noqa: E402
 from pipeline_lib.training.train import train  # noqa: E402
 
 

@@ -15,7 +15,7 @@ from typing import Any, NoReturn
 from pipeline_lib.artifacts.progress import log_to_stderr
 from pipeline_lib.utils.errors import NO_ROOM, UserError, file_of, machine_fault
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 _PATH_ERRORS = {
     errno.ENOENT: "there is no such file or folder.",

@@ -20,7 +20,7 @@ from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES, Format, Plug
 from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.utils.errors import UserError
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 Options = TypeVar("Options", bound=Section)

@@ -1,6 +1,6 @@
 """The validated configuration, and what all rules share.
 
-A rule's output is a token, never the result itself: `pipeline_lib/artifacts/store.py` says why, and
+A rule's output is a token, never the result itself: `pipeline_lib/artifacts/ledger.py` says why, and
 `pipeline_lib/orchestration/reruns.py` decides which token to ask for. All inputs are `ancient`, so file times mean nothing.
 """
 

@@ -21,15 +21,15 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_json
-from pipeline_lib.artifacts.sealing import digest, file_digest, is_sealed, sealed
+from pipeline_lib.artifacts.checksums import digest, file_digest, has_valid_checksum, with_checksum
 from pipeline_lib.utils.caches import PACKAGE, private_folder
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 LOCK = PACKAGE / "stages.lock"
 
 # A module that assigns this name (or a package, in ``__init__``) cannot change a result and is no source of any stage.
-MARK = "SHAPES_NO_ARTIFACT"
+MARK = "EXCLUDE_FROM_FINGERPRINT"
 
 # Marks an entry module that belongs to a plug-in instead of this package.
 PLUGIN_PREFIX = "plugin/"
@@ -110,13 +110,13 @@ def _analysis(module: str, path: Path, source: bytes) -> dict[str, Any]:
     cached = folder / "sources" / hashlib.sha256(Path(__file__).read_bytes() + module.encode() + source).hexdigest()
     with suppress(OSError, ValueError):
         analysis: dict[str, Any] = json.loads(cached.read_bytes())
-        if is_sealed(analysis):
+        if has_valid_checksum(analysis):
             return analysis
     analysis = _analyze(module, path, source)
     with suppress(OSError):
         cached.parent.mkdir(exist_ok=True)
         temporary = cached.with_suffix(f".{os.getpid()}")
-        temporary.write_text(json.dumps(sealed(analysis)), encoding="utf-8")
+        temporary.write_text(json.dumps(with_checksum(analysis)), encoding="utf-8")
         temporary.replace(cached)
     return analysis
 

@@ -18,11 +18,11 @@ from typing import IO, Any, ClassVar, NamedTuple, Self
 import h5py
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
-from pipeline_lib.artifacts.sealing import canonical_json
-from pipeline_lib.artifacts.store import claim
+from pipeline_lib.artifacts.checksums import canonical_json
+from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.utils.safe_load import parse_json
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 FIRST_BLOCK_BYTES = 2048
 """Size of the metadata block at the start of an HDF5 file. The first dataset's values follow it."""

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 # Names of files that a stage writes into the folder that it is given.

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checksums import corruption_named, read_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import corruption_named, read_sealed_json
 from pipeline_lib.artifacts.tables import read_table
 
 
@@ -28,7 +28,7 @@ class ManifestSummary:
     subsets: Mapping[str, Mapping[str, Mapping[str, int]]] = field(default_factory=dict)
     """Split (``subset_1`` …) → subset → status → number of videos."""
     findings: Sequence[Mapping[str, Any]] = ()
-    """Results of the data checks (``data.manifest.findings.read_findings``)."""
+    """Results of the data checks (``data.manifest.data_checks.read_findings``)."""
     is_flip_safe: bool = False
     """Whether the data check found that a horizontal flip preserves the labels."""
     keyframes: Mapping[str, int] = field(default_factory=dict)
@@ -45,7 +45,7 @@ class ManifestSummary:
 def read_summary(path: Path) -> ManifestSummary:
     """Read ``manifests/{dataset}/summary.json`` and verify its checksum."""
     maker = f"build the manifest of {path.parent.name} first, with `flowdistill run {path}`"
-    content = read_sealed_json(path, maker)
+    content = read_checked_json(path, maker)
     with corruption_named(path, maker):
         known = {entry.name for entry in fields(ManifestSummary)}
         return ManifestSummary(**{key: value for key, value in content.items() if key in known})

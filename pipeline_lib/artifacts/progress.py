@@ -14,7 +14,7 @@ from tqdm import tqdm
 
 logger = logging.getLogger(__name__)
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 LOG_INTERVAL_SECONDS = 10.0
 STATUS_FOLDER = "FLOWDISTILL_STATUS_FOLDER"

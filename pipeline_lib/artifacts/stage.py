@@ -10,17 +10,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Self, TypeAlias
 
-from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import Record, make_record
-from pipeline_lib.artifacts.sealing import file_digest, read_sealed_json, write_sealed_json
-from pipeline_lib.artifacts.store import artifact_lock, sidecar_path
+from pipeline_lib.artifacts.ledger import artifact_lock, sidecar_path
+from pipeline_lib.artifacts.provenance import Record, make_record
 from pipeline_lib.utils.caches import user_name
 from pipeline_lib.utils.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 Inputs: TypeAlias = Mapping[Path, str] | Mapping[str, str] | Mapping[Path | str, str]
 """Content digests by path, or by the name that the provenance uses for the input."""
@@ -29,7 +29,7 @@ Inputs: TypeAlias = Mapping[Path, str] | Mapping[str, str] | Mapping[Path | str,
 def read_sidecar(artifact: Path) -> dict[str, Any]:
     """Read an artifact's sidecar. It is empty if missing or corrupt, because no stage needs it."""
     try:
-        return read_sealed_json(sidecar_path(artifact))
+        return read_checked_json(sidecar_path(artifact))
     except UserError:
         return {}
 
@@ -116,9 +116,9 @@ class Stage:
         digest = self.describe(parameters, inputs, versions, beside)["digest"]
         if not self._exclusive:
             return False
-        if self.name not in store.UNVERSIONED:
-            store.activate(self.output, digest)
-        if store.current_digest(self.output) == digest and all(path.is_file() for path in self.others):
+        if self.name not in ledger.UNVERSIONED:
+            ledger.activate(self.output, digest)
+        if ledger.current_digest(self.output) == digest and all(path.is_file() for path in self.others):
             logger.info(f"{self.output} is up to date")
             return True
         self.begin()
@@ -141,7 +141,7 @@ class Stage:
         torch = sys.modules.get("torch")
         # An unsupported GPU is initialized too, before the stage falls back to the CPU.
         gpu = {"gpu": torch.cuda.get_device_name()} if torch and torch.cuda.max_memory_allocated() else {}
-        write_sealed_json(
+        write_checked_json(
             sidecar_path(self.output),
             {
                 "files": {path.relative_to(folder).as_posix(): file_digest(path) for path in files},

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, corruption_named, digest, sealed
+from pipeline_lib.artifacts.checksums import CorruptFileError, canonical_json, corruption_named, digest, with_checksum
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 _KEY = "checksums"
 ROWS_AT_A_TIME = 1 << 10
@@ -66,7 +66,7 @@ def write_table(path: Path, table: "pa.Table | Iterable[pa.Table]", record: Mapp
             content = digest([num_rows, columns])
             checksum_metadata = {_KEY: canonical_json({"rows": num_rows, "columns": columns, "all": content})}
             if record is not None:
-                checksum_metadata["provenance"] = json.dumps(sealed({**record, "content": content}))
+                checksum_metadata["provenance"] = json.dumps(with_checksum({**record, "content": content}))
             writer.add_key_value_metadata(checksum_metadata)
     return content
 

@@ -26,7 +26,7 @@ NumColumns = Annotated[int | None, Option(min=1, help="Time steps shown in an im
 
 def _check_scores(path: Path) -> None:
     """Reject other kinds of files here, because the readers would call them corrupt and advise deleting them."""
-    from pipeline_lib.artifacts.records import read_record
+    from pipeline_lib.artifacts.provenance import read_record
 
     provenance = read_record(path) if path.suffix == ".h5" else {}
     if path.exists() and provenance is not None and "task" not in (provenance.get("parameters") or {}):

@@ -43,7 +43,7 @@ def check(
     limit: Annotated[int, Option(help="Examples per reason.")] = 3,
 ) -> None:
     """Print how many of a dataset's videos are usable, and why the others are not."""
-    from pipeline_lib.data.manifest.findings import check_table
+    from pipeline_lib.data.manifest.data_checks import check_table
 
     print(check_table(manifest, reason, limit))
 
@@ -99,7 +99,7 @@ def gc(
     config: common.ConfigOptions,
 ) -> None:
     """List superseded and unreferenced results; remove them with --yes."""
-    from pipeline_lib.artifacts import store
+    from pipeline_lib.artifacts import ledger
     from pipeline_lib.orchestration.plan import load_plan
     from pipeline_lib.orchestration.reruns import Reruns, unreferenced
 
@@ -113,7 +113,7 @@ def gc(
     else:
         plans = [plan, *(load_plan(config.project, [path], {"output": str(root)}) for path in keep or ())]
         paths = list(unreferenced(plan.layout, [Reruns(plan) for plan in plans]))
-        unknown = [path for path in paths if store.VERSIONS not in path.parts]
+        unknown = [path for path in paths if ledger.VERSIONS not in path.parts]
         if unknown and not config.configfiles:
             # One forgotten option must not delete everything that the user's own config file describes.
             paths = [path for path in paths if path not in unknown]
@@ -124,7 +124,7 @@ def gc(
     sizes: Counter[Path] = Counter()
     for path in paths:
         # One line for all shards of a folder.
-        shard = next((parent for parent in path.parents if parent.name == store.VERSIONS), None)
+        shard = next((parent for parent in path.parents if parent.name == ledger.VERSIONS), None)
         label = shard if shard and not path.is_relative_to(root / "experiments") else path
         sizes[label] += sum(file.stat().st_size for file in (path, *path.rglob("*")) if file.is_file())
     for label, size in sizes.items():

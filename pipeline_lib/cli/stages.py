@@ -21,12 +21,12 @@ from typing import Any, Literal
 
 from pydantic import Json, PositiveInt, validate_call
 
-from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.progress import publish
-from pipeline_lib.artifacts.records import content_digest, require_record
-from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.provenance import content_digest, require_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.config import job_specs as specs
 from pipeline_lib.fit.config import FusionSpec
@@ -320,37 +320,37 @@ def run_job(words: list[str]) -> int:
 def _run_and_record(layout: Layout, fields: dict, token: str, words: list[str]) -> int:
     from pipeline_lib.__main__ import main
 
-    job = store.Job(**fields | {"inputs": tuple(store.Input(*source) for source in fields["inputs"])})
-    artifact, state = layout.root / job.name, store.read_state(layout, job.name)
+    job = ledger.Job(**fields | {"inputs": tuple(ledger.Input(*source) for source in fields["inputs"])})
+    artifact, state = layout.root / job.name, ledger.read_state(layout, job.name)
     code = code_identity(job.stage, job.modules)
-    description = store.describe(job, code, state, lambda name: store.read_state(layout, name).parts)
+    description = ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)
     # The current token exists, so Snakemake asks for it only under --forcerun or --forceall.
     is_forced = token == state.token
     if is_forced:
-        with store.artifact_lock(artifact):
-            if job.stage in store.UNVERSIONED:
+        with ledger.artifact_lock(artifact):
+            if job.stage in ledger.UNVERSIONED:
                 artifact.unlink(missing_ok=True)
-            store.set_aside(artifact, store.FORCED)
+            ledger.set_aside(artifact, ledger.FORCED)
     # Through `main`, so that an error is in the log before the job is published as failed.
     status = main(["job", *words])
     if status != 0:
         return status
     # Two runs with different configurations can share an output root.
-    inputs = store.describe(job, code, state, lambda name: store.read_state(layout, name).parts)["inputs"]
+    inputs = ledger.describe(job, code, state, lambda name: ledger.read_state(layout, name).parts)["inputs"]
     if changed := [name for name, value in inputs.items() if value != description["inputs"][name]]:
         # Its provenance names the inputs at the start, so the next run would otherwise reuse it.
-        with store.artifact_lock(artifact):
-            store.set_aside(artifact)
+        with ledger.artifact_lock(artifact):
+            ledger.set_aside(artifact)
         raise UserError(f"{changed[0]} changed while {artifact} was computed. Run again when no other run uses it.")
     _record(layout, job, description, is_forced)
     return 0
 
 
-def _record(layout: Layout, job: store.Job, description: dict, is_forced: bool) -> None:
+def _record(layout: Layout, job: ledger.Job, description: dict, is_forced: bool) -> None:
     artifact, key = layout.root / job.name, digest(description)
-    with store.artifact_lock(artifact):
-        state, content = store.read_state(layout, job.name), content_digest(artifact)
-        parts = {store.CONTENT: content, store.EVERYTHING: digest([key, content])}
+    with ledger.artifact_lock(artifact):
+        state, content = ledger.read_state(layout, job.name), content_digest(artifact)
+        parts = {ledger.CONTENT: content, ledger.EVERYTHING: digest([key, content])}
         if job.stage == "manifest":
             from pipeline_lib.data.manifest.content import manifest_digests
 
@@ -360,25 +360,25 @@ def _record(layout: Layout, job: store.Job, description: dict, is_forced: bool) 
             # A deleted shard can come back with the same videos and other rounding (another GPU or ffmpeg).
             parts = previous["parts"]
         if is_forced:
-            store.release(artifact, is_replaced=True)
+            ledger.release(artifact, is_replaced=True)
         # Other keys may have led to the result that this one has just replaced.
-        version = store.current_digest(artifact)
+        version = ledger.current_digest(artifact)
         for other, result in list(state.results.items()):
-            is_replaced = result["digest"] == version and result["parts"][store.CONTENT] != parts[store.CONTENT]
-            if is_replaced or job.stage in store.UNVERSIONED:
+            is_replaced = result["digest"] == version and result["parts"][ledger.CONTENT] != parts[ledger.CONTENT]
+            if is_replaced or job.stage in ledger.UNVERSIONED:
                 del state.results[other]
         files = [name for name in read_sidecar(artifact).get("files", ()) if (artifact.parent / name).exists()]
         state.results[key] = {"digest": version, "parts": parts, "files": files, "counts": counts}
-        store.write_state(layout, job.name, state, description)
+        ledger.write_state(layout, job.name, state, description)
 
 
 def _restore(layout: Layout, name: str, description: dict) -> None:
     artifact = layout.root / name
-    with store.artifact_lock(artifact):
-        state = store.read_state(layout, name)
+    with ledger.artifact_lock(artifact):
+        state = ledger.read_state(layout, name)
         version = state.results[digest(description)]["digest"]
-        store.release(artifact, is_replaced=False)
-        store.activate(artifact, version)
-        if store.current_digest(artifact) != version:
+        ledger.release(artifact, is_replaced=False)
+        ledger.activate(artifact, version)
+        if ledger.current_digest(artifact) != version:
             raise UserError(f"The stored version of {artifact} is gone or corrupt. Run again to recompute it.")
-        store.write_state(layout, name, state, description)
+        ledger.write_state(layout, name, state, description)

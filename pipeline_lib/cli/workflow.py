@@ -46,7 +46,7 @@ def fit(
     from pipeline_lib.artifacts.atomic import write_bytes
     from pipeline_lib.artifacts.layout import FUSION_REPORT
     from pipeline_lib.config.load import find_project
-    from pipeline_lib.data.manifest.findings import findings_text, read_findings
+    from pipeline_lib.data.manifest.data_checks import findings_text, read_findings
     from pipeline_lib.fit.config import HEADER, NAME
     from pipeline_lib.fit.report import next_commands, read_results, results_text
     from pipeline_lib.orchestration.plan import load_plan
@@ -69,7 +69,7 @@ def fit(
     if previous != header and not force:
         raise UserError(f"{output} was made by `{previous[2:]}`. Repeat that, or pass --force to rewrite its config.")
     if force or not config.is_file():
-        from pipeline_lib.fit.setup import config_text
+        from pipeline_lib.fit.autoconfig import config_text
         from pipeline_lib.models.options import DEFAULT_BACKBONE
 
         backbone = None if backbone == "none" else backbone or DEFAULT_BACKBONE
@@ -158,7 +158,7 @@ def estimate(
     config: common.ConfigOptions,
 ) -> None:
     """Estimate the jobs, disk space and compute time of a target."""
-    from pipeline_lib.artifacts.sealing import read_sealed_json
+    from pipeline_lib.artifacts.checksums import read_checked_json
     from pipeline_lib.config.load import find_project
     from pipeline_lib.orchestration.estimate import GPU_RANGE, Limits, workload
     from pipeline_lib.orchestration.terminal import find_profile
@@ -168,7 +168,7 @@ def estimate(
     plan = config.plan
     hardware, target = plan.configuration.hardware, config.target(target)
     limits = Limits.of_profile(find_profile(find_project(), profile)) if profile else Limits.of_machine(cores, hardware)
-    measured = read_sealed_json(plan.layout.speeds()) if plan.layout.speeds().exists() else {"rates": {}}
+    measured = read_checked_json(plan.layout.speeds()) if plan.layout.speeds().exists() else {"rates": {}}
     has_gpu = measured["rates"] or limits.num_gpus or (profile and any(limits.gpus.values()))
     on_gpu = hardware.device == "cuda" or (hardware.device == "auto" and has_gpu)
     bounds = [replace(speeds, **measured["rates"]) if on_gpu else None for speeds in GPU_RANGE]
@@ -203,7 +203,7 @@ def doctor(
     """Check the installation and the GPUs, and measure their speed for `estimate`. Exit with 1 if a check fails."""
     import torch
 
-    from pipeline_lib.artifacts.sealing import write_sealed_json
+    from pipeline_lib.artifacts.checksums import write_checked_json
     from pipeline_lib.orchestration.doctor import Doctor
 
     plan = config.plan
@@ -213,7 +213,7 @@ def doctor(
         status |= not passed
     # A run on a login node must not replace the rates of a GPU node.
     if checks.device.type == "cuda":
-        write_sealed_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})
+        write_checked_json(plan.layout.speeds(), {"gpu": torch.cuda.get_device_name(), "rates": checks.rates})
         print(f"\n`flowdistill estimate` now uses these rates ({plan.layout.speeds()}).")
     return status
 
@@ -234,7 +234,7 @@ def results(target: common.Target, *, config: common.ResultOptions) -> None:
 
 
 def _print_results(plan: "Plan", target: str, layout: Layout) -> None:
-    from pipeline_lib.data.manifest.findings import findings_text
+    from pipeline_lib.data.manifest.data_checks import findings_text
     from pipeline_lib.report.collect import collect
     from pipeline_lib.report.paper_tables.build import paper_text, paper_views
     from pipeline_lib.report.results_table import costs_text, differences_text, results_text

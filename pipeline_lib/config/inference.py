@@ -1,8 +1,8 @@
 """The inference config: all that is needed to rebuild a saved model and to prepare its input.
 
 It is stored under ``config`` in the metadata of a weights file and is part of the file format. If you add, rename or
-remove one of its keys, increase ``pipeline_lib.artifacts.records.FORMAT_VERSION``. The training specification is stored
-next to it as provenance and is never validated, so training keys can change freely.
+remove one of its keys, increase ``pipeline_lib.artifacts.provenance.FORMAT_VERSION``. The training specification is
+stored next to it as provenance and is never validated, so training keys can change freely.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from pipeline_lib.config.base import Section
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 LABELED = "labeled"
 """Annotated with boxes."""

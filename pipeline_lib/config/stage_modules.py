@@ -7,7 +7,7 @@ from pipeline_lib.config.registry import FORMATS, TASKS, plugin_modules, task_pa
 from pipeline_lib.models.registry import resolve
 from pipeline_lib.tasks.detection.proposals_config import PersonDetector, Proposals
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 def manifest_modules(dataset: DatasetConfig) -> list[str]:
@@ -84,4 +84,4 @@ def ensemble_modules(task: str) -> list[str]:
     return ["pipeline_lib.evaluation.ensemble", f"{task_package(task)}.predictions", f"{task_package(task)}.metrics"]
 
 
-REPORT = ("pipeline_lib.report.build", *(f"{task_package(task)}.presentation" for task in TASKS))
+REPORT = ("pipeline_lib.report.build", *(f"{task_package(task)}.report" for task in TASKS))

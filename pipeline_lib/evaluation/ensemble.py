@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import METRICS, SCORES, Layout
-from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_record
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions, read_record
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import EnsembleSpec
 from pipeline_lib.config.stage_modules import ensemble_modules
@@ -39,6 +39,6 @@ def evaluate_ensemble(specification: EnsembleSpec, root: Path, output: Path) -> 
         counts["rejected_later"] = counts["accepted"] - counts["evaluated"]
         record = identity | {"protocol": specification.protocol_name, "counts": counts}
         record |= {"dataset": counted["dataset"], "subset": counted["subset"]} | figures
-        write_sealed_json(metrics, record)
+        write_checked_json(metrics, record)
         stage.finish()
     return record

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import METRICS, PREDICTIONS, SCORES, Layout
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions, read_metadata, torch_versions
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions, read_metadata, torch_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.base import non_default
@@ -246,6 +246,6 @@ def evaluate(specification: EvaluationSpec, root: Path, output: Path, num_worker
         counts = subset_counts(run.layout, training.dataset, training.split, subset, len(index))
         record = run.names() | {"subset": subset}
         record |= {"task": run.task.name, "counts": counts} | metrics_of(run.task.name, scores)
-        write_sealed_json(metrics, record)
+        write_checked_json(metrics, record)
         stage.finish({"videos": len(index), "resumed_videos": part.resumed})
     return record

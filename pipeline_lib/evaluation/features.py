@@ -28,8 +28,8 @@ from sklearn.decomposition import PCA
 from sklearn.manifold import TSNE
 from torch import nn
 
-from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, write_table
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec
@@ -142,7 +142,7 @@ def retrieve(specification: EvaluationSpec, root: Path, output: Path, num_worker
             "metrics": figures,
             "provenance": stage.record,
         }
-        write_sealed_json(output, record)
+        write_checked_json(output, record)
         stage.finish({"videos": len(gallery) + len(queries), "resumed_videos": part.resumed})
     return record
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import Field
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.experiments import Experiment
 from pipeline_lib.config.merge import read_yaml

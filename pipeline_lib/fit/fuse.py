@@ -18,7 +18,7 @@ from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.layout import FUSION_REPORT, FUSION_RESULTS, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import (
+from pipeline_lib.artifacts.provenance import (
     beside_digests,
     content_digest,
     distribution_versions,

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor, nn
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.base import Section

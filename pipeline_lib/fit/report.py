@@ -10,9 +10,9 @@ import pandas as pd
 from markupsafe import Markup
 
 from pipeline_lib.artifacts.layout import FUSION_RESULTS
-from pipeline_lib.artifacts.records import check_beside
+from pipeline_lib.artifacts.provenance import check_beside
 from pipeline_lib.artifacts.stage import read_sidecar
-from pipeline_lib.data.manifest.findings import findings_html, read_findings
+from pipeline_lib.data.manifest.data_checks import findings_html, read_findings
 from pipeline_lib.report.parts import Mistake, Tile, split_tile, verdict_tile
 from pipeline_lib.utils.text import templates, text_table
 

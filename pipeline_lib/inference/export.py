@@ -30,7 +30,7 @@ from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 from pipeline_lib.utils.text import templates
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 HEAD_WINDOW = 7
 """Spatial size of the Inception head's pooling window."""

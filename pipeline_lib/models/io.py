@@ -10,9 +10,9 @@ import safetensors.torch
 import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.records import FORMAT_VERSION, SEAL, WEIGHTS_MAKER, ContentDigest, read_weights_file
-from pipeline_lib.artifacts.sealing import canonical_json, corruption_named, sealed
-from pipeline_lib.artifacts.sealing import digest as value_digest
+from pipeline_lib.artifacts.checksums import canonical_json, corruption_named, with_checksum
+from pipeline_lib.artifacts.checksums import digest as value_digest
+from pipeline_lib.artifacts.provenance import CHECKSUMS, FORMAT_VERSION, WEIGHTS_MAKER, ContentDigest, read_weights_file
 from pipeline_lib.utils.safe_load import parse_json
 
 
@@ -36,11 +36,11 @@ def save_weights(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapp
         digest = ContentDigest()
         digest.add("header", canonical_json([header, stored.get("config")]).encode())
         digest.add("tensors", data)
-        stored["provenance"] = sealed(stored["provenance"] | {"content": digest.hexdigest()})
+        stored["provenance"] = with_checksum(stored["provenance"] | {"content": digest.hexdigest()})
     header["__metadata__"] = {name: json.dumps(stored[name], sort_keys=True) for name in sorted(stored)}
-    seal = {"data": hashlib.sha256(data).hexdigest()}
-    seal["header"] = value_digest([header, seal["data"]])
-    header["__metadata__"][SEAL] = json.dumps(seal, sort_keys=True)
+    checksums = {"data": hashlib.sha256(data).hexdigest()}
+    checksums["header"] = value_digest([header, checksums["data"]])
+    header["__metadata__"][CHECKSUMS] = json.dumps(checksums, sort_keys=True)
     text = json.dumps(header, sort_keys=True, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     write_bytes(path, b"".join((len(text).to_bytes(8, "little"), text, data)))

@@ -18,7 +18,7 @@ from pipeline_lib.models.options import (
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.utils.errors import UserError
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 INCEPTION = "pipeline_lib.models.inception3d"
 RESNET = "pipeline_lib.models.resnet3d"

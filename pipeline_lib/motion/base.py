@@ -15,7 +15,7 @@ from typing import Any, Self
 import numpy as np
 import torch
 
-from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import METHODS
 from pipeline_lib.data.video.timing import distinct_frames, frame_change

@@ -23,12 +23,12 @@ import numpy as np
 import simplejpeg
 import torch
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest
 from pipeline_lib.artifacts.journal import part_folder
+from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions, torch_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError, file_digest
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.config.stage_modules import motion_modules

@@ -18,7 +18,7 @@ import numpy as np
 import torch
 
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import MotionSpec

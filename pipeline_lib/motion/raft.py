@@ -34,7 +34,7 @@ from numba import njit
 from torch import nn
 from torchvision.models.optical_flow._utils import make_coords_grid, upsample_flow
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.motions import RAFTParameters
 from pipeline_lib.models.pretrained.torchvision_weights import fetch

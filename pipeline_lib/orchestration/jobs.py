@@ -6,9 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FEATURES, RETRIEVAL, SCORES, shard_names
-from pipeline_lib.artifacts.sealing import digest
-from pipeline_lib.artifacts.store import CONTENT, EVERYTHING, Input, Job
+from pipeline_lib.artifacts.ledger import CONTENT, EVERYTHING, Input, Job
 from pipeline_lib.config import stage_modules
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import check_data

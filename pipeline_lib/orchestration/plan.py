@@ -12,10 +12,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.artifacts.sealing import digest
-from pipeline_lib.artifacts.store import read_state
+from pipeline_lib.artifacts.ledger import read_state
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.config.data import MAX_AUTO_SHARDS, DatasetConfig, missing_data
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import Ensemble, Experiment, Target, check_not_imported, member_name

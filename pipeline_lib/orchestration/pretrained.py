@@ -9,7 +9,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.errors import combine_errors, parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.config.inference import InferenceConfig

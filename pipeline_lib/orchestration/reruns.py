@@ -10,11 +10,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Literal
 
-from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts import ledger
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import FUSION, SCORES, SUMMARY, SYNTHETIC, WEIGHTS, Layout
-from pipeline_lib.artifacts.sealing import digest
-from pipeline_lib.artifacts.store import Job, State, describe, read_state
+from pipeline_lib.artifacts.ledger import Job, State, describe, read_state
 from pipeline_lib.orchestration.jobs import THREADS, Jobs, UnknownArtifactError
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.utils.errors import UserError
@@ -127,13 +127,13 @@ class Reruns:
         if result is None:
             return Decision("run", state, description, reason=state.token and _changes(state.description, description))
         decided = Decision("done", state, description, result)
-        current = store.current_digest(path)
+        current = ledger.current_digest(path)
         if current == result["digest"] and all((path.parent / name).exists() for name in result["files"]):
             if state.description == description and self.layout.token(job.name, state.token).exists():
                 return decided
-            if job.stage not in store.UNVERSIONED:
+            if job.stage not in ledger.UNVERSIONED:
                 return replace(decided, action="restore")
-        elif store.is_stored(path, result["digest"]):
+        elif ledger.is_stored(path, result["digest"]):
             return replace(decided, action="restore", reason="restored from an earlier run, not recomputed")
         elif job.is_intermediate:
             is_corrupt = current is None and path.exists()
@@ -255,7 +255,7 @@ def unreferenced(layout: Layout, plans: Sequence[Reruns]) -> Iterator[Path]:
             if all(_versions_in_use(reruns, artifact) == set() for reruns in plans for artifact in artifacts):
                 yield folder
                 continue
-            for version in sorted(folder.glob(f"{store.VERSIONS}/*/*")):
+            for version in sorted(folder.glob(f"{ledger.VERSIONS}/*/*")):
                 # Unfinished work lies under the name of its folder: `checkpoints`, or `.NAME.part`.
                 name = version.parent.name.removeprefix(".").removesuffix(".part").replace("checkpoints", WEIGHTS)
                 in_use = [_versions_in_use(reruns, folder / name) for reruns in plans]
@@ -269,4 +269,4 @@ def _versions_in_use(reruns: Reruns, artifact: Path) -> set[str] | None:
         result = reruns.decide(reruns.jobs.name(artifact)).result
     except UserError as error:
         return set() if isinstance(error, UnknownArtifactError) else None
-    return None if result is None else {store.version_folder(artifact, result["digest"]).name, store.FORCED}
+    return None if result is None else {ledger.version_folder(artifact, result["digest"]).name, ledger.FORCED}

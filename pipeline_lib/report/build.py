@@ -14,7 +14,7 @@ from markupsafe import Markup
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import (
+from pipeline_lib.artifacts.provenance import (
     Record,
     code_label,
     content_digest,
@@ -27,7 +27,7 @@ from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import ReportSpec
 from pipeline_lib.config.registry import TASKS
 from pipeline_lib.config.stage_modules import REPORT
-from pipeline_lib.data.manifest.findings import findings_html
+from pipeline_lib.data.manifest.data_checks import findings_html
 from pipeline_lib.report.collect import Report, collect, primary_column
 from pipeline_lib.report.galleries import Gallery, MistakeGallery, color_wheel_image, galleries, mistake_galleries
 from pipeline_lib.report.paper_tables.build import paper_views

@@ -11,13 +11,13 @@ from typing import Any, TypeAlias
 
 import pandas as pd
 
+from pipeline_lib.artifacts.checksums import corruption_named
 from pipeline_lib.artifacts.layout import WEIGHTS, Layout
 from pipeline_lib.artifacts.manifest_summary import read_summary, shard_owner
-from pipeline_lib.artifacts.records import check_beside, read_metadata
-from pipeline_lib.artifacts.sealing import corruption_named
+from pipeline_lib.artifacts.provenance import check_beside, read_metadata
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.job_specs import ReportedExperiment, ReportSpec
-from pipeline_lib.data.manifest.findings import Finding, read_findings
+from pipeline_lib.data.manifest.data_checks import Finding, read_findings
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.tasks.differences import MIN_RUNS, Difference
 from pipeline_lib.tasks.files import read_metrics

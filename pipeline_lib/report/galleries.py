@@ -9,9 +9,9 @@ import pandas as pd
 import simplejpeg
 from PIL import Image
 
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.artifacts.manifest_summary import frames_shards, shard_owner
-from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig, member_name
 from pipeline_lib.config.training import SamplingConfig

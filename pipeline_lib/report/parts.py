@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from PIL import Image
 
-from pipeline_lib.data.manifest.findings import Finding
+from pipeline_lib.data.manifest.data_checks import Finding
 
 MAX_MISTAKES, MAX_FRAMES = 12, 32
 

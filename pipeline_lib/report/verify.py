@@ -20,6 +20,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Literal, TypeAlias
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest, read_checked_json
 from pipeline_lib.artifacts.layout import (
     MANIFEST,
     METRICS,
@@ -33,7 +34,7 @@ from pipeline_lib.artifacts.layout import (
     Layout,
 )
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import (
+from pipeline_lib.artifacts.provenance import (
     Record,
     check_beside,
     check_page,
@@ -44,7 +45,6 @@ from pipeline_lib.artifacts.records import (
     read_metadata,
     read_record,
 )
-from pipeline_lib.artifacts.sealing import CorruptFileError, file_digest, read_sealed_json
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.data.video.shards import Shard
@@ -317,7 +317,7 @@ def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
     parts = path.absolute().relative_to(root.absolute()).parts
     room, name = parts[0], path.name
     if name.endswith(_SIDECAR):
-        return read_sealed_json
+        return read_checked_json
     if path.suffix == ".pt" and "checkpoints" in parts[-2]:
         return _check_checkpoint
     if path.suffix == ".h5":
@@ -326,7 +326,7 @@ def _checker(root: Path, path: Path) -> Callable[[Path], object] | None:
         weights = path.with_name(WEIGHTS)
         return (lambda place: check_beside(weights, place, place.read_bytes())) if weights.is_file() else None
     if path.suffix == ".json":
-        return read_sealed_json if room in ("media", "manifests", "evaluations", "downloads") else None
+        return read_checked_json if room in ("media", "manifests", "evaluations", "downloads") else None
     return {".parquet": check_table, ".safetensors": check_weights_file, ".html": check_page}.get(path.suffix)
 
 
@@ -369,7 +369,7 @@ def _expected(paths: Sequence[Path]) -> tuple[dict[Path, str], dict[Path, str]]:
     for path in paths:
         if path.name.endswith(_SIDECAR) or path.name == SYNTHETIC:
             try:
-                named = read_sealed_json(path).get("files", {})
+                named = read_checked_json(path).get("files", {})
             except UserError:
                 continue
             # What a dataset says of its videos is kept where its sidecar is left out.

@@ -2,7 +2,7 @@
 
 The trainer, the data loader, the `evaluate` stage and the report use only this interface. Each task has its own folder:
 ``task.py`` runs inference, ``metrics.py`` evaluates a predictions file, ``predictions.py`` builds ensembles and
-``presentation.py`` formats results. ``config.registry`` declares what a task needs from the pipeline.
+``report.py`` formats results. ``config.registry`` declares what a task needs from the pipeline.
 """
 
 import importlib
@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.registry import task_package
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.eval_clips import ProtocolClips

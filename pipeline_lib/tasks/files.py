@@ -13,9 +13,15 @@ import h5py
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checksums import (
+    CorruptFileError,
+    corruption_named,
+    digest,
+    read_checked_json,
+    without_checksum,
+)
 from pipeline_lib.artifacts.journal import Part, new_hdf5, read_json_set
-from pipeline_lib.artifacts.records import Record, require_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named, digest, read_sealed_json, unsealed
+from pipeline_lib.artifacts.provenance import Record, require_record
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.config.registry import TASKS, task_package
 from pipeline_lib.utils.errors import UserError
@@ -98,7 +104,7 @@ class PredictionsFile:
     def __init__(self, path: Path) -> None:
         self.path = path
         with self.open() as file:
-            self.record: Record = unsealed(read_json_set(file, "provenance"), path, "its record")
+            self.record: Record = without_checksum(read_json_set(file, "provenance"), path, "its record")
             self.ids: tuple[str, ...] = tuple(file["videos/id"].asstr()[:])
 
     @contextmanager
@@ -136,7 +142,7 @@ def overflow_error(what: str) -> UserError:
 
 def read_metrics(path: Path) -> dict[str, Any]:
     """Read and verify ``metrics.json`` or ``retrieval.json``."""
-    return read_sealed_json(path, "run the target evaluate first")
+    return read_checked_json(path, "run the target evaluate first")
 
 
 def manifest_hash(record: Record) -> str:

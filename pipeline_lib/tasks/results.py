@@ -349,7 +349,7 @@ def class_tables(results: Sequence[Result], rows_of: Callable[[list[Result]], li
 
 def load_presentation(task: str) -> Presentation:
     """Load a task's ``Presentation`` by task name."""
-    presentation: Presentation = importlib.import_module(f"{task_package(task)}.presentation").PRESENTATION
+    presentation: Presentation = importlib.import_module(f"{task_package(task)}.report").PRESENTATION
     return presentation
 
 

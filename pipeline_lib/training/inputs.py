@@ -16,10 +16,10 @@ import torch
 from torch.utils.data import Dataset
 
 from pipeline_lib.artifacts.atomic import atomic_path
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import content_digest
-from pipeline_lib.artifacts.sealing import CorruptFileError
-from pipeline_lib.artifacts.store import artifact_lock
+from pipeline_lib.artifacts.ledger import artifact_lock
+from pipeline_lib.artifacts.provenance import content_digest
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import Recipe, SamplingConfig

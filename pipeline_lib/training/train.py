@@ -22,10 +22,10 @@ from torch.utils.checkpoint import checkpoint
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.artifacts.layout import SPECIFICATION, TRAINING_LOG, WEIGHTS, Layout
+from pipeline_lib.artifacts.ledger import claim
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.records import beside_digests, content_digest, distribution_versions, torch_versions
+from pipeline_lib.artifacts.provenance import beside_digests, content_digest, distribution_versions, torch_versions
 from pipeline_lib.artifacts.stage import Stage
-from pipeline_lib.artifacts.store import claim
 from pipeline_lib.config.experiments import RANDOM
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec

@@ -12,7 +12,7 @@ from pipeline_lib.utils.gpu import CORES_PER_GPU, cores, visible_gpus
 logger = logging.getLogger(__name__)
 
 # Each record says on which device its artifact was computed.
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 # What torch says on a machine without a GPU, and some of it also on others.

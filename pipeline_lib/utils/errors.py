@@ -4,7 +4,7 @@ import errno
 import os
 import re
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 _AGAIN = "run the same command again: finished work is kept, and interrupted stages resume"
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})

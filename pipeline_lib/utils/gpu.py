@@ -23,7 +23,7 @@ from typing import NoReturn
 from pipeline_lib.utils.errors import UserError
 
 # Where something is computed changes no artifact.
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 CONTROL_GROUP = Path("/sys/fs/cgroup")
 

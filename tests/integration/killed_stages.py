@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
+from forkserver import Program, warm_process
 from loopback_server import Resource, loopback_server
 from small_project import Project
-from warm import Program, warm_process
 
 # The signal goes to the stage and to all that it has started, or to it alone; its helpers must end by themselves then.
 WAYS = ("SIGKILL", "SIGTERM", "SIGINT", "STOP/CONT", "SIGKILL alone", "SIGTERM alone")

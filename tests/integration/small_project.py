@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
+import forkserver
 import psutil
-import warm
 
 SOURCES = ("Snakefile", "config.yaml", "rules", "workflow", "profiles", "envs", "pipeline_lib", "constraints.txt")
 
@@ -98,7 +98,7 @@ class Project:
         return [sys.executable, "-m", "snakemake", "--cores", "2", *overlay, "--", *arguments]
 
     def cli(self, *arguments: str) -> list[str]:
-        return [warm.python(), "-m", "pipeline_lib", *arguments]
+        return [forkserver.python(), "-m", "pipeline_lib", *arguments]
 
     def log(self, *parts: str) -> str:
         """Read the newest log of a job; empty if there is none yet."""
@@ -124,7 +124,7 @@ class Project:
 
         It and its jobs need no start, unless ``cold``: then they are each other's parents and children, as a user's.
         """
-        command = [sys.executable if cold else warm.python(), *self.command(*arguments)[1:]]
+        command = [sys.executable if cold else forkserver.python(), *self.command(*arguments)[1:]]
         command[3:3] = options
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
         return Run(

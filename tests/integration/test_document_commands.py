@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import documents
+import forkserver
 import pytest
-import warm
 import yaml
 from documents import DOCUMENTS, Block, blocks, settings
 from small_project import Project
@@ -151,8 +151,8 @@ def reader(finished: Project, repository: Path, tmp_path_factory: pytest.TempPat
     for path in DOCUMENTS:
         make_data(reader, settings(path))
     scripts = {
-        "snakemake": SNAKEMAKE.format(python=warm.python(), cheap="|".join(f"*{word}*" for word in CHEAP)),
-        "python": f'#!/bin/bash\nexec {warm.python()} "$@"\n',
+        "snakemake": SNAKEMAKE.format(python=forkserver.python(), cheap="|".join(f"*{word}*" for word in CHEAP)),
+        "python": f'#!/bin/bash\nexec {forkserver.python()} "$@"\n',
         "make": f'#!/bin/bash\nexec {shutil.which("make")} --dry-run "$@"\n',
     }
     for name, script in scripts.items():

@@ -8,16 +8,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+import forkserver
 import numpy as np
 import pandas as pd
 import pytest
-import warm
 import yaml
 from tiny_backbones import tiny_backbone
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.models.io import load_weights
 
 pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.media, pytest.mark.timeout(1500)]
 
 def flowdistill(folder: Path, *words: str) -> str:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    command = [warm.python(), "-m", "pipeline_lib", *words]
+    command = [forkserver.python(), "-m", "pipeline_lib", *words]
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr

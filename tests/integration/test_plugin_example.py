@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from small_project import copy_sources
 
-from pipeline_lib.artifacts.records import content_digest, read_metadata
+from pipeline_lib.artifacts.provenance import content_digest, read_metadata
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ import pytest
 from small_project import Project
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts.sealing import file_digest, write_sealed_json
+from pipeline_lib.artifacts.checksums import file_digest, write_checked_json
 from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def test_a_metric_leads_to_the_annotation_files_and_a_change_is_told(finished: P
     # The copy's sidecar names the lists where the original lies: the copy gets lists of its own.
     sidecar = project.output / "manifests/synthetic/summary.json.run.json"
     moved = json.loads(sidecar.read_text().replace(str(finished.folder), str(project.folder)))
-    write_sealed_json(sidecar, moved)
+    write_checked_json(sidecar, moved)
     status, text = provenance(project, METRICS, "--json")
     chain = list(links(json.loads(text)))
     assert status == 0 and not [link for link in chain if link["state"]]

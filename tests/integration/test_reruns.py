@@ -14,7 +14,7 @@ from safetensors.numpy import load_file
 from small_project import Project, copy_sources, wait_for, workers
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.data.manifest.content import read_shard_list
 from pipeline_lib.data.video.shards import Shard
 

@@ -11,11 +11,11 @@ import sys
 import time
 from pathlib import Path
 
+import forkserver
 import numpy as np
 import pandas as pd
 import pytest
 import torch
-import warm
 import yaml
 from packed_boxes import make_packed_boxes, tiny_detector
 from packed_set import PackedSet, make_packed_set, measure_strengths, tiny_modist, tiny_teacher, tiny_training
@@ -431,7 +431,7 @@ def flowdistill(tmp_path, tmp_path_factory):
     """A function that runs a command on two simulated GPUs, from a process that has the imports done."""
     variables, socket = os.environ | environment(2), tmp_path_factory.mktemp("warm") / "socket"
     python = socket.with_name("python")
-    python.write_text(warm.SCRIPT.format(python=sys.executable, file=warm.__file__, socket=socket))
+    python.write_text(forkserver.SCRIPT.format(python=sys.executable, file=forkserver.__file__, socket=socket))
     python.chmod(0o755)
 
     def run(*words: str) -> str:
@@ -440,7 +440,7 @@ def flowdistill(tmp_path, tmp_path_factory):
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout
 
-    with subprocess.Popen([sys.executable, warm.__file__, "serve", socket], env=variables) as process:
+    with subprocess.Popen([sys.executable, forkserver.__file__, "serve", socket], env=variables) as process:
         while not socket.exists() and process.poll() is None:
             time.sleep(0.1)
         yield run

@@ -8,10 +8,10 @@ import sys
 from pathlib import Path
 
 import av
+import forkserver
 import numpy as np
 import pandas as pd
 import pytest
-import warm
 from documents import REPOSITORY, blocks
 from playwright.sync_api import sync_playwright
 from tiny_backbones import tiny_backbone
@@ -31,7 +31,7 @@ exec {python} -m pipeline_lib "$@"
 def follow(name: str, folder: Path, scale: float) -> dict:
     """Run a tutorial's blocks in a folder, and return the results of `fit`."""
     (folder / "bin").mkdir()
-    (folder / "bin/flowdistill").write_text(FLOWDISTILL.format(python=warm.python(), scale=scale))
+    (folder / "bin/flowdistill").write_text(FLOWDISTILL.format(python=forkserver.python(), scale=scale))
     (folder / "bin/flowdistill").chmod(0o755)
     environment = {"PATH": f"{folder / 'bin'}:{os.environ['PATH']}", "PYTHONPATH": os.pathsep.join(sys.path)}
     for block in (block for block in blocks(REPOSITORY / "docs" / name) if block.reason is None):

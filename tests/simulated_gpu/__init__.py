@@ -52,7 +52,7 @@ def build() -> Path:
 
 def environment(num_gpus: int = 1, values: bool = True) -> dict[str, str]:
     """Return the variables with which a command and all its subprocesses see simulated GPUs of 80 GiB."""
-    folder, paths = build(), [*[HERE] * values, HERE.parent, HERE.parents[1]]
+    folder, paths = build(), [*[HERE] * values, HERE.parent, HERE.parent / "helpers", HERE.parents[1]]
     return {
         "LD_PRELOAD": str(folder / "libcuda.so.1"),
         **dict.fromkeys(("LD_LIBRARY_PATH", "TRITON_LIBCUDA_PATH"), str(folder)),

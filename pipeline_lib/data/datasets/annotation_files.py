@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
-from pipeline_lib.artifacts.sealing import digest, file_digest
+from pipeline_lib.artifacts.checksums import digest, file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.registry import FORMATS
 from pipeline_lib.data.manifest.schema import TEST, Listing

@@ -9,9 +9,9 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import fsync_path
+from pipeline_lib.artifacts.checksums import append_checked_line, read_checked_lines, write_checked_json
+from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.sealing import append_sealed_line, read_sealed_lines, write_sealed_json
-from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.session import (
     FailedError,
@@ -127,7 +127,7 @@ def run_download(
     with artifact_lock(output), artifact_lock(session.root / name):
         ledger.touch()
         items = read_items(download, lambda source: _text_of(source, session, output.with_name("urls.txt")))
-        outcomes = {outcome["key"]: outcome for outcome in read_sealed_lines(ledger)}
+        outcomes = {outcome["key"]: outcome for outcome in read_checked_lines(ledger)}
 
         def is_there(key: str) -> bool:
             if download.kind != "archives":
@@ -149,7 +149,7 @@ def run_download(
                     outcome = future.result()
                     if outcome["status"] in ("done", "failed"):
                         outcomes[outcome["key"]] = outcome
-                        append_sealed_line(ledger, outcome)
+                        append_checked_line(ledger, outcome)
                         fsync_path(ledger)
                     else:
                         deferred.append(f"{outcome['key']}: {outcome['cause']}")
@@ -170,5 +170,5 @@ def run_download(
         causes = Counter(failure["cause"] for failure in failures)
         counts = {"items": len(items), "done": num_done, "failed": len(failures)}
         summary = {**counts, "causes": dict(sorted(causes.items())), "failures": failures}
-        write_sealed_json(output, summary)
+        write_checked_json(output, summary)
     return summary

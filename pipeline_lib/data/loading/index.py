@@ -13,10 +13,10 @@ import numpy as np
 import pandas as pd
 import pyarrow.parquet as pq
 
+from pipeline_lib.artifacts.checksums import canonical_json, digest
 from pipeline_lib.artifacts.layout import WINDOWS, Layout, shard_names
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.records import contents_digest
-from pipeline_lib.artifacts.sealing import canonical_json, digest
+from pipeline_lib.artifacts.provenance import contents_digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.columns import Labels, SharedPickle, Texts

@@ -9,7 +9,7 @@ import numpy as np
 import pandas as pd
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import ContentDigest
+from pipeline_lib.artifacts.provenance import ContentDigest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.registry import KEYFRAME_STATUSES
 from pipeline_lib.data.loading.sampling import frame_offsets

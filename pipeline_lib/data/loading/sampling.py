@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from pipeline_lib.artifacts.records import content_digest
+from pipeline_lib.artifacts.provenance import content_digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import PadMode, SamplingConfig

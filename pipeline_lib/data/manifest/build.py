@@ -14,6 +14,13 @@ import av
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from pipeline_lib.artifacts.checksums import (
+    CorruptFileError,
+    digest,
+    file_digest,
+    read_checked_json,
+    write_checked_json,
+)
 from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.artifacts.layout import (
     BOXES,
@@ -28,8 +35,7 @@ from pipeline_lib.artifacts.layout import (
 )
 from pipeline_lib.artifacts.manifest_summary import read_summary
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.data import DatasetConfig, Filter, check_data
@@ -39,7 +45,7 @@ from pipeline_lib.config.stage_modules import manifest_modules
 from pipeline_lib.data.datasets.annotation_files import composed, listed_inputs, read_listing
 from pipeline_lib.data.manifest.checks import check_flips, footage_findings, labeled_files, manifest_findings
 from pipeline_lib.data.manifest.content import digest_as, file_identity, printable, read_shard_list, write_shard_list
-from pipeline_lib.data.manifest.findings import (
+from pipeline_lib.data.manifest.data_checks import (
     Finding,
     check_fraction,
     count_by_subset,
@@ -304,7 +310,7 @@ def _check_synthetic(dataset: DatasetConfig) -> None:
     for marker in (Path(folder) / SYNTHETIC for folder in dataset.videos):
         layout = Layout.above(marker)
         if marker.is_file() and layout is not None and layout.synthetic(marker.parent.name) == marker.absolute():
-            for name, expected in read_sealed_json(marker)["files"].items():
+            for name, expected in read_checked_json(marker)["files"].items():
                 path = marker.parent / name
                 if not path.is_file() or file_digest(path) != expected:
                     raise CorruptFileError(path, f"it is not the file that {SYNTHETIC} names")
@@ -403,7 +409,7 @@ def _write_files(
         "filter": identity,
         "provenance": stage.record | {"content": content, "counts": status},
     }
-    write_sealed_json(output / SUMMARY, summary)
+    write_checked_json(output / SUMMARY, summary)
     stage.finish({"listed": len(columns["id"]), **figures}, made)
     return summary
 

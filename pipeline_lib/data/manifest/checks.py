@@ -9,7 +9,7 @@ from typing import Any, Literal
 import numpy as np
 
 from pipeline_lib.data.datasets.annotation_files import composed
-from pipeline_lib.data.manifest.findings import SPLIT, Finding, counted_reasons, first_few
+from pipeline_lib.data.manifest.data_checks import SPLIT, Finding, counted_reasons, first_few
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ACCEPTED, TEST, ListedVideo, subset_columns
 from pipeline_lib.data.manifest.signatures import MIRROR_VIEWS, decode_signatures

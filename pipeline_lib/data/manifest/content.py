@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checksums import CHECKSUM, digest, read_checked_json, with_checksum
 from pipeline_lib.artifacts.layout import MANIFEST, SHARD_LISTS, SUMMARY
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.sealing import CHECKSUM, digest, read_sealed_json, sealed
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.data.video.ffmpeg import SOURCE_KEYS
 
@@ -69,15 +69,15 @@ def write_shard_list(path: Path, dataset: str, shard: str, videos: Sequence[Mapp
     """Write a shard list, one video per line."""
     lines = ",\n".join(json.dumps(video, sort_keys=True, ensure_ascii=False) for video in videos)
     about = {"dataset": dataset, "shard": shard, "content": videos_digest(videos)}
-    seal = sealed(about | {"videos": list(videos)})[CHECKSUM]
-    head = json.dumps(about | {CHECKSUM: seal}, ensure_ascii=False)
+    checksum = with_checksum(about | {"videos": list(videos)})[CHECKSUM]
+    head = json.dumps(about | {CHECKSUM: checksum}, ensure_ascii=False)
     text = f'{head[:-1]}, "videos": [\n{lines}\n]}}\n'
     write_bytes(path, text.encode())
 
 
 def read_shard_list(path: Path) -> list[dict[str, Any]]:
     """Read the videos in ``shards/{shard}.json`` and verify the checksum."""
-    videos: list[dict[str, Any]] = read_sealed_json(path, "`job manifest` makes it")["videos"]
+    videos: list[dict[str, Any]] = read_checked_json(path, "`job manifest` makes it")["videos"]
     return videos
 
 

@@ -10,7 +10,7 @@ from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
 from pipeline_lib.config.data import DatasetConfig
-from pipeline_lib.data.manifest.findings import Finding, first_few
+from pipeline_lib.data.manifest.data_checks import Finding, first_few
 from pipeline_lib.data.manifest.matching import split_suffix
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo

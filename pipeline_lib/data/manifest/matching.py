@@ -10,7 +10,7 @@ from os.path import normpath
 from pathlib import Path
 from typing import Any
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Filter
 from pipeline_lib.data.datasets.annotation_files import composed, read_lines
 from pipeline_lib.data.manifest.content import content_digest

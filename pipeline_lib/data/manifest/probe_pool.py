@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from threading import Lock
 from typing import Any
 
-from pipeline_lib.artifacts.sealing import append_sealed_line, digest, read_sealed_lines
+from pipeline_lib.artifacts.checksums import append_checked_line, digest, read_checked_lines
 from pipeline_lib.data.manifest.content import read_through
 from pipeline_lib.data.manifest.probe import Probe, probe_file, unreadable
 from pipeline_lib.data.video.ffmpeg import DECODER_BYTES, limit_memory
@@ -38,7 +38,7 @@ class ProbeCache:
         self._path, self._origin = path, digest([origin, list(Probe().to_json())])
         self.entries = {
             entry["path"]: (tuple(entry["identity"]), Probe(**entry["probe"]))
-            for entry in read_sealed_lines(path)
+            for entry in read_checked_lines(path)
             if entry["origin"] == self._origin
         }
         if not self.entries:
@@ -47,7 +47,7 @@ class ProbeCache:
     def store(self, path: str, identity: tuple[int, int], probe: Probe) -> None:
         """Add a probe to the log."""
         entry = {"origin": self._origin, "path": path, "identity": identity, "probe": probe.to_json()}
-        append_sealed_line(self._path, entry)
+        append_checked_line(self._path, entry)
 
 
 # Decoding can be slower than real time: one core decodes 60 fps 4K video at about 25 fps.

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.artifacts.checksums import read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import SPLIT
-from pipeline_lib.artifacts.sealing import read_sealed_json, write_sealed_json
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.data.manifest.schema import TEST, ListedVideo
 
@@ -146,7 +146,7 @@ def split_videos(
     settings = [num_folds, dataset.validation_fraction if num_folds == 1 else None, dataset.infers_groups]
     entries: dict[str, list[Any]] = {}
     if (folder / SPLIT).is_file():
-        record = read_sealed_json(folder / SPLIT)
+        record = read_checked_json(folder / SPLIT)
         entries = record["videos"] if record["settings"] == settings else {}
     previous = {id: fold for id, (fold, group) in entries.items() if given_groups.get(id) == group}
     usable = [video for video in videos if video.id in pool and video.id in given_groups]
@@ -154,7 +154,7 @@ def split_videos(
     if pool:
         # Entries of absent videos stay, because they may come back.
         entries |= {id: [fold, given_groups[id]] for id, fold in folds.items() if fold != LEFT_OUT}
-        write_sealed_json(folder / SPLIT, {"settings": settings, "videos": entries})
+        write_checked_json(folder / SPLIT, {"settings": settings, "videos": entries})
 
     def subsets(video: ListedVideo) -> tuple[str, ...]:
         drawn = fold_subsets(folds.get(video.id, num_folds), num_folds) if video.id in pool else None

@@ -12,10 +12,10 @@ import numpy as np
 import numpy.typing as npt
 
 from pipeline_lib.artifacts.atomic import named_faults, write_bytes
+from pipeline_lib.artifacts.checksums import file_digest, read_checked_json, write_checked_json
 from pipeline_lib.artifacts.layout import SYNTHETIC
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import distribution_versions
-from pipeline_lib.artifacts.sealing import file_digest, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.synthetic.videos import HEADER, SUBSETS, keyframe_rows, render, sample_scene
@@ -98,7 +98,7 @@ def generate(name: str, synthetic: SyntheticConfig, output: Path, num_threads: i
     with Stage("generate", MODULES, output / SYNTHETIC, lists.values()) as stage:
         versions = {"ffmpeg": ffmpeg_version()} | distribution_versions(["numpy", "opencv-contrib-python-headless"])
         if stage.reuse(synthetic.model_dump(mode="json"), {}, versions):
-            content = read_sealed_json(output / SYNTHETIC)
+            content = read_checked_json(output / SYNTHETIC)
             if all((output / path).is_file() for path in content["files"]):
                 return content
         for stale in (output / SYNTHETIC, *lists.values()):
@@ -124,7 +124,7 @@ def generate(name: str, synthetic: SyntheticConfig, output: Path, num_threads: i
             write_bytes(listing, ("\n".join(rows[subset]) + "\n").encode())
             digests[listing.name] = file_digest(listing)
         marker = {"provenance": stage.record, "files": dict(sorted(digests.items()))}
-        write_sealed_json(output / SYNTHETIC, marker)
+        write_checked_json(output / SYNTHETIC, marker)
         stage.finish({"videos": len(jobs)}, [output / path for path in digests])
     return marker
 

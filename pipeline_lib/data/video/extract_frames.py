@@ -14,7 +14,7 @@ import numpy as np
 import simplejpeg
 
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import distribution_versions
+from pipeline_lib.artifacts.provenance import distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.data.manifest.content import (

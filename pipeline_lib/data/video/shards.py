@@ -31,9 +31,16 @@ import h5py
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import named_faults, publish
+from pipeline_lib.artifacts.checksums import (
+    CorruptFileError,
+    checksum,
+    corruption_named,
+    digest,
+    with_checksum,
+    without_checksum,
+)
 from pipeline_lib.artifacts.journal import FIRST_BLOCK_BYTES, Entry, Part, new_hdf5
-from pipeline_lib.artifacts.records import Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, checksum, corruption_named, digest, sealed, unsealed
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.utils.errors import UserError
 
 JPEG_BLOCK = 8
@@ -195,7 +202,7 @@ class ShardPart(Part):
                 group = file.create_group("rejected")
                 _write_text(group, "id", [id for id, _ in rejected])
                 _write_text(group, "reason", [reason for _, reason in rejected])
-                file.attrs["provenance"] = json.dumps(sealed(record | summary), sort_keys=True)
+                file.attrs["provenance"] = json.dumps(with_checksum(record | summary), sort_keys=True)
             # Windows shares do not allow renaming an open file.
             self.journal.close()
             publish(self._around(tables, self._ordered(entries)), self.final)
@@ -315,7 +322,7 @@ class Shard:
         """The shard's provenance, including its content digest."""
         with self._hdf5() as file:
             stored = json.loads(file.attrs["provenance"])
-        return unsealed(stored, self.path, "its record")
+        return without_checksum(stored, self.path, "its record")
 
     def read(self, video: int, start: int, stop: int) -> list[memoryview]:
         """Read the encoded frames [start, stop) of ``videos[video]`` in one contiguous read."""

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.models.base import VideoNetwork

@@ -12,7 +12,7 @@ from pipeline_lib.utils.errors import UserError
 logger = logging.getLogger(__name__)
 
 # What is computed with the file has its digest in its record.
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 def fetch(model: str, name: str) -> Path:

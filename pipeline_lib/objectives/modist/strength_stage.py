@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.stage_modules import STRENGTH

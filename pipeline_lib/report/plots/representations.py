@@ -18,8 +18,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from safetensors.numpy import load
 
-from pipeline_lib.artifacts.records import WEIGHTS_MAKER, read_weights_file
-from pipeline_lib.artifacts.sealing import CorruptFileError, corruption_named
+from pipeline_lib.artifacts.checksums import CorruptFileError, corruption_named
+from pipeline_lib.artifacts.provenance import WEIGHTS_MAKER, read_weights_file
 from pipeline_lib.artifacts.tables import column_names, read_table
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.report.collect import Report

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.classification.metrics import log_softmax, mean_probabilities
 from pipeline_lib.tasks.classification.scores import (

@@ -17,9 +17,9 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, canonical_json, checksum, digest, with_checksum
 from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
-from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, checksum, digest, sealed
+from pipeline_lib.artifacts.provenance import ContentDigest, Record
 from pipeline_lib.tasks.files import (
     PartialPredictions,
     Predictions,
@@ -254,7 +254,7 @@ def write_scores(
         write_tables(file, {"clips/checksums": crcs, **tables})
         digests = {"content": content.hexdigest(), "tables": _tables_digest(videos, classes, counts, crcs)}
         sizes = {"videos": len(videos), "clips": num_clips, "classes": len(classes)}
-        write_json_sets(file, {"classes": classes, "provenance": sealed({**record, **digests, "counts": sizes})})
+        write_json_sets(file, {"classes": classes, "provenance": with_checksum({**record, **digests, "counts": sizes})})
 
 
 def finish_scores(

@@ -8,7 +8,7 @@ import torch
 import torchvision
 
 import pipeline_lib.models.pretrained.hub as hub
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.models.pretrained.torchvision_weights import fetch
 from pipeline_lib.tasks.detection.boxes import Doubles
 from pipeline_lib.tasks.detection.proposals_config import HubDetector, TorchvisionDetector

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 
-from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.detection.box_tables import read_action_list
 from pipeline_lib.tasks.detection.scores import DetectionFile, Scored, write_detections

@@ -11,10 +11,10 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, digest, file_digest
 from pipeline_lib.artifacts.layout import BOXES, KEYFRAMES, SUMMARY
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.records import content_digest, distribution_versions
-from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest
+from pipeline_lib.artifacts.provenance import content_digest, distribution_versions
 from pipeline_lib.artifacts.stage import Stage
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import ProposalsSpec

@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, canonical_json, checksum, digest, with_checksum
 from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
-from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, checksum, digest, sealed
+from pipeline_lib.artifacts.provenance import ContentDigest, Record
 from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.files import PredictionsFile, new_predictions, strings, write_tables
 
@@ -177,4 +177,4 @@ def write_detections(
         digests = {"content": content.hexdigest(), "tables": _tables_digest(videos, classes, counts, crcs)}
         num_keyframes = len(tables["keyframes/time"])
         sizes = {"videos": len(videos), "keyframes": num_keyframes, "boxes": total, "classes": len(classes)}
-        write_json_sets(file, {"classes": classes, "provenance": sealed({**record, **digests, "counts": sizes})})
+        write_json_sets(file, {"classes": classes, "provenance": with_checksum({**record, **digests, "counts": sizes})})

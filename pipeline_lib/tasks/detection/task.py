@@ -7,7 +7,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.data.loading.eval_clips import ProtocolClips

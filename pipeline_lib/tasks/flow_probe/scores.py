@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, canonical_json, with_checksum
 from pipeline_lib.artifacts.journal import read_json_set, write_json_sets
-from pipeline_lib.artifacts.records import ContentDigest, Record
-from pipeline_lib.artifacts.sealing import CorruptFileError, canonical_json, sealed
+from pipeline_lib.artifacts.provenance import ContentDigest, Record
 from pipeline_lib.tasks.files import (
     PartialPredictions,
     PredictionsFile,
@@ -174,4 +174,4 @@ def finish_errors(part: PartialPredictions, ids: Iterable[str], record: Record, 
             group = file.create_group(f"samples/{i:03d}")
             group.attrs["id"] = id
             write_tables(group, sample._asdict())
-        write_json_sets(file, {"sums": Sums._fields, "provenance": sealed(provenance)})
+        write_json_sets(file, {"sums": Sums._fields, "provenance": with_checksum(provenance)})

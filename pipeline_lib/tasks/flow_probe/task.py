@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from pipeline_lib.artifacts.records import Record
+from pipeline_lib.artifacts.provenance import Record
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.loading.dataset import Batch
 from pipeline_lib.data.loading.decoding import cut

@@ -18,7 +18,7 @@ from matplotlib.layout_engine import ConstrainedLayoutEngine
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.motion.color_wheel import flow_to_rgb
 from pipeline_lib.report.collect import Report
-from pipeline_lib.tasks.flow_probe.presentation import short_name
+from pipeline_lib.tasks.flow_probe.report import short_name
 from pipeline_lib.tasks.flow_probe.scores import FlowScores, PredictedFlow
 from pipeline_lib.tasks.plotting import FILE_STYLE, STYLE, Plot, RenderedPlot, save_figure
 from pipeline_lib.tasks.results import Result, by_dataset_and_protocol

@@ -11,9 +11,9 @@ from typing import cast
 import numpy as np
 
 from pipeline_lib.artifacts.atomic import atomic_path, write_json
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import FUSION_RESULTS, Layout
-from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS
 from pipeline_lib.config.registry import streams

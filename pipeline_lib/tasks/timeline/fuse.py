@@ -11,9 +11,9 @@ import numpy as np
 import pandas as pd
 import torch
 
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.artifacts.layout import EVENTS, Layout
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.sealing import digest
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.loading.index import ClipIndex, OpenShards

@@ -12,7 +12,7 @@ import torch
 from scipy.ndimage import uniform_filter1d
 from scipy.special import logit, softmax
 
-from pipeline_lib.artifacts.sealing import digest
+from pipeline_lib.artifacts.checksums import digest
 from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.fit.model import FusedPredictor, activation
 from pipeline_lib.tasks.timeline.events import BACKGROUND, Event

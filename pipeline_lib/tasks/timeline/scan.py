@@ -16,8 +16,8 @@ import simplejpeg
 import torch
 
 from pipeline_lib.artifacts.journal import Journal
+from pipeline_lib.artifacts.ledger import artifact_lock
 from pipeline_lib.artifacts.progress import Progress
-from pipeline_lib.artifacts.store import artifact_lock
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import SamplingConfig

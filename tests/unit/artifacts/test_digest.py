@@ -4,7 +4,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pipeline_lib.artifacts.sealing import canonical_json, digest, file_digest
+from pipeline_lib.artifacts.checksums import canonical_json, digest, file_digest
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),

@@ -15,7 +15,7 @@ SOURCES = {
     "helper": "import pipeline_lib.deep\n\ndef f():\n    return pipeline_lib.deep.value  # a comment\n",
     "deep": "import pipeline_lib.errors\nvalue = 1\n",
     "other": "value = 2\n",
-    "errors": "SHAPES_NO_ARTIFACT = True\nclass UserError(Exception): ...\n",
+    "errors": "EXCLUDE_FROM_FINGERPRINT = True\nclass UserError(Exception): ...\n",
     "reader": "from pipeline_lib.config.sections import Frames\n",
     "config/__init__": "",
     "config/sections": '''

@@ -2,14 +2,14 @@ from pathlib import Path
 
 import pytest
 
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.manifest_summary import ManifestSummary, read_summary
-from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.utils.errors import UserError
 
 
 def test_a_summary_is_read_by_its_known_keys(tmp_path: Path) -> None:
     path = tmp_path / "ucf101/summary.json"
-    write_sealed_json(path, {"digest": "a" * 64, "classes": ["run"], "status": {"accepted": 3}, "num_boxes": 0})
+    write_checked_json(path, {"digest": "a" * 64, "classes": ["run"], "status": {"accepted": 3}, "num_boxes": 0})
     assert read_summary(path) == ManifestSummary("a" * 64, ["run"], status={"accepted": 3})
 
 

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 from pipeline_lib import __version__
-from pipeline_lib.artifacts import records
-from pipeline_lib.artifacts.records import (
+from pipeline_lib.artifacts import provenance
+from pipeline_lib.artifacts.checksums import CorruptFileError, file_digest, with_checksum
+from pipeline_lib.artifacts.provenance import (
     ContentDigest,
     content_digest,
     contents_digest,
@@ -20,12 +21,11 @@ from pipeline_lib.artifacts.records import (
     read_record,
     torch_versions,
 )
-from pipeline_lib.artifacts.sealing import CorruptFileError, file_digest, sealed
 from pipeline_lib.artifacts.tables import ROWS_AT_A_TIME, check_table, read_table, write_table
 from pipeline_lib.models.io import save_weights
 from pipeline_lib.utils.errors import UserError
 
-MODULES = ["pipeline_lib.artifacts.sealing"]
+MODULES = ["pipeline_lib.artifacts.checksums"]
 
 
 def test_versions_name_cuda_where_it_computes() -> None:
@@ -61,26 +61,26 @@ def test_provenance_names_the_commit_of_a_clone_and_of_no_enclosing_repository(
     subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message", "a"], check=True)
     commit = subprocess.run([*git, "rev-parse", "HEAD"], check=True, capture_output=True, text=True).stdout.strip()
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(records, "project_commit", records.project_commit.__wrapped__)
-    monkeypatch.setattr(records, "PACKAGE", tmp_path / "pipeline_lib")
+    monkeypatch.setattr(provenance, "project_commit", provenance.project_commit.__wrapped__)
+    monkeypatch.setattr(provenance, "PACKAGE", tmp_path / "pipeline_lib")
     cloned = make_record("test", MODULES, {}, {}, {})
-    monkeypatch.setattr(records, "PACKAGE", tmp_path / "site-packages/pipeline_lib")
+    monkeypatch.setattr(provenance, "PACKAGE", tmp_path / "site-packages/pipeline_lib")
     installed = make_record("test", MODULES, {}, {}, {})
     assert (cloned["version"], cloned["commit"], installed["commit"]) == (__version__, commit, None)
     assert cloned["digest"] == installed["digest"]
-    assert commit[:7] in records.code_label(cloned) and __version__ in records.code_label(installed)
+    assert commit[:7] in provenance.code_label(cloned) and __version__ in provenance.code_label(installed)
 
 
 def _write(path: Path, record: dict[str, object]) -> None:
     if path.suffix == ".h5":
         with h5py.File(path, "w") as file:
-            file.attrs["provenance"] = json.dumps(sealed(record))
+            file.attrs["provenance"] = json.dumps(with_checksum(record))
     elif path.suffix == ".parquet":
         pq.write_table(
-            pa.table({"id": ["a"]}).replace_schema_metadata({"provenance": json.dumps(sealed(record))}), path
+            pa.table({"id": ["a"]}).replace_schema_metadata({"provenance": json.dumps(with_checksum(record))}), path
         )
     elif path.suffix == ".json":
-        path.write_text(json.dumps(sealed({"provenance": record, "dataset": "x"})))
+        path.write_text(json.dumps(with_checksum({"provenance": record, "dataset": "x"})))
     elif path.suffix == ".html":
         text = json.dumps(record)
         path.write_text(f'<html><script type="application/json" id="provenance">{text}</script></html>')
@@ -118,7 +118,7 @@ def test_an_artifact_that_the_disk_does_not_give_is_not_taken_for_damaged(tmp_pa
 
 def test_a_record_in_a_data_set_of_an_hdf5_file_is_read(tmp_path: Path) -> None:
     with h5py.File(tmp_path / "a.h5", "w") as file:
-        file.create_dataset("provenance", data=json.dumps(sealed({"digest": "d" * 70000})))
+        file.create_dataset("provenance", data=json.dumps(with_checksum({"digest": "d" * 70000})))
     assert read_record(tmp_path / "a.h5") == {"digest": "d" * 70000}
 
 

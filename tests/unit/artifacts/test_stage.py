@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from pipeline_lib.artifacts.atomic import write_bytes, write_json
+from pipeline_lib.artifacts.checksums import file_digest, with_checksum, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import file_digest, sealed, write_sealed_json
 from pipeline_lib.artifacts.stage import Stage, read_sidecar, sidecar_path
 
-MODULES = ["pipeline_lib.artifacts.sealing"]
+MODULES = ["pipeline_lib.artifacts.checksums"]
 
 
 def _make(
@@ -26,7 +26,7 @@ def _make(
             return False
         for other in others:
             other.write_text("beside")
-        write_sealed_json(output, {"provenance": stage.record})
+        write_checked_json(output, {"provenance": stage.record})
         stage.finish({"videos": 3})
     return True
 
@@ -72,7 +72,7 @@ def test_a_newer_library_makes_nothing_again(tmp_path: Path, monkeypatch: pytest
 def test_host_and_times_are_in_the_sidecar_alone(tmp_path: Path) -> None:
     _make(tmp_path / "a.json")
     told = json.loads(sidecar_path(tmp_path / "a.json").read_text())
-    assert told == sealed(read_sidecar(tmp_path / "a.json"))
+    assert told == with_checksum(read_sidecar(tmp_path / "a.json"))
     assert told["files"] == {"a.json": file_digest(tmp_path / "a.json")}
     assert told["host"] == socket.gethostname() and told["figures"] == {"videos": 3}
     assert told["seconds"] >= 0 and told["started"] <= told["finished"]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from pipeline_lib.artifacts import store
+from pipeline_lib.artifacts import ledger
 from pipeline_lib.models.io import save_weights
 
 FIRST, SECOND = "a" * 64, "b" * 64
@@ -17,13 +17,13 @@ def write_result(weights: Path, digest: str) -> dict[str, bytes]:
     """Write weights with all their companions, and return the files' contents."""
     (weights.parent / "tensorboard").mkdir(parents=True)
     save_weights(weights, {"w": torch.zeros(1)}, {"provenance": {"digest": digest}})
-    for path in store.files_of(weights)[1:]:
+    for path in ledger.files_of(weights)[1:]:
         (path / "events" if path.is_dir() else path).write_text(digest)
     return contents(weights.parent)
 
 
 def contents(folder: Path) -> dict[str, bytes]:
-    files = [path for path in folder.rglob("*") if path.is_file() and store.VERSIONS not in path.parts]
+    files = [path for path in folder.rglob("*") if path.is_file() and ledger.VERSIONS not in path.parts]
     return {str(path.relative_to(folder)): path.read_bytes() for path in files}
 
 
@@ -50,45 +50,45 @@ def test_a_kill_between_two_moves_loses_no_file_of_either_result(tmp_path: Path,
     for num_moves in itertools.count():
         weights = tmp_path / str(num_moves) / "weights.safetensors"
         expected = {FIRST: write_result(weights, FIRST)}
-        store.set_aside(weights, FIRST)
+        ledger.set_aside(weights, FIRST)
         assert not contents(weights.parent)
         expected[SECOND] = write_result(weights, SECOND)
-        was_killed = is_killed(num_moves, store.activate, weights, FIRST)
+        was_killed = is_killed(num_moves, ledger.activate, weights, FIRST)
         for digest in order:
-            store.activate(weights, digest)
+            ledger.activate(weights, digest)
             assert contents(weights.parent) == expected[digest], num_moves
         if not was_killed:
             break
-    assert num_moves == 2 * len(store.files_of(weights))
+    assert num_moves == 2 * len(ledger.files_of(weights))
 
 
 def test_a_backup_is_kept_and_never_restored(tmp_path: Path) -> None:
     weights = tmp_path / "weights.safetensors"
     original = write_result(weights, FIRST)[weights.name]
-    store.set_aside(weights)
-    store.activate(weights, FIRST)
+    ledger.set_aside(weights)
+    ledger.activate(weights, FIRST)
     assert not contents(tmp_path)
-    assert [path.read_bytes() for path in tmp_path.glob(f"{store.VERSIONS}/*/*/{weights.name}")] == [original]
+    assert [path.read_bytes() for path in tmp_path.glob(f"{ledger.VERSIONS}/*/*/{weights.name}")] == [original]
 
 
 @pytest.mark.parametrize("num_moves", range(4))
 def test_claim_keeps_unfinished_work_and_returns_it(tmp_path: Path, num_moves: int) -> None:
     folder = tmp_path / "checkpoints"
     for digest in (FIRST, SECOND):
-        store.claim(folder, digest)
+        ledger.claim(folder, digest)
         assert not (folder / "step").exists()
         (folder / "step").write_text(digest)
-    is_killed(num_moves, store.claim, folder, FIRST)
+    is_killed(num_moves, ledger.claim, folder, FIRST)
     for digest in (SECOND, SECOND, FIRST):
-        store.claim(folder, digest)
+        ledger.claim(folder, digest)
         assert (folder / "step").read_text() == digest
 
 
 @pytest.mark.parametrize("marker", [b"", bytes(64)], ids=["empty", "zeroed"])
 def test_work_survives_a_marker_that_a_power_cut_ruined(tmp_path: Path, marker: bytes) -> None:
     folder = tmp_path / "checkpoints"
-    store.claim(folder, FIRST)
+    ledger.claim(folder, FIRST)
     (folder / "step").touch()
     (folder / "digest").write_bytes(marker)
-    store.claim(folder, FIRST)
+    ledger.claim(folder, FIRST)
     assert (folder / "step").exists()

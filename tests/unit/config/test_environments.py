@@ -1,6 +1,6 @@
 """The conda environments of the rules hold what their stages import, in the pinned versions.
 
-After a wanted change: ``PYTHONPATH=tests python tests/unit/config/test_environments.py`` writes them.
+After a wanted change: ``PYTHONPATH=tests/helpers python tests/unit/config/test_environments.py`` writes them.
 """
 
 import ast
@@ -63,9 +63,9 @@ def _training() -> list[str]:
         RESNET,
         SLOW,
         # Formats the metrics for the log.
-        "pipeline_lib.tasks.classification.presentation",
-        "pipeline_lib.tasks.detection.presentation",
-        "pipeline_lib.tasks.flow_probe.presentation",
+        "pipeline_lib.tasks.classification.report",
+        "pipeline_lib.tasks.detection.report",
+        "pipeline_lib.tasks.flow_probe.report",
         "pipeline_lib.models.pretrained.hub",
         "pipeline_lib.models.pretrained.importer",
     ]

@@ -4,8 +4,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import pytest
-import warm
 
 from pipeline_lib.config.data import DOCUMENT, check_data, missing_data
 from pipeline_lib.config.validate import RULES
@@ -81,7 +81,7 @@ def test_the_document_has_the_section_that_the_message_names(repository: Path) -
 @pytest.mark.slow
 def test_snakemake_ends_with_that_message_and_no_traceback(repository: Path) -> None:
     outcome = subprocess.run(
-        [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distill_k400"],
+        [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distill_k400"],
         cwd=repository,
         capture_output=True,
         text=True,
@@ -120,7 +120,7 @@ def test_a_trusted_list_needs_no_videos(planned: Any, tmp_path: Path) -> None:
 )
 def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted: str, message: str) -> None:
     outcome = subprocess.run(
-        [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", wanted],
+        [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", wanted],
         cwd=repository,
         capture_output=True,
         text=True,
@@ -133,7 +133,7 @@ def test_a_problem_in_an_input_function_is_one_message(repository: Path, wanted:
 
 @pytest.mark.slow
 def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> None:
-    command = [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
+    command = [forkserver.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "distil_k400", "demo"]
     outcome = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=False)
     said = [line for line in outcome.stderr.splitlines() if "Did you mean" in line]
     assert len(said) == 1 and "distil_k400" in said[0] and "`distill_k400`" in said[0]
@@ -143,7 +143,7 @@ def test_a_misspelled_target_is_told_with_the_right_one(repository: Path) -> Non
 def test_targets_tables_and_experiments_are_rules_and_all_other_rule_names_are_reserved(
     repository: Path, planned: Any
 ) -> None:
-    command = [warm.python(), "-m", "snakemake", "--list-rules"]
+    command = [forkserver.python(), "-m", "snakemake", "--list-rules"]
     text = subprocess.run(command, cwd=repository, capture_output=True, text=True, check=True).stdout
     rules = {name for line in text.splitlines() if (name := line.partition(" (")[0]).isidentifier()}
     plan = planned()

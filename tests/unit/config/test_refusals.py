@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import pytest
-import warm
 import yaml
 
 from pipeline_lib.config.load import load
@@ -550,7 +550,17 @@ def test_the_stream_inside_a_network_is_a_start_for_it(planned: Any) -> None:
 def test_snakemake_prints_the_message_alone(repository: Path, tmp_path: Path) -> None:
     overlay = tmp_path / "my.yaml"
     overlay.write_text("debug_scael: 0.5\n")
-    command = [warm.python(), "-m", "snakemake", "--cores", "1", "--dry-run", "demo", "--configfile", str(overlay)]
+    command = [
+        forkserver.python(),
+        "-m",
+        "snakemake",
+        "--cores",
+        "1",
+        "--dry-run",
+        "demo",
+        "--configfile",
+        str(overlay),
+    ]
     outcome = subprocess.run(
         [*command, "--snakefile", str(repository / "Snakefile"), "--directory", str(repository)],
         cwd=repository,

@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 from scipy.io import savemat
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import listed_inputs, named_sources, read_listing

@@ -14,7 +14,7 @@ import pytest
 from download_runs import CONTENT, causes, fetch, parts_left, settings, url_list
 from loopback_server import Resource, loopback_server
 
-from pipeline_lib.artifacts.sealing import read_sealed_json
+from pipeline_lib.artifacts.checksums import read_checked_json
 from pipeline_lib.config.job_specs import DownloadSpec
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.utils.errors import UserError
@@ -64,7 +64,7 @@ def test_every_kind_of_answer(tmp_path):
         before = sum(server.requests.values())
         assert fetch(tmp_path, settings(tmp_path, urls=urls)) == summary
         assert sum(server.requests.values()) == before
-        assert read_sealed_json(tmp_path / "out" / "summary.json") == summary
+        assert read_checked_json(tmp_path / "out" / "summary.json") == summary
 
         # Only on request, and only the failed.
         resources["/dead.mp4"].statuses = []

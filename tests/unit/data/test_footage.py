@@ -26,7 +26,7 @@ from pipeline_lib.data.loading.sampling import stored_stride
 from pipeline_lib.data.manifest import probe as probing
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list
-from pipeline_lib.data.manifest.findings import read_findings
+from pipeline_lib.data.manifest.data_checks import read_findings
 from pipeline_lib.data.manifest.probe import probe_file
 from pipeline_lib.data.video.extract_frames import extract_frames, extract_video
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable

@@ -17,7 +17,7 @@ import simplejpeg
 from real_processes import run_command, start
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec
 from pipeline_lib.data.manifest.content import read_shard_list, write_shard_list

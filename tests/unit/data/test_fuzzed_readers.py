@@ -9,9 +9,9 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
+from pipeline_lib.artifacts.checksums import with_checksum
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.records import read_metadata, read_record
-from pipeline_lib.artifacts.sealing import sealed
+from pipeline_lib.artifacts.provenance import read_metadata, read_record
 from pipeline_lib.config.data import DatasetConfig, Filter
 from pipeline_lib.config.merge import read_yaml
 from pipeline_lib.data.download.config import Download
@@ -242,10 +242,18 @@ FILES: dict[str, tuple[str, Callable[[Path], object], tuple[bytes, ...]]] = {
     "shard list": (
         "000.json",
         read_shard_list,
-        (plain(sealed({"videos": [{"id": "a", "path": "a.mp4", "digest": "d"}]})),),
+        (plain(with_checksum({"videos": [{"id": "a", "path": "a.mp4", "digest": "d"}]})),),
     ),
-    "summary": ("summary.json", read_summary, (plain(sealed({"digest": "d", "classes": ["a"], "provenance": {}})),)),
-    "metrics": ("metrics.json", read_metrics, (plain(sealed({"metrics": {"video_top1": 1.0}, "experiment": "e"})),)),
+    "summary": (
+        "summary.json",
+        read_summary,
+        (plain(with_checksum({"digest": "d", "classes": ["a"], "provenance": {}})),),
+    ),
+    "metrics": (
+        "metrics.json",
+        read_metrics,
+        (plain(with_checksum({"metrics": {"video_top1": 1.0}, "experiment": "e"})),),
+    ),
     "training log": (
         "metrics.jsonl",
         read_log,

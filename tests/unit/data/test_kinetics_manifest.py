@@ -14,7 +14,7 @@ from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest import build
 from pipeline_lib.data.manifest.build import build_manifest, shard_index
-from pipeline_lib.data.manifest.findings import check_table
+from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.utils.errors import UserError
 

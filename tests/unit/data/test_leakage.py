@@ -23,7 +23,7 @@ from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest import signatures
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.checks import check_flips, labeled_files
-from pipeline_lib.data.manifest.findings import Finding, read_findings
+from pipeline_lib.data.manifest.data_checks import Finding, read_findings
 from pipeline_lib.data.manifest.groups import group_videos
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.schema import ListedVideo

@@ -10,16 +10,16 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import forkserver
 import pyarrow.parquet as pq
 import pytest
-import warm
 from hostile_decoder import hostile_probe
 
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.data.manifest import build
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.findings import check_table
+from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.manifest.matching import videos_fingerprint
 from pipeline_lib.data.manifest.probe import Probe
 from pipeline_lib.data.manifest.probe_pool import probe_each
@@ -176,7 +176,7 @@ def test_braces_in_the_output_root_are_one_message(tmp_path: Path, repository: P
         f"output: '{tmp_path}/{output}'\ndatasets:\n  few: {{format: table, videos: ['{tmp_path}/{{v}}'], "
         f"annotations: {{train: '{tmp_path}/{name}'}}, num_shards: 1, validation_fraction: 0.0}}\n"
     )
-    command = [warm.python(), "-m", "snakemake", "-n", "-s", str(repository / "Snakefile"), "--cores", "1"]
+    command = [forkserver.python(), "-m", "snakemake", "-n", "-s", str(repository / "Snakefile"), "--cores", "1"]
     target = f"{tmp_path}/{output}/manifests/few/summary.json"
     command += ["--configfile", str(tmp_path / "my.yaml"), "--", target]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -18,7 +18,7 @@ import pytest
 import simplejpeg
 from video_corpus import Video, corpus, level
 
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.config.job_specs import FramesSpec, ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest

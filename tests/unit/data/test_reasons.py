@@ -13,7 +13,7 @@ import pytest
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.findings import check_table
+from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 
 pytestmark = pytest.mark.media

@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 from packed_set import make_packed_set
 
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.manifest_summary import read_summary
-from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.data import DatasetConfig
 from pipeline_lib.config.job_specs import ManifestSpec
@@ -58,7 +58,9 @@ def test_the_clips_of_a_part_lie_in_the_shards_of_the_whole(tmp_path: Path) -> N
     wanted = list(whole.ids[3:9])
     table = read_table(layout.manifest(packed.name))
     write_table(layout.manifest("part"), table.filter(pc.field("id").isin(wanted)))
-    write_sealed_json(layout.summary("part"), {"classes": list(whole.classes), "digest": "x", "shard_owner": "squares"})
+    write_checked_json(
+        layout.summary("part"), {"classes": list(whole.classes), "digest": "x", "shard_owner": "squares"}
+    )
     part = build_index(layout, "part", "short36", "exact", packed.num_shards, 1, "train")
     assert list(part.ids) == wanted
     assert (part.frames_paths, part.motion_paths) == (whole.frames_paths, whole.motion_paths)

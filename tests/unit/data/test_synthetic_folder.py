@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.sealing import file_digest
+from pipeline_lib.artifacts.checksums import file_digest
 from pipeline_lib.config.data import DatasetConfig, SyntheticConfig
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.synthetic.stage import encode, generate

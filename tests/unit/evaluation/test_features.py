@@ -12,10 +12,10 @@ from small_tree import CLASSES, make_run, make_tree, training_specification
 from test_retrieval import video_features
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.journal import Journal
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EvaluationSpec, FeaturesSpec

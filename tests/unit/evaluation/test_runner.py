@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import simplejpeg
 import torch
+from score_arrays import whole
 from small_tree import CLASSES, CROP, HEIGHT, NUM_SHARDS, make_run, make_tree, training_specification
 from torchvision.transforms.v2 import functional as reference
-from whole_scores import whole
 
 from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.cli.stages import describe

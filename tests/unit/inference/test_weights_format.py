@@ -10,7 +10,7 @@ from small_tree import CLASSES, make_run, training_specification
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import FORMAT_VERSION
+from pipeline_lib.artifacts.provenance import FORMAT_VERSION
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.objectives import FlowRegression

@@ -14,9 +14,9 @@ from small_tree import CLASSES, HEIGHT, WIDTH, frames_of, make_run, make_tree, t
 
 from pipeline_lib import load_model
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.objective_base import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
@@ -173,7 +173,7 @@ def test_a_network_that_is_not_trained_cannot_be_exported(tmp_path: Path, capsys
 
 def test_an_ensemble_names_each_members_weights_as_an_option(tmp_path: Path) -> None:
     layout = Layout(tmp_path)
-    write_sealed_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
+    write_checked_json(layout.metrics("both", 1, 0, "one"), {"metrics": {}, "members": ["rgb/1-0", "flow/1-0"]})
     with pytest.raises(UserError) as caught:
         find_weights(layout, "both", 1, 0)
     assert f"--weights {layout.weights('rgb', 1, 0)} --weights {layout.weights('flow', 1, 0)}`" in str(caught.value)

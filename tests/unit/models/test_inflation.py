@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import convert

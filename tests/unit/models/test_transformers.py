@@ -13,10 +13,10 @@ import torch
 import torchvision
 import yaml
 from packed_set import PackedSet, make_packed_set, tiny_teacher, tiny_training
+from score_arrays import whole
 from torch import Tensor, nn
 from torchvision.models.video.mvit import MViT
 from torchvision.models.video.swin_transformer import SwinTransformer3d
-from whole_scores import whole
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.config.experiments import EvalConfig

@@ -11,7 +11,7 @@ from loopback_server import Resource, loopback_server
 from small_networks import built
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.records import read_metadata
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import classes, fit

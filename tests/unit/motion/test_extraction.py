@@ -10,8 +10,8 @@ import torch
 from flow_fixtures import moving_frames, specification, textured, write_frames_shard
 from real_processes import run_command, start
 
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.journal import part_folder
-from pipeline_lib.artifacts.sealing import CorruptFileError
 from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.data.video.shards import Shard
 from pipeline_lib.motion.base import MotionMethod

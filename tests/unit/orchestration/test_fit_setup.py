@@ -11,8 +11,8 @@ import torch
 from pipeline_lib.__main__ import main
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.data.video.extract_frames import crop_to_motion
+from pipeline_lib.fit.autoconfig import config_text, has_small_subject, is_centered, look, measure, motion_maps
 from pipeline_lib.fit.model import Branch, whole_frames
-from pipeline_lib.fit.setup import config_text, has_small_subject, is_centered, look, measure, motion_maps
 from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames, memory_index
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.quantize import decode_image

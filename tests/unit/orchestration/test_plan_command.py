@@ -11,7 +11,7 @@ from fake_gpus import pretend_gpus
 from snakemake.cli import get_argument_parser
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.orchestration.estimate import (
     Limits,
@@ -81,7 +81,7 @@ def test_a_pretraining_has_no_evaluation_and_equal_flow_is_counted_once(reposito
 def test_the_length_of_videos_comes_from_the_manifest(repository: Path, overlay: Path) -> None:
     assumed = load_plan(repository, [overlay])
     summary = {"digest": "0" * 64, "classes": ["a"], "status": {"accepted": 1300}, "mean_seconds": 25.0}
-    write_sealed_json(assumed.layout.summary("kinetics400"), summary)
+    write_checked_json(assumed.layout.summary("kinetics400"), summary)
     (frames,) = (stage for stage in workload(assumed, "distill_k400") if stage.stage == "frames")
     assumed.layout.summary("kinetics400").unlink()
     (before,) = (stage for stage in workload(assumed, "distill_k400") if stage.stage == "frames")
@@ -103,7 +103,7 @@ def test_videos_last_as_long_as_those_of_their_data_set(repository: Path, tmp_pa
         assert manifest.cpu_hours == pytest.approx(hours)
         assert frames_per_video(plan, "sports1m", frames.what.split("/")[1]) == 336 * 25
     # Something-Something v1 has 12 images a second, and those are stored.
-    write_sealed_json(plan.layout.summary("something_v1"), {"digest": "0" * 64, "classes": ["a"]})
+    write_checked_json(plan.layout.summary("something_v1"), {"digest": "0" * 64, "classes": ["a"]})
     assert frames_per_video(plan, "something_v1", "short256_native") == 4 * 12
 
 
@@ -290,7 +290,7 @@ def test_gpu_hours_are_a_range_until_they_are_measured(
     # As docs/cluster.md says.
     assert training("gpu_hours") == pytest.approx([160, 430], rel=0.03)
     rates, settings = {"gpu_teraflops": 40.0, "core_frames": 2000.0}, []
-    write_sealed_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
+    write_checked_json(load_plan(repository, [overlay]).layout.speeds(), {"gpu": "A GPU", "rates": rates})
     assert training("gpu_hours") == pytest.approx([320, 320], rel=0.03)
     # The teacher reads one modality and the student both. One core is slower than the GPU.
     assert training("days") == pytest.approx([3 * 140_000 * 384 * 64 / 2000 / 86400] * 2)

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from pipeline_lib.artifacts.sealing import write_sealed_json
-from pipeline_lib.artifacts.store import State, write_state
+from pipeline_lib.artifacts.checksums import write_checked_json
+from pipeline_lib.artifacts.ledger import State, write_state
 from pipeline_lib.orchestration.plan import shards_for
 from pipeline_lib.orchestration.reruns import Reruns
 
@@ -47,7 +47,7 @@ def test_more_videos_do_not_change_a_number_that_was_used(planned: Any, tmp_path
     summary = plan.layout.summary("mine")
     summary.parent.mkdir(parents=True)
     record = {"parameters": {"dataset": {"num_shards": 2}}, "inputs": {}, "code": "", "digest": ""}
-    write_sealed_json(summary, {"provenance": record})
+    write_checked_json(summary, {"provenance": record})
     more = overlay(tmp_path, 200)
     assert planned(more).configuration.datasets["mine"].shards == 2
     # The ledger keeps the number when the manifest is deleted.

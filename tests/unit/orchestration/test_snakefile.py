@@ -7,12 +7,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
+import forkserver
 import pytest
-import warm
 
 
 def snakemake(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [warm.python(), "-m", "snakemake", "--cores", "1", *arguments]
+    command = [forkserver.python(), "-m", "snakemake", "--cores", "1", *arguments]
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
 
 

@@ -26,9 +26,9 @@ from pipeline_lib.report.paper_tables.complexity import count
 from pipeline_lib.report.plots import representations
 from pipeline_lib.report.plots.tradeoffs import by_length, by_number, draw_cost, families, family, num_clips
 from pipeline_lib.report.results_table import input_suffix
-from pipeline_lib.tasks.classification import presentation as of_classes
-from pipeline_lib.tasks.classification.presentation import class_accuracy, class_rows, counts
-from pipeline_lib.tasks.detection.presentation import class_rows as action_rows
+from pipeline_lib.tasks.classification import report as of_classes
+from pipeline_lib.tasks.classification.report import class_accuracy, class_rows, counts
+from pipeline_lib.tasks.detection.report import class_rows as action_rows
 from pipeline_lib.tasks.differences import Difference
 from pipeline_lib.tasks.files import MAP
 from pipeline_lib.tasks.plotting import STYLE, svg

@@ -10,8 +10,8 @@ import torch
 from small_tree import make_run, make_tree, training_specification
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.checksums import file_digest, with_checksum, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.sealing import file_digest, sealed, write_sealed_json
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec
@@ -80,7 +80,7 @@ def test_changed_and_missing_inputs_are_told(tree: Layout, capsys: pytest.Captur
     assert "manifests/tiny/shards/*.json (2 files): changed since: 001.json" in problems
     summary = json.loads(tree.summary("tiny").read_text())
     summary["provenance"]["content"] = "b" * 64
-    write_sealed_json(tree.summary("tiny"), summary)
+    write_checked_json(tree.summary("tiny"), summary)
     assert any(problem.startswith("manifests/tiny/summary.json: changed") for problem in chain_of(path).problems())
     tree.frames("tiny", "small", "001").unlink()
     assert any(problem.startswith("frames/tiny/small/*.h5 (1 files): changed") for problem in chain_of(path).problems())
@@ -115,7 +115,7 @@ def test_metrics_of_other_scores_are_told(tree: Layout) -> None:
     path = tree.metrics("baseline", "1", "0", "p")
     content = json.loads(path.read_text())
     content["provenance"]["digest"] = "0" * 64
-    write_sealed_json(path, content)
+    write_checked_json(path, content)
     assert chain_of(path).state == "not of this scores.h5"
 
 
@@ -124,7 +124,7 @@ def test_shards_of_several_versions_are_told(tree: Layout) -> None:
     with h5py.File(path, "r+") as file:
         record = json.loads(file.attrs["provenance"])
         newer = {"versions": {"ffmpeg": "8.0"}, "version": "9.9", "code": {"version": 7, "edits": {}}}
-        file.attrs["provenance"] = json.dumps(sealed(record | newer))
+        file.attrs["provenance"] = json.dumps(with_checksum(record | newer))
     (told,) = [fact for fact in chain_of(path.parent).facts if fact.startswith("but ")]
     assert all(part in told for part in ("1 of", "9.9", "version 7", "ffmpeg 8.0"))
 
@@ -135,8 +135,8 @@ def test_a_file_from_outside_is_found_through_the_sidecar(tree: Layout, tmp_path
     listing.write_text("id,label\n")
     summary = json.loads(tree.summary("tiny").read_text())
     summary["provenance"]["inputs"] = {"train.csv": file_digest(listing)}
-    write_sealed_json(tree.summary("tiny"), summary)
-    write_sealed_json(sidecar_path(tree.summary("tiny")), {"outside": {"train.csv": str(listing)}, "seconds": 1})
+    write_checked_json(tree.summary("tiny"), summary)
+    write_checked_json(sidecar_path(tree.summary("tiny")), {"outside": {"train.csv": str(listing)}, "seconds": 1})
     link = chain_of(tree.summary("tiny"))
     assert [(one.name, one.facts, one.state) for one in link.inputs] == [
         (str(listing), [f"sha256 {file_digest(listing)}"], "")

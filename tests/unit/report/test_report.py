@@ -15,9 +15,9 @@ from report_tree import SPECIFICATION, copy_folder, printed, reported, text_of
 from small_tree import CLASSES
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import beside_digests, content_digest, read_record
-from pipeline_lib.artifacts.sealing import write_sealed_json
+from pipeline_lib.artifacts.provenance import beside_digests, content_digest, read_record
 from pipeline_lib.artifacts.tables import read_table, write_table
 from pipeline_lib.config.job_specs import (
     ReportedExperiment,
@@ -29,7 +29,7 @@ from pipeline_lib.report.build import _tiles, page, write_report
 from pipeline_lib.report.collect import Report, collect
 from pipeline_lib.report.results_table import reported_for, result_tables, results_text
 from pipeline_lib.report.verify import chain_of
-from pipeline_lib.tasks.classification import presentation
+from pipeline_lib.tasks.classification import report as classification_report
 from pipeline_lib.tasks.classification.metrics import Evaluation
 from pipeline_lib.tasks.classification.scores import ScoreFile, pieces, write_scores
 from pipeline_lib.tasks.files import manifest_hash
@@ -138,7 +138,9 @@ def test_the_page_says_what_the_score_files_say(tree: Layout) -> None:
     assert f"{value:.1f}" in text
     assert f"{value - 75.9:+.1f}".replace("-", "−") in text
     baseline = ScoreFile(tree.scores("baseline", "1", "0", "two_clips"))
-    difference = presentation.PRESENTATION.difference([scores.path], [baseline.path], ("d3d", "baseline"), True, {})
+    difference = classification_report.PRESENTATION.difference(
+        [scores.path], [baseline.path], ("d3d", "baseline"), True, {}
+    )
     assert "d3d baseline two_clips " + f"{100 * difference.mean:+.1f}".replace("-", "−") in text
     # What was not used, and why.
     assert "gone" in text
@@ -236,7 +238,7 @@ def test_rows_of_another_manifest_are_marked_and_not_compared(
     clips = list(pieces(old))
     write_scores(path, old.videos, old.classes, old.counts, clips, record)
     metrics = layout.metrics("d3d", "1", "0", "two_clips")
-    write_sealed_json(metrics, json.loads(metrics.read_text()) | {"manifest": "f" * 64})
+    write_checked_json(metrics, json.loads(metrics.read_text()) | {"manifest": "f" * 64})
     report = collect(SPECIFICATION, layout.root)
     (table,) = result_tables(report)
     rows = {row.result.name: row for row in table.rows}
@@ -316,7 +318,7 @@ def test_confusion_says_what_it_shows(tree: Layout, monkeypatch: pytest.MonkeyPa
     matrix, pairs = "Rows are labels, columns are predictions", "the pairs that are confused most"
     text = text_of(page(report))
     assert matrix in text and pairs not in text
-    monkeypatch.setattr(presentation, "MAX_CONFUSION_CLASSES", 2)
+    monkeypatch.setattr(classification_report, "MAX_CONFUSION_CLASSES", 2)
     text = text_of(page(report))
     assert pairs in text and matrix not in text
 
@@ -427,7 +429,7 @@ def test_a_pretraining_shows_its_neighbors_and_its_monitor(tree: Layout, tmp_pat
         "experiment": "baseline", "split": 1, "seed": 0, "protocol": "two_clips", "num_queries": 8, "num_gallery": 9,
         "metrics": figures, "provenance": {"stage": "retrieve", "digest": "r" * 64, "versions": {"torch": "7.7.7"}},
     }  # fmt: skip
-    write_sealed_json(layout.retrieval("baseline", "1", "0", "two_clips"), record)
+    write_checked_json(layout.retrieval("baseline", "1", "0", "two_clips"), record)
     alone = SPECIFICATION.model_copy(
         update={"experiments": [reported("baseline", "pretrain", protocols=[], retrieval="two_clips")]}
     )

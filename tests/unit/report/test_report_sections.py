@@ -12,9 +12,9 @@ import pytest
 from matplotlib.text import Text
 from report_tree import SPECIFICATION, copy_folder, text_of
 
+from pipeline_lib.artifacts.checksums import CorruptFileError, write_checked_json
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, write_sealed_json
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.dataset import ClipReader
@@ -107,13 +107,15 @@ def test_costs_are_beside_the_page_and_never_in_it(tree: Layout, tmp_path: Path)
             }  # fmt: skip
             sidecar = {"gpu": "NVIDIA H100", "seconds": 1.0, "figures": figures}
             weights = layout.weights("baseline", "1", str(seed))
-            write_sealed_json(weights.with_name("weights.safetensors.run.json"), sidecar)
+            write_checked_json(weights.with_name("weights.safetensors.run.json"), sidecar)
         figures = {"device": "cpu", "processes": 2, "cpu_seconds": 72.0}
         weights = layout.weights("d3d", "1", "0")
-        write_sealed_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": figures})
+        write_checked_json(weights.with_name("weights.safetensors.run.json"), {"seconds": 90, "figures": figures})
         # A job that was killed had evaluated three quarters of the videos.
         figures = {"videos": 8, "resumed_videos": 6}
-        write_sealed_json(sidecar_path(layout.scores("d3d", "1", "0", "two_clips")), {"seconds": 5, "figures": figures})
+        write_checked_json(
+            sidecar_path(layout.scores("d3d", "1", "0", "two_clips")), {"seconds": 5, "figures": figures}
+        )
 
     write_sidecars(60.0)
     write_report(SPECIFICATION, layout.root, output)

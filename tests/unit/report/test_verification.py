@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from ledger_entries import decide, run_jobs
 
 from pipeline_lib.__main__ import main
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import check_page
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.provenance import check_page
 from pipeline_lib.artifacts.stage import sidecar_path
 from pipeline_lib.artifacts.tables import check_table
 from pipeline_lib.data.loading.index import build_index

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.records import make_record
+from pipeline_lib.artifacts.provenance import make_record
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.tasks.detection.boxes import Boxes
 from pipeline_lib.tasks.detection.metrics import Evaluation, figures
 from pipeline_lib.tasks.detection.predictions import combine
-from pipeline_lib.tasks.detection.presentation import (
+from pipeline_lib.tasks.detection.report import (
     PRESENTATION,
     DetectionPresentation,
     action_differences,

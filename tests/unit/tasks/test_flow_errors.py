@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from synthetic_flow import true_flow
 
-from pipeline_lib.artifacts.sealing import CorruptFileError
+from pipeline_lib.artifacts.checksums import CorruptFileError
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.config.job_specs import ReportedExperiment
 from pipeline_lib.config.objectives import FlowRegression
@@ -22,7 +22,7 @@ from pipeline_lib.data.synthetic.videos import sample_scene
 from pipeline_lib.tasks.files import PartialPredictions
 from pipeline_lib.tasks.flow_probe.head import flow_to_polar
 from pipeline_lib.tasks.flow_probe.metrics import figures
-from pipeline_lib.tasks.flow_probe.presentation import PRESENTATION, draw, layer_curves
+from pipeline_lib.tasks.flow_probe.report import PRESENTATION, draw, layer_curves
 from pipeline_lib.tasks.flow_probe.scores import FlowSample, FlowScores, Sums, check, finish_errors
 from pipeline_lib.tasks.flow_probe.task import MOVING, error_sums, stored_flow
 from pipeline_lib.tasks.results import EvaluatedRun, Result, TaskResults

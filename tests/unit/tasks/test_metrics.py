@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from scipy import special, stats
+from score_arrays import replaced, whole
 from sklearn import metrics as reference
-from whole_scores import replaced, whole
 
 from pipeline_lib.config.experiments import Averaged
 from pipeline_lib.tasks.classification import predictions
@@ -23,7 +23,7 @@ from pipeline_lib.tasks.classification.metrics import (
     softmax,
     wilson_interval,
 )
-from pipeline_lib.tasks.classification.presentation import PRESENTATION, student_teacher_distance
+from pipeline_lib.tasks.classification.report import PRESENTATION, student_teacher_distance
 from pipeline_lib.tasks.classification.scores import (
     Clips,
     LabeledVideo,

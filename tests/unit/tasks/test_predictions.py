@@ -8,8 +8,8 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 from scipy import special
+from score_arrays import whole
 from small_tree import make_run, make_tree, training_specification
-from whole_scores import whole
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.artifacts.tables import write_table

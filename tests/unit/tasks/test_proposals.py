@@ -12,7 +12,7 @@ import torch
 import torchvision
 
 from pipeline_lib.artifacts.layout import Layout
-from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.stage import read_sidecar
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, SyntheticConfig

@@ -19,10 +19,10 @@ from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import read_listing
 from pipeline_lib.data.manifest.build import build_manifest
-from pipeline_lib.data.manifest.findings import check_table
+from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
+from pipeline_lib.fit.autoconfig import config_text, look
 from pipeline_lib.fit.model import whole_frames
-from pipeline_lib.fit.setup import config_text, look
 from pipeline_lib.tasks.timeline import features, scan, write
 from pipeline_lib.tasks.timeline.events import Event, read_recordings, read_rows
 from pipeline_lib.tasks.timeline.metrics import segmentation_metrics

@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from packed_set import CLASSES, PackedSet, make_packed_set, tiny_training
 
-from pipeline_lib.artifacts.records import read_record
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.experiments import EvalConfig
 from pipeline_lib.config.training import Recipe

@@ -10,8 +10,8 @@ import pytest
 import torch
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.artifacts.store import claim
+from pipeline_lib.artifacts.ledger import claim
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.metrics_log import AverageMeter, MetricsLog

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from loopback_server import loopback_server
 from packed_set import PackedSet, make_packed_set, tiny_training
 
-from pipeline_lib.artifacts.sealing import sealed
+from pipeline_lib.artifacts.checksums import with_checksum
 from pipeline_lib.config.data import SyntheticConfig
 from pipeline_lib.data.download.config import Download
 from pipeline_lib.data.download.stage import run_download
@@ -196,8 +196,9 @@ def test_a_ledger_of_downloads_believes_whole_lines_alone(data: st.DataObject) -
         urls = [f"{server.url}/{id}.tar" for id in IDS]
         (folder / "urls.txt").write_text("\n".join(urls))
         (folder / "videos").mkdir()
+        failure = {"status": "failed", "cause": "HTTP 410"}
         lines = [
-            f"\n{json.dumps(sealed({'key': f'{id}.tar', 'url': url, 'status': 'failed', 'cause': 'HTTP 410'}))}\n"
+            f"\n{json.dumps(with_checksum({'key': f'{id}.tar', 'url': url} | failure))}\n"
             for id, url in zip(IDS, urls, strict=True)
         ]
         content = "".join(lines).encode()

@@ -15,8 +15,8 @@ import torch
 from packed_set import FRAME_FORMAT, PackedSet, make_packed_set, tiny_teacher, tiny_training
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.artifacts.records import read_metadata
-from pipeline_lib.artifacts.sealing import CHECKSUM, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.checksums import CHECKSUM, read_checked_json, write_checked_json
+from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.data.loading import decoding
 from pipeline_lib.models.io import load_weights, save_weights
@@ -95,9 +95,9 @@ def test_two_runs_are_identical_to_the_bit_on_any_number_of_workers(packed, tmp_
 def test_automatic_flips_follow_the_data_check(tmp_path):
     packed = make_packed_set(tmp_path / "set")
     path = packed.layout.summary(packed.name)
-    summary = {key: value for key, value in read_sealed_json(path).items() if key != CHECKSUM}
+    summary = {key: value for key, value in read_checked_json(path).items() if key != CHECKSUM}
     for is_safe, mode in ((True, "allowed"), (False, "forbidden")):
-        write_sealed_json(path, summary | {"is_flip_safe": is_safe})
+        write_checked_json(path, summary | {"is_flip_safe": is_safe})
         # The same folder both times: another verdict must train again.
         for name in ("auto", mode):
             train(tiny_training(packed, horizontal_flip=name, recipe={"steps": 2}), packed.root, tmp_path / name, 0)

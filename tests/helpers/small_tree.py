@@ -12,9 +12,9 @@ import pyarrow as pa
 import simplejpeg
 import torch
 
+from pipeline_lib.artifacts.checksums import digest, write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.records import beside_digests, content_digest, contents_digest
-from pipeline_lib.artifacts.sealing import digest, write_sealed_json
+from pipeline_lib.artifacts.provenance import beside_digests, content_digest, contents_digest
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
@@ -85,7 +85,7 @@ def make_tree(root: Path, num_videos: int = 8, motion: bool = False) -> Layout:
         },
         "counts": {"validation": {"accepted": num_videos - num_videos // 2, "rejected": 1, "missing": 1}},
     }
-    write_sealed_json(layout.summary("tiny"), summary)
+    write_checked_json(layout.summary("tiny"), summary)
     for number, name in enumerate(names):
         chosen = [row for row in rows if row["shard"] == name and row["status"] == "accepted"]
         ids = [str(row["id"]) for row in chosen]

@@ -1,6 +1,6 @@
 """Build the image of the Dockerfile without Docker: its steps one after the other in a fresh Debian root, then run it.
 
-    python tests/image_in_root.py ROOT [--volume FOLDER:INSIDE …] [-- ARGUMENTS …]
+    python tests/helpers/image_in_root.py ROOT [--volume FOLDER:INSIDE …] [-- ARGUMENTS …]
 
 Debian bookworm with its own Python of the same version, made with debootstrap, stands for the base image. Needs root,
 the network, Debian (debootstrap is installed if it is missing) and 10 GB. The folder ROOT stays; --built uses it again.
@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+REPOSITORY = Path(__file__).resolve().parents[2]
 # What says on this machine how the network is reached. The base image would have its own.
 OF_THIS_MACHINE = ("/etc/resolv.conf", "/etc/hosts", "/etc/pip.conf", "/etc/ssl/certs/ca-certificates.crt")
 

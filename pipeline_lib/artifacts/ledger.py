@@ -30,13 +30,19 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from pipeline_lib.artifacts.atomic import write_bytes
+from pipeline_lib.artifacts.checksums import (
+    CorruptFileError,
+    digest,
+    file_digest,
+    read_checked_json,
+    write_checked_json,
+)
 from pipeline_lib.artifacts.layout import COMPANIONS, Layout, shard_names
-from pipeline_lib.artifacts.records import read_record
-from pipeline_lib.artifacts.sealing import CorruptFileError, digest, file_digest, read_sealed_json, write_sealed_json
+from pipeline_lib.artifacts.provenance import read_record
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +119,7 @@ def read_state(layout: Layout, name: str) -> State:
     """Read an artifact's state. A corrupt one counts as empty: the job then starts and finds its result finished."""
     path = layout.token(name, "state.json")
     try:
-        return State(**read_sealed_json(path)) if path.is_file() else State()
+        return State(**read_checked_json(path)) if path.is_file() else State()
     except CorruptFileError:
         return State()
 
@@ -121,7 +127,7 @@ def read_state(layout: Layout, name: str) -> State:
 def write_state(layout: Layout, name: str, state: State, description: dict[str, Any]) -> None:
     """Make the result of ``description`` the current one, under a new token."""
     token = layout.token(name, f"done-{time.time_ns()}")
-    write_sealed_json(token.with_name("state.json"), asdict(State(token.name, description, state.results)))
+    write_checked_json(token.with_name("state.json"), asdict(State(token.name, description, state.results)))
     for previous in token.parent.glob("done-*"):
         previous.unlink(missing_ok=True)
     token.touch()

@@ -7,8 +7,8 @@ import pandas as pd
 import pyarrow as pa
 from packed_set import FRAME_FORMAT, PackedSet, jpeg, motion_jpeg, tiny_training
 
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.data.video.shards import ShardPart
@@ -77,7 +77,7 @@ def make_packed_boxes(
     )
     for path, rows, columns in tables:
         write_table(path, pa.Table.from_pandas(pd.DataFrame(rows, columns=columns)))
-    write_sealed_json(layout.summary(name), {"classes": sorted(COLORS), "digest": "test"})
+    write_checked_json(layout.summary(name), {"classes": sorted(COLORS), "digest": "test"})
     return PackedSet(root, name, 2)
 
 

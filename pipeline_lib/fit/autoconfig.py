@@ -19,7 +19,7 @@ import yaml
 from pipeline_lib.artifacts.layout import WINDOWS
 from pipeline_lib.config.data import DatasetConfig, FrameFormat
 from pipeline_lib.data.datasets.annotation_files import SUBSET_NAMES, read_listing, sniff_rows
-from pipeline_lib.data.manifest.findings import reason_code
+from pipeline_lib.data.manifest.data_checks import reason_code
 from pipeline_lib.data.manifest.matching import VIDEO_SUFFIXES, FileIndex, is_hidden, match
 from pipeline_lib.data.manifest.probe_pool import TIMED_OUT, probe_each
 from pipeline_lib.data.manifest.schema import ListedVideo

@@ -15,7 +15,7 @@ import socket
 import sys
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[1]
+REPOSITORY = Path(__file__).resolve().parents[2]
 IMPORTS = (
     *("snakemake.cli", "smart_open", "pipeline_lib.orchestration.plan", "pipeline_lib.data.manifest.build"),
     *("pipeline_lib.data.video.extract_frames", "pipeline_lib.data.synthetic.stage", "pipeline_lib.motion.extract"),
@@ -103,7 +103,7 @@ def serve(path: str) -> None:
     # It imports Snakemake's plugins.
     sys.modules["snakemake.cli"].get_argument_parser()
     # A copy of the project is no clone. With this one's commit, its artifacts would differ from those of a cold start.
-    vars(sys.modules["pipeline_lib.artifacts.records"])["project_commit"] = lambda: None
+    vars(sys.modules["pipeline_lib.artifacts.provenance"])["project_commit"] = lambda: None
     sources = state(REPOSITORY)
     sys.path[:] = [entry for entry in sys.path if Path(entry) not in (REPOSITORY, Path(__file__).parent)]
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)

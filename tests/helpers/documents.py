@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-REPOSITORY = Path(__file__).resolve().parent.parent
+REPOSITORY = Path(__file__).resolve().parents[2]
 DOCUMENTS = [*sorted((REPOSITORY / "docs").glob("*.md")), REPOSITORY / "README.md"]
 RUN = ("sh", "python", "yaml")
 MARK = re.compile(r"^\s*<!-- not run: (\S.*) -->$")

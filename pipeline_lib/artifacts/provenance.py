@@ -19,21 +19,21 @@ from typing import Any, BinaryIO, TypeAlias
 
 from pipeline_lib import __version__
 from pipeline_lib.artifacts.atomic import write_bytes
-from pipeline_lib.artifacts.fingerprint import code_identity
-from pipeline_lib.artifacts.sealing import (
+from pipeline_lib.artifacts.checksums import (
     CorruptFileError,
     corruption_named,
     digest,
     file_digest,
-    sealed,
     unreadable,
-    unsealed,
+    with_checksum,
+    without_checksum,
 )
+from pipeline_lib.artifacts.fingerprint import code_identity
 from pipeline_lib.utils.caches import PACKAGE
 from pipeline_lib.utils.errors import UserError
 from pipeline_lib.utils.safe_load import parse_json
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 # A safetensors file begins with the length of its JSON header, 8 bytes little endian; the format's limit on it.
 MAX_HEADER_BYTES = 100_000_000
@@ -41,7 +41,7 @@ MAX_HEADER_BYTES = 100_000_000
 FORMAT_VERSION = 3
 """Version of the weights file format: the tensor names and the inference config. Newer files are refused."""
 
-SEAL = "checksums"
+CHECKSUMS = "checksums"
 """The ``.safetensors`` metadata key that holds the SHA-256 of the header and of the data."""
 
 WEIGHTS_MAKER = "the experiment that makes it has to be trained first"
@@ -157,12 +157,12 @@ def _read_header(file: BinaryIO, path: Path) -> tuple[str | None, dict[str, Any]
             f"{path} has format version {version}, but this version of pipeline_lib reads only up to "
             f"{FORMAT_VERSION}. Upgrade flowdistill to load it."
         )
-    seal = parse_json(texts.pop(SEAL)) if SEAL in texts else None
-    if seal is None and "provenance" in texts:
+    checksums = parse_json(texts.pop(CHECKSUMS)) if CHECKSUMS in texts else None
+    if checksums is None and "provenance" in texts:
         raise CorruptFileError(path, "its header has no checksum")
-    if seal is not None and digest([{**header, "__metadata__": texts}, seal["data"]]) != seal["header"]:
+    if checksums is not None and digest([{**header, "__metadata__": texts}, checksums["data"]]) != checksums["header"]:
         raise CorruptFileError(path, "its header does not match its checksum")
-    return seal["data"] if seal else None, {name: _plain(text) for name, text in texts.items()}
+    return checksums["data"] if checksums else None, {name: _plain(text) for name, text in texts.items()}
 
 
 def _plain(text: str) -> Any:
@@ -187,14 +187,14 @@ def _embedded_record(path: Path) -> Any:
         return parse_json((pq.read_metadata(path).metadata or {}).get(b"provenance", "null"))
     if path.suffix == ".json":
         # The checksum of the whole file covers its record too.
-        value = unsealed(parse_json(path.read_text(encoding="utf-8")), path)
+        value = without_checksum(parse_json(path.read_text(encoding="utf-8")), path)
         if "provenance" in value:
-            return sealed(value["provenance"])
+            return with_checksum(value["provenance"])
         # A shard's list has only a content digest; its record is in the manifest's summary.
-        return sealed({"content": value["content"]}) if "content" in value else None
+        return with_checksum({"content": value["content"]}) if "content" in value else None
     if path.suffix == ".html":
         if match := _PAGE_RECORD.search(path.read_text("utf-8")):
-            return sealed(parse_json(match[1]))
+            return with_checksum(parse_json(match[1]))
         raise ValueError("it holds no record")
     return read_metadata(path).get("provenance")
 
@@ -206,7 +206,7 @@ def require_record(path: Path) -> Record:
     path.stat()
     with corruption_named(path):
         record = _embedded_record(path)
-    return {} if record is None else unsealed(record, path, "its record")
+    return {} if record is None else without_checksum(record, path, "its record")
 
 
 def read_record(path: Path) -> Record | None:

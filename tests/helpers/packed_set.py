@@ -10,8 +10,8 @@ import pandas as pd
 import pyarrow as pa
 import simplejpeg
 
+from pipeline_lib.artifacts.checksums import write_checked_json
 from pipeline_lib.artifacts.layout import Layout, shard_names
-from pipeline_lib.artifacts.sealing import write_sealed_json
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.data.video.shards import ShardPart
@@ -133,7 +133,7 @@ def make_packed_set(
     rows.append({**rows[0], "id": "gone", "status": "missing", "path": "", "reason": "not found"})
     layout.manifest_folder(name).mkdir(parents=True, exist_ok=True)
     write_table(layout.manifest(name), pa.Table.from_pandas(pd.DataFrame(rows)))
-    write_sealed_json(layout.summary(name), {"classes": list(CLASSES), "digest": "test"})
+    write_checked_json(layout.summary(name), {"classes": list(CLASSES), "digest": "test"})
     return PackedSet(root, name, num_shards)
 
 

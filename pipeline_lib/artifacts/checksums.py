@@ -16,7 +16,7 @@ from typing import Any
 from pipeline_lib.artifacts.atomic import named_faults, write_json
 from pipeline_lib.utils.errors import UserError, error_number, machine_fault
 
-SHAPES_NO_ARTIFACT = True
+EXCLUDE_FROM_FINGERPRINT = True
 
 
 def canonical_json(value: Any) -> str:
@@ -76,14 +76,14 @@ def corruption_named(path: Path, maker: str = _NOT_MADE) -> Iterator[None]:
         raise unreadable(path, error, maker) from error
 
 
-def sealed(value: Mapping[str, Any]) -> dict[str, Any]:
+def with_checksum(value: Mapping[str, Any]) -> dict[str, Any]:
     """Return a JSON-serializable mapping with the digest of its entries added under ``checksum``."""
     # As a reader will see it: tuples become lists, keys become text.
     plain: dict[str, Any] = json.loads(json.dumps({key: value[key] for key in value if key != CHECKSUM}))
     return plain | {CHECKSUM: digest(plain)}
 
 
-def is_sealed(value: Any) -> bool:
+def has_valid_checksum(value: Any) -> bool:
     """Return whether a value has a valid checksum."""
     if not isinstance(value, dict) or CHECKSUM not in value:
         return False
@@ -95,34 +95,34 @@ def is_sealed(value: Any) -> bool:
     return bool(actual_digest == value[CHECKSUM])
 
 
-def unsealed(value: Any, path: Path, what: str = "its content") -> dict[str, Any]:
+def without_checksum(value: Any, path: Path, what: str = "its content") -> dict[str, Any]:
     """Verify and strip a value's checksum. Raise ``CorruptFileError`` on a mismatch."""
-    if not is_sealed(value):
+    if not has_valid_checksum(value):
         older = isinstance(value, dict) and CHECKSUM not in value
         raise CorruptFileError(path, f"{what} " + ("has no checksum" if older else "does not match its checksum"))
     return {key: value[key] for key in value if key != CHECKSUM}
 
 
-def write_sealed_json(path: Path, value: Mapping[str, Any]) -> None:
+def write_checked_json(path: Path, value: Mapping[str, Any]) -> None:
     """Write a mapping atomically as JSON with a checksum. Equal values give equal bytes."""
-    write_json(path, sealed(value))
+    write_json(path, with_checksum(value))
 
 
-def read_sealed_json(path: Path, maker: str = _NOT_MADE) -> dict[str, Any]:
-    """Read and verify a file from ``write_sealed_json``. ``maker`` says how to create it if it is missing."""
+def read_checked_json(path: Path, maker: str = _NOT_MADE) -> dict[str, Any]:
+    """Read and verify a file from ``write_checked_json``. ``maker`` says how to create it if it is missing."""
     with corruption_named(path, maker):
         value = json.loads(path.read_text(encoding="utf-8"))
-    return unsealed(value, path)
+    return without_checksum(value, path)
 
 
-def append_sealed_line(path: Path, value: Mapping[str, Any]) -> None:
+def append_checked_line(path: Path, value: Mapping[str, Any]) -> None:
     """Append a mapping with a checksum to a JSON Lines log. It survives a killed process once this returns."""
     with named_faults(path), open(path, "a", encoding="utf-8") as file:
         # The previous line may be truncated.
-        file.write(f"\n{json.dumps(sealed(value))}\n")
+        file.write(f"\n{json.dumps(with_checksum(value))}\n")
 
 
-def read_sealed_lines(path: Path) -> Iterator[dict[str, Any]]:
+def read_checked_lines(path: Path) -> Iterator[dict[str, Any]]:
     """Yield the entries of a log, if it exists. Lines corrupted by a kill, a power loss or bit rot are skipped."""
     if not path.is_file():
         return
@@ -132,7 +132,7 @@ def read_sealed_lines(path: Path) -> Iterator[dict[str, Any]]:
                 value = json.loads(line)
             except (ValueError, RecursionError):
                 continue
-            if is_sealed(value):
+            if has_valid_checksum(value):
                 yield value
 
 
