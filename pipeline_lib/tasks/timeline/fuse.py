@@ -16,13 +16,14 @@ from pipeline_lib.artifacts.layout import EVENTS, Layout
 from pipeline_lib.artifacts.progress import Progress
 from pipeline_lib.artifacts.tables import read_table
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.labels.events import BACKGROUND, Event, active
 from pipeline_lib.data.loading.index import ClipIndex, OpenShards
 from pipeline_lib.fit.config import FusionSpec
 from pipeline_lib.fit.fuse import Branches, Fused, Probe
 from pipeline_lib.fit.stacking import bootstrap_interval, choose_thresholds, per_class
 from pipeline_lib.inference.video import JpegVideo
 from pipeline_lib.report.parts import MAX_MISTAKES, Mistake
-from pipeline_lib.tasks.timeline.events import BACKGROUND, Event, active, check_single_label
+from pipeline_lib.tasks.timeline.events import check_single_label
 from pipeline_lib.tasks.timeline.metrics import match_segments, segmentation_metrics, segments
 from pipeline_lib.tasks.timeline.model import centers, decide, fit_bias, interpolate, posterior, smooth, time_step
 from pipeline_lib.tasks.timeline.scan import Scan, Source, Track

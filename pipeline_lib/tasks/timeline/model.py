@@ -13,9 +13,9 @@ from scipy.ndimage import uniform_filter1d
 from scipy.special import logit, softmax
 
 from pipeline_lib.artifacts.checksums import digest
+from pipeline_lib.data.labels.events import BACKGROUND, Event
 from pipeline_lib.data.manifest.content import file_identity
 from pipeline_lib.fit.model import FusedPredictor, activation
-from pipeline_lib.tasks.timeline.events import BACKGROUND, Event
 from pipeline_lib.tasks.timeline.metrics import segments
 from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
 from pipeline_lib.utils.errors import UserError

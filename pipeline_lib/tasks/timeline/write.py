@@ -13,7 +13,7 @@ from urllib.parse import quote
 from markupsafe import Markup
 
 from pipeline_lib.artifacts.atomic import atomic_path
-from pipeline_lib.tasks.timeline.events import BACKGROUND, Event
+from pipeline_lib.data.labels.events import BACKGROUND, Event
 from pipeline_lib.tasks.timeline.model import Timeline
 from pipeline_lib.utils.text import templates
 

@@ -10,8 +10,9 @@ import torch
 
 from pipeline_lib.__main__ import main
 from pipeline_lib.config.data import FrameFormat
+from pipeline_lib.data.labels.scan import scan_dataset
 from pipeline_lib.data.video.extract_frames import crop_to_motion
-from pipeline_lib.fit.autoconfig import config_text, has_small_subject, is_centered, look, measure, motion_maps
+from pipeline_lib.fit.autoconfig import config_text, has_small_subject, is_centered, measure, motion_maps
 from pipeline_lib.fit.model import Branch, whole_frames
 from pipeline_lib.inference.video import JpegFlow, decode_file, encode_frames, memory_index
 from pipeline_lib.motion.base import create_method
@@ -58,12 +59,12 @@ def test_a_foreign_config_is_never_overwritten(tmp_path: Path) -> None:
 def test_a_csv_finds_its_videos_anywhere_and_may_give_several_labels(tmp_path: Path) -> None:
     videos, table = tree(tmp_path / "videos", *FOUR), tree(tmp_path / "lists") / "labels.csv"
     table.write_text(f"path,label\n../videos/{FOUR[0]},walk\n{videos / FOUR[2]},run\n")
-    assert look(table).dataset.videos == [str(table.parent), str(videos)]
+    assert scan_dataset(table).dataset.videos == [str(table.parent), str(videos)]
     table.write_text(f"path,label\n../videos/{FOUR[0]},walk|run\n")
-    assert look(table).multi_label
+    assert scan_dataset(table).multi_label
     table.write_text("path,label\none.mp4,geh\u00fcbt\n", encoding="cp1252")
     with pytest.raises(UserError, match="UTF-8"):
-        look(table)
+        scan_dataset(table)
 
 
 def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -> None:
@@ -74,17 +75,17 @@ def test_a_flawed_list_never_leaves_the_classes_to_the_folders(tmp_path: Path) -
     rows = "".join(f"{name},{'run' if name < 'b' else 'walk'}\n" for name in names)
     for text in (f"Path,Label\n{rows}", f"path,label\n{rows}".replace("/", "\\")):
         table.write_text(text)
-        assert look(folder).classes == ["run", "walk"]
+        assert scan_dataset(folder).classes == ["run", "walk"]
     for text, told in (
         (f"path,label\n{rows}".replace("run", "run, fast"), "more cells than columns"),
         (f"path,label\n{rows}".replace("/", "/old/"), "lists videos that are not in"),
     ):
         table.write_text(text)
         with pytest.raises(UserError, match=told):
-            look(folder)
+            scan_dataset(folder)
     # A table of something else is none of the videos' business.
     table.write_text("filepath,labels\nanna,30\n")
-    assert look(folder).classes == ["anna", "ben"]
+    assert scan_dataset(folder).classes == ["anna", "ben"]
 
 
 def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
@@ -92,15 +93,15 @@ def test_the_list_of_another_folder_is_not_taken(tmp_path: Path) -> None:
     folder = tree(tmp_path / "gestures", *names)
     rows = "".join(f"{number}.mp4,{'calm' if number % 2 else 'fight'}\n" for number in range(4))
     (tmp_path / "fights.csv").write_text(f"path,label\n{rows}")
-    assert look(folder).classes == ["left", "right"]
+    assert scan_dataset(folder).classes == ["left", "right"]
     # Its own one may say more than the folders do.
     own = "".join(f"{name};{name.partition('/')[0]};{name[-5]}\n" for name in names)
     (tmp_path / "gestures.csv").write_text(f"path;label;group\n{own}")
-    assert look(folder).dataset.annotations == {"train": str(tmp_path / "gestures.csv")}
+    assert scan_dataset(folder).dataset.annotations == {"train": str(tmp_path / "gestures.csv")}
     (tmp_path / "link").symlink_to(tmp_path)
     absolute = "".join(f"{tmp_path}/link/gestures/{name},{name.partition('/')[0]}\n" for name in names)
     (tmp_path / "gestures.csv").write_text(f"path,label\n{absolute}")
-    assert len(look(tmp_path / "link" / "gestures").videos) == 8
+    assert len(scan_dataset(tmp_path / "link" / "gestures").videos) == 8
 
 
 @pytest.mark.slow
@@ -124,7 +125,7 @@ def test_the_config_is_valid_and_the_baseline_gets_equal_steps(
 @pytest.mark.media
 @pytest.mark.parametrize(("folder", "is_small", "centered"), [("rodents", True, False), ("jhmdb/videos", False, True)])
 def test_crops_follow_from_where_things_move(folder: str, is_small: bool, centered: bool, media: Path) -> None:
-    scan = look(media / folder)
+    scan = scan_dataset(media / folder)
     stats = measure(scan, 1)
     maps, labels = motion_maps(stats), list(stats.short_files.values())
     assert sorted({label for (label,) in labels}) == scan.classes
@@ -138,7 +139,7 @@ def test_held_out_videos_take_no_part_in_the_settings(media: Path, tmp_path: Pat
     subsets = ("train", "train", "validation", "test", "test")
     rows = (f"{path},{path.parent.name},{subset}\n" for path, subset in zip(paths, subsets, strict=True))
     table.write_text("path,label,subset\n" + "".join(rows))
-    assert sorted(measure(look(table), 1).short_files) == paths[:3]
+    assert sorted(measure(scan_dataset(table), 1).short_files) == paths[:3]
 
 
 def test_a_rare_class_at_the_edge_keeps_the_frames_whole() -> None:

@@ -18,13 +18,15 @@ from sklearn.metrics import f1_score
 from pipeline_lib.config.data import FrameFormat
 from pipeline_lib.config.job_specs import ManifestSpec
 from pipeline_lib.data.datasets.annotation_files import read_listing
+from pipeline_lib.data.labels.events import Event
+from pipeline_lib.data.labels.recordings import read_recordings, read_rows
+from pipeline_lib.data.labels.scan import scan_dataset
 from pipeline_lib.data.manifest.build import build_manifest
 from pipeline_lib.data.manifest.data_checks import check_table
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
-from pipeline_lib.fit.autoconfig import config_text, look
+from pipeline_lib.fit.autoconfig import config_text
 from pipeline_lib.fit.model import whole_frames
 from pipeline_lib.tasks.timeline import features, scan, write
-from pipeline_lib.tasks.timeline.events import Event, read_recordings, read_rows
 from pipeline_lib.tasks.timeline.metrics import segmentation_metrics
 from pipeline_lib.tasks.timeline.model import Timeline, fit_bias, posterior
 from pipeline_lib.utils.errors import UserError
@@ -88,7 +90,9 @@ def listed(folder: Path, *rows: str) -> Path:
 
 
 def test_windows_have_the_labels_at_their_centers_and_a_recording_is_one_group(folder: Path) -> None:
-    found = look(listed(folder, "long.mp4,walk,1:00,1:04", "long.mp4,talk,63,65", "long.mp4,talk,0,2", "short.mp4,,,"))
+    found = scan_dataset(
+        listed(folder, "long.mp4,walk,1:00,1:04", "long.mp4,talk,63,65", "long.mp4,talk,0,2", "short.mp4,,,")
+    )
     listing = read_listing(found.dataset)
     assert (found.multi_label, found.dataset.window) == (True, 2.0)
     assert [(video.group, video.start, video.end) for video in listing.videos] == [
@@ -103,7 +107,7 @@ def test_windows_have_the_labels_at_their_centers_and_a_recording_is_one_group(f
         expected = [name for name, is_on in events.items() if is_on and window["id"].startswith("long")]
         assert window["labels"] == (expected or ["background"])
     assert sum(window["labels"] != ["background"] for window in windows) == (5 + 2) / 0.5
-    assert not look(listed(folder, "long.mp4,walk,0,4", "long.mp4,talk,4,6", "short.mp4,talk,1,2")).multi_label
+    assert not scan_dataset(listed(folder, "long.mp4,walk,0,4", "long.mp4,talk,4,6", "short.mp4,talk,1,2")).multi_label
 
 
 @pytest.mark.parametrize(
@@ -111,18 +115,18 @@ def test_windows_have_the_labels_at_their_centers_and_a_recording_is_one_group(f
 )
 def test_a_bad_event_is_reported_with_its_line(folder: Path, row: str) -> None:
     with pytest.raises(UserError, match=r"events\.csv:3: "):
-        look(listed(folder, "long.mp4,walk,0,4", row))
+        scan_dataset(listed(folder, "long.mp4,walk,0,4", row))
 
 
 def test_missing_files_and_events_outside_their_video_are_reported_together(folder: Path) -> None:
     rows = ("gone.mp4,walk,1,2", "gone.mp4,walk,3,4", "short.mp4,walk,8,14", "long.mp4,walk,0,4", "long.mp4,a,200,201")
     with pytest.raises(UserError, match="3 rows cannot be used") as error:
-        look(listed(folder, *rows))
+        scan_dataset(listed(folder, *rows))
     assert re.findall(r"events\.csv:(\d): ", str(error.value)) == ["2", "4", "6"]
 
 
 def test_the_data_checks_tell_chunks_from_videos(folder: Path, tmp_path: Path) -> None:
-    dataset = look(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2")).dataset
+    dataset = scan_dataset(listed(folder, "long.mp4,walk,0,4", "short.mp4,walk,1,2")).dataset
     build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
     text = " ".join(check_table(tmp_path / "manifests" / "a").split())
     assert "3 chunks of 2 classes" in text and "3 chunks in 2 groups" in text and "3 videos" not in text
@@ -157,7 +161,7 @@ def test_a_video_that_does_not_decode_leaves_no_part_folder(
 def test_times_under_other_names_are_not_ignored(folder: Path, columns: str) -> None:
     (folder / "other.csv").write_text(f"path,label,{columns}\nlong.mp4,walk,0,4")
     with pytest.raises(UserError, match=columns.replace(",", ", ")):
-        look(folder / "other.csv")
+        scan_dataset(folder / "other.csv")
 
 
 @pytest.fixture
@@ -170,7 +174,7 @@ def days(folder: Path, tmp_path: Path) -> Path:
 
 
 def test_paths_from_another_computer_match_by_their_longest_end(days: Path, tmp_path: Path) -> None:
-    dataset = look(listed(days, "C:/study/day2/cam.mp4,fall,0,4", "C:\\study\\day1\\cam.mp4,walk,0,4")).dataset
+    dataset = scan_dataset(listed(days, "C:/study/day2/cam.mp4,fall,0,4", "C:\\study\\day1\\cam.mp4,walk,0,4")).dataset
     build_manifest(ManifestSpec(name="a", dataset=dataset), tmp_path / "manifests" / "a", 1)
     videos = pd.read_parquet(tmp_path / "manifests/a/manifest.parquet")
     assert {path: set(labels) - {"background"} for path, labels in videos[["path", "labels"]].to_numpy()} == {
@@ -182,11 +186,11 @@ def test_paths_from_another_computer_match_by_their_longest_end(days: Path, tmp_
 @pytest.mark.parametrize("name", ["cam.mp4", "door.avi", "day1/door.mp4", "day1/cam.mov", "C:/day3/door.mp4"])
 def test_events_never_go_to_another_video(days: Path, name: str) -> None:
     with pytest.raises(UserError, match=r"events\.csv:4: "):
-        look(listed(days, "day1/cam.mp4,walk,0,4", "C:/day2/door.mp4,walk,0,4", f"{name},fall,0,4"))
+        scan_dataset(listed(days, "day1/cam.mp4,walk,0,4", "C:/day2/door.mp4,walk,0,4", f"{name},fall,0,4"))
 
 
 def test_a_brief_event_gets_a_window_and_a_warning(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
-    scanned = look(listed(folder, "short.mp4,walk,0,4", "long.mp4,walk,0,4", "long.mp4,blink,70,70.1"))
+    scanned = scan_dataset(listed(folder, "short.mp4,walk,0,4", "long.mp4,walk,0,4", "long.mp4,blink,70,70.1"))
     windows = read_listing(scanned.dataset).tables["windows.parquet"].to_pylist()
     (window,) = [window for window in windows if window["labels"] == ["blink"]]
     assert 62 + (window["start"] + window["end"]) / 2 == pytest.approx(70.05) and "blink" in caplog.text
@@ -195,7 +199,7 @@ def test_a_brief_event_gets_a_window_and_a_warning(folder: Path, caplog: pytest.
 def test_a_video_that_starts_late_ends_with_its_file(folder: Path, tmp_path: Path) -> None:
     inputs = ["-f", "lavfi", "-i", "sine=d=13", "-itsoffset", "3", "-i", folder / "short.mp4"]
     subprocess.run([ffmpeg_executable(), "-v", "error", *inputs, "-c:v", "copy", tmp_path / "late.mkv"], check=True)
-    (recording,) = read_recordings(look(listed(tmp_path, "late.mkv,walk,4,6")).dataset)
+    (recording,) = read_recordings(scan_dataset(listed(tmp_path, "late.mkv,walk,4,6")).dataset)
     assert recording.seconds == pytest.approx(13, abs=0.2)
 
 
@@ -216,7 +220,9 @@ def test_time_outside_the_intervals_of_boris_observations_is_not_background(
         behaviors = {"0": {"code": "walk", "type": "State event"}}
         project = {"behaviors_conf": behaviors, "observations": dict(enumerate(observations))}
         (folder / "b.boris").write_text(json.dumps(project))
-        build_manifest(ManifestSpec(name="a", dataset=look(folder / "b.boris").dataset), tmp_path / "manifests/a", 1)
+        build_manifest(
+            ManifestSpec(name="a", dataset=scan_dataset(folder / "b.boris").dataset), tmp_path / "manifests/a", 1
+        )
         videos, events = (pd.read_parquet(tmp_path / f"manifests/a/{name}.parquet") for name in ("manifest", "events"))
         return sorted(videos[["start", "end"]].to_numpy().tolist()), events[["start", "end"]].to_numpy().tolist()
 
@@ -229,7 +235,7 @@ def test_time_outside_the_intervals_of_boris_observations_is_not_background(
     assert "outside its time interval" in caplog.text
     both, one = observation(["short.mp4", "long.mp4"], [0, 15], 2, 4), observation(["long.mp4"], [5.5, 9], 6, 7)
     assert chunks(both, one)[0] == [[0, 5], [0, 10], [5.5, 9]]
-    assert len({video.group for video in look(folder / "b.boris").videos}) == 1
+    assert len({video.group for video in scan_dataset(folder / "b.boris").videos}) == 1
     for interval in ([8, 2], [60, 120]):
         with pytest.raises(UserError, match=r"observation '1'.*time interval"):
             chunks(one, observation(["short.mp4"], interval, 1, 2))
@@ -255,7 +261,7 @@ def test_boris_times_count_from_the_offset_and_across_consecutive_files(folder: 
     lines += [f"day\tplayer #1:{';'.join(files)}\t100\t10.000;125.000\t{row}" for row in rows]
     (folder / "a.tsv").write_text("\n".join(lines))
     for name in ("a.boris", "a.tsv"):
-        first, second = read_recordings(look(folder / name).dataset)
+        first, second = read_recordings(scan_dataset(folder / name).dataset)
         assert first.events == [Event("walk", 3, 9), Event("walk", 8, 10)] and second.events == [Event("walk", 0, 3)]
         assert first.group == second.group == "day"
     del events[-1]
