@@ -14,7 +14,7 @@ RUN apt-get update \
 # The package is empty at first, so that an edit to its code does not fetch gigabytes of wheels again.
 COPY constraints.txt pyproject.toml README.md LICENSE Snakefile config.yaml /opt/pipeline/
 COPY pipeline_lib/__init__.py /opt/pipeline/pipeline_lib/__init__.py
-RUN python -m pip install --no-cache-dir --constraint /opt/pipeline/constraints.txt --editable '/opt/pipeline[download,export]'
+RUN python -m pip install --no-cache-dir --constraint /opt/pipeline/constraints.txt --editable '/opt/pipeline[download]'
 
 COPY rules /opt/pipeline/rules
 COPY workflow /opt/pipeline/workflow

@@ -23,7 +23,7 @@ $(BIN)/flowdistill: constraints.txt pyproject.toml | $(BIN)/pip
 	@touch $@
 
 $(STAMP): constraints.txt pyproject.toml | $(BIN)/pip
-	$(PIP) --constraint constraints.txt --editable '.[dev,download,export]'
+	$(PIP) --constraint constraints.txt --editable '.[dev,download]'
 	@touch $@
 
 .PHONY: help

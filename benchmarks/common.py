@@ -13,6 +13,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from pipeline_lib.utils.cpu import visible_cores
+
 
 def say(message: str) -> None:
     """Tell a person what the benchmark is doing, away from the line of JSON."""
@@ -64,7 +66,7 @@ def machine() -> dict[str, Any]:
     return {
         "processor": _processor(),
         "vectors": _vectors(),
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": visible_cores(),
         "memory_gib": _memory_gib(),
         "accelerators": _accelerators(),
         "system": f"{platform.system()} {platform.release()}",

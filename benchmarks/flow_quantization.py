@@ -4,7 +4,6 @@ The value is the mean error at the default quality, the reference that of the 8 
 """
 
 import argparse
-import os
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +16,7 @@ from pipeline_lib.inference.video import read_video
 from pipeline_lib.motion.quantize import decode_image, encode_image, stack_channels
 from pipeline_lib.motion.tvl1.method import create
 from pipeline_lib.motion.visualize import compute, endpoint_error
+from pipeline_lib.utils.cpu import visible_cores
 
 QUALITIES = (50, 75, 85, 90, 95, 98, 100)
 
@@ -28,7 +28,7 @@ def main() -> None:
     parser.add_argument("--short-side", type=int, default=256)
     options = parser.parse_args()
     kind = Motion(method="tvl1")
-    method = create(kind, torch.device("cpu"), len(os.sched_getaffinity(0)))
+    method = create(kind, torch.device("cpu"), visible_cores())
     errors: dict[int, list[np.ndarray]] = {quality: [] for quality in QUALITIES}
     sizes: dict[int, list[int]] = {quality: [] for quality in QUALITIES}
     rounding, lengths, clipped = [], [], []

@@ -1,7 +1,6 @@
 """The whole motion stage (decoding, flow, quantization, JPEGs, the shard) against the device's own rate of flow."""
 
 import argparse
-import os
 import tempfile
 import time
 from pathlib import Path
@@ -18,6 +17,7 @@ from pipeline_lib.config.job_specs import MotionSpec
 from pipeline_lib.data.video.shards import ShardPart
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import extract_motion
+from pipeline_lib.utils.cpu import visible_cores
 
 
 def main() -> None:
@@ -29,7 +29,7 @@ def main() -> None:
     options = parser.parse_args()
     cuda = torch.cuda.is_available()
     device = torch.device("cuda" if cuda else "cpu")
-    cores = len(os.sched_getaffinity(0))
+    cores = visible_cores()
     frames = frames_of(options.clip, options.frames or (250 if cuda else 33))
     kind = Motion(method=options.method)
     method = create_method(kind, device, cores)

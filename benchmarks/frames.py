@@ -22,6 +22,7 @@ from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.video.extract_frames import extract_frames
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable, ffmpeg_version
 from pipeline_lib.data.video.shards import Shard
+from pipeline_lib.utils.cpu import visible_cores
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parent.parent.parent / "shared" / "media"))
 
@@ -110,7 +111,7 @@ def main() -> None:
     parser.add_argument("--copies", type=int, default=12, help="each file is taken so many times")
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--short-side", type=int, default=256)
-    parser.add_argument("--workers", type=int, default=len(os.sched_getaffinity(0)))
+    parser.add_argument("--workers", type=int, default=visible_cores())
     options = parser.parse_args()
     files = find_files(options.media)
     if not files:

@@ -20,6 +20,7 @@ from pipeline_lib.config.motions import TVL1Parameters
 from pipeline_lib.motion.tvl1.method import create, opencv_object
 from pipeline_lib.motion.tvl1.pyramid import MAX_ITERATIONS, level_sizes
 from pipeline_lib.motion.visualize import summarize
+from pipeline_lib.utils.cpu import visible_cores
 
 MEDIA = Path(os.environ.get("PIPELINE_MEDIA", Path(__file__).resolve().parents[2] / "shared" / "media"))
 HEIGHT, WIDTH = 256, 340
@@ -64,7 +65,7 @@ def main() -> None:
     parser.add_argument("--repeats", type=int, default=5)
     options = parser.parse_args()
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
-    cores = len(os.sched_getaffinity(0))
+    cores = visible_cores()
     frames = frames_of(options.clip, (options.pairs or (64 if device.type == "cuda" else 24)) + 1)
     solver = opencv_object(TVL1Parameters())
     pairs = list(zip(frames[: options.reference_pairs], frames[1 : options.reference_pairs + 1], strict=True))

@@ -14,7 +14,7 @@ from pydantic import create_model
 
 from pipeline_lib.artifacts.fingerprint import PLUGIN_PREFIX
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.objective_base import ModelEntry, PluginOptions
+from pipeline_lib.config.models import ModelEntry, PluginOptions
 from pipeline_lib.config.objectives import BUILTIN_OBJECTIVES, BuiltinDistance
 from pipeline_lib.config.registry import FORMATS, PLUGINS, SOURCES, Format, Plugin
 from pipeline_lib.models.registry import NETWORKS

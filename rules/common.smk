@@ -19,7 +19,8 @@ from pipeline_lib.artifacts.progress import STATUS_FOLDER, log_to_stderr
 from pipeline_lib.utils.caches import PACKAGE, linked_package
 
 # Snakemake looks beside the Snakefile first, so each clone runs its own library.
-from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, cores, outdated_driver
+from pipeline_lib.utils.cpu import cores, visible_cores
+from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus, outdated_driver
 from pipeline_lib.config.errors import nearest
 from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.config.data import check_data
@@ -259,7 +260,7 @@ except WorkflowError:
     PROVIDED_CORES = 1
 
 # In a container with a CPU quota, `--cores all` counts the host's cores, and that many jobs would not fit into memory.
-CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == len(os.sched_getaffinity(0)) >= cores() else 1
+CORES_PER_THREAD = PROVIDED_CORES // cores() if PROVIDED_CORES == visible_cores() >= cores() else 1
 NUM_GPUS = 0 if CONFIG.hardware.device == "cpu" else len(visible_gpus())
 if NUM_GPUS and (warning := outdated_driver()):
     say(f"warning: {warning}. Until then jobs run on the CPU.")

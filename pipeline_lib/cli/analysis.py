@@ -10,8 +10,8 @@ from typer import Argument, Option
 
 from pipeline_lib.artifacts.layout import SCORES, Layout
 from pipeline_lib.cli import common
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 
 analyze = common.App(name="analyze", help="Compare or export predictions, extract features, run retrieval.")
 visualize = common.App(name="visualize", help="Render optical flow, Grad-CAM, weights and report plots.")

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from typer import Argument, Option, Typer
 
 from pipeline_lib.artifacts.layout import Layout
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 
 if TYPE_CHECKING:
     from pipeline_lib.fit.model import FusedPredictor

@@ -10,8 +10,8 @@ from typing import Annotated
 from typer import Argument, Option
 
 from pipeline_lib.cli import common
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 
 data = common.App(name="data", help="Download a dataset, or check which of its videos are usable.")
 

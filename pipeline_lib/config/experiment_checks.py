@@ -8,8 +8,8 @@ from pydantic import ValidationError
 
 from pipeline_lib.config.errors import Checked, nearest, problems_of
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Experiment
+from pipeline_lib.config.models import ModelConfig, NetworkOptions, PluginOptions, Start, incompatibilities
 from pipeline_lib.config.motions import METHODS
-from pipeline_lib.config.objective_base import ModelConfig, NetworkOptions, PluginOptions, Start, incompatibilities
 from pipeline_lib.config.registry import FORMATS, PLUGINS, eval_modalities, streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.config.training import Recipe, motion_problems

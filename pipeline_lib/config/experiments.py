@@ -5,7 +5,7 @@ from typing import Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from pipeline_lib.config.base import Section
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Classification, Objective
 from pipeline_lib.config.training import PadMode
 from pipeline_lib.utils.errors import UserError

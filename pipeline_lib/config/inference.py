@@ -15,7 +15,8 @@ from pipeline_lib.config.base import Section
 from pipeline_lib.config.data import FrameFormat, Motion
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.objective_base import ObjectiveSettings
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.registry import TASKS, eval_modalities
 from pipeline_lib.config.training import SamplingConfig

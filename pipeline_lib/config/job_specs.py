@@ -11,7 +11,7 @@ from pydantic import Field, model_validator
 from pipeline_lib.config.base import Section, non_default
 from pipeline_lib.config.data import DatasetConfig, FrameFormat, Motion, SyntheticConfig
 from pipeline_lib.config.experiments import Averaged, EvalConfig
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Hardware

@@ -6,7 +6,8 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from pydantic import ConfigDict, Discriminator, Field, Tag, WithJsonSchema, field_validator, model_validator
 
 from pipeline_lib.config.data import builtin_or_plugin, one_of
-from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.objective_base import ObjectiveSettings
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tasks.detection.config import Detection, JointDetection

@@ -10,6 +10,9 @@ from pipeline_lib.config.base import Section
 
 EXCLUDE_FROM_FINGERPRINT = True
 
+CHANNELS = {"rgb": 3, "flow": 2}
+"""Number of input channels per modality."""
+
 LABELED = "labeled"
 """Annotated with boxes."""
 EMPTY = "empty"

@@ -26,9 +26,9 @@ from pipeline_lib.config.stage_modules import evaluation_modules
 from pipeline_lib.config.training import SamplingConfig
 from pipeline_lib.data.loading.index import ClipIndex, build_index
 from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.build import autocast, load_network, to_device
 from pipeline_lib.tasks.base import Forward, Task, VideoOutputs, load_task, video_outputs
 from pipeline_lib.tasks.files import ExportOptions, PartialPredictions, metrics_of, read_metrics, write_text
-from pipeline_lib.training.build_model import autocast, load_network, place
 from pipeline_lib.utils.device import choose_device, loader_workers
 from pipeline_lib.utils.errors import UserError
 
@@ -82,7 +82,7 @@ def load_trained(path: Path, device: str = "auto") -> TrainedNetwork:
         )
     name = metadata.get("source") or metadata.get("specification", {}).get("experiment") or path.stem
     torch_device = choose_device(device)
-    return TrainedNetwork(place(network, torch_device), config, name, torch_device)
+    return TrainedNetwork(to_device(network, torch_device), config, name, torch_device)
 
 
 def load_run(layout: Layout, spec: TrainingSpec) -> TrainedNetwork:

@@ -23,8 +23,8 @@ from pipeline_lib.data.video.extract_frames import motion_map, motion_square
 from pipeline_lib.inference.video import decode_file
 from pipeline_lib.models.pretrained import hub
 from pipeline_lib.orchestration.plan import shards_for
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 from pipeline_lib.utils.text import templates
 
 logger = logging.getLogger(__name__)

@@ -45,9 +45,9 @@ from pipeline_lib.inference.video import (
     memory_index,
     probe_video,
 )
+from pipeline_lib.models.build import build_network, load_state, to_device
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.models.pretrained.hub import local_files
-from pipeline_lib.training.build_model import build_network, load_state, place
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
@@ -188,7 +188,7 @@ class FusedPredictor:
         self.digest = content_digest(path)
         names = [name for name in tensors if name.startswith("temporal.")]
         self.temporal = {name.removeprefix("temporal."): tensors.pop(name) for name in names}
-        self.model = place(FusedModel(self.config, tensors, path), self.device)
+        self.model = to_device(FusedModel(self.config, tensors, path), self.device)
 
     def inputs(self, video: Video, fps: float | None = None) -> dict[str, np.ndarray]:
         """Preprocess a video for ``model`` or its ONNX export: uint8 (num_clips, T, H, W, 3) by branch."""

@@ -21,8 +21,7 @@ from torch import Tensor, nn
 from pipeline_lib.artifacts.atomic import atomic_path
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.config.registry import streams
-from pipeline_lib.data.loading.batches import CHANNELS
+from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inception3d import InceptionHead
 from pipeline_lib.models.layers import PaddedConv3d, PaddedMaxPool3d

@@ -6,19 +6,20 @@ from typing import Any
 
 from pipeline_lib.artifacts.layout import Layout
 from pipeline_lib.config.experiments import IMPORTED, PUBLISHERS, check_not_imported
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.evaluation.evaluate import load_trained
 from pipeline_lib.fit.config import find_model
 from pipeline_lib.fit.model import FusedPredictor
 from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.base import VideoNetwork
+from pipeline_lib.models.build import build_model
 from pipeline_lib.models.pretrained.hub import fetched, unfetchable
 from pipeline_lib.models.pretrained.importer import import_checkpoint
 from pipeline_lib.models.pretrained.sources import find_source
 from pipeline_lib.models.registry import list_models
 from pipeline_lib.plugins import load_plugins
 from pipeline_lib.tasks.files import read_metrics
-from pipeline_lib.training.build_model import build_model, initialize
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from pipeline_lib.config.errors import nearest, parsed
-from pipeline_lib.config.objective_base import PluginOptions
+from pipeline_lib.config.models import PluginOptions
 from pipeline_lib.config.registry import PLUGINS
 from pipeline_lib.utils.errors import UserError
 

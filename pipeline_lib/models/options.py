@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import AfterValidator, Field, model_validator
 
-from pipeline_lib.config.objective_base import ImageNet, NetworkOptions
+from pipeline_lib.config.models import ImageNet, NetworkOptions
 
 DEFAULT_BACKBONE = "microsoft/xclip-base-patch32@a2e27a78a2b5d802e894b8a1ef14f3a8ce490963"
 """X-CLIP B/32, trained on Kinetics-400. Its frozen features give about 80% top-1 on JHMDB, and ResNet-18's 48%."""

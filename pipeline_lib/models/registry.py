@@ -4,7 +4,7 @@ import fnmatch
 import re
 from typing import Any
 
-from pipeline_lib.config.objective_base import ModelEntry
+from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.models.options import (
     InceptionOptions,
     MotionNetOptions,

@@ -14,8 +14,8 @@ from pipeline_lib.config.objectives import Distillation
 from pipeline_lib.config.registry import PLUGINS, streams
 from pipeline_lib.data.loading.batches import input_clip
 from pipeline_lib.models.base import LOGITS, VideoNetwork
+from pipeline_lib.models.build import build_network
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule, batch_top1, cross_entropy
-from pipeline_lib.training.build_model import build_network
 from pipeline_lib.utils.errors import UserError
 
 

@@ -21,13 +21,13 @@ from pipeline_lib.data.loading.dataset import ClipReader, TrainingClips
 from pipeline_lib.data.synthetic.objects import pattern
 from pipeline_lib.data.video.ffmpeg import ffmpeg_version
 from pipeline_lib.inference.video import JpegFlow, encode_frames, memory_index
+from pipeline_lib.models.build import autocast, build_network, to_device
 from pipeline_lib.motion.base import create_method
 from pipeline_lib.motion.extract import motion_images
 from pipeline_lib.objectives.base import Outputs, TrainModule
 from pipeline_lib.objectives.distillation import DistillationObjective
 from pipeline_lib.orchestration.plan import Plan
 from pipeline_lib.report.paper_tables.complexity import count
-from pipeline_lib.training.build_model import autocast, build_network, place
 from pipeline_lib.training.train import prepare_torch
 from pipeline_lib.training.trainer import CHECKED_STEPS, GraphedPass
 from pipeline_lib.utils.device import choose_device
@@ -137,7 +137,7 @@ class Doctor:
         device, recipe, model = self.device, self.recipe, self.spec.model
         prepare_torch(self.config.hardware, device)
         student, teacher = (
-            place(TrainModule(build_network(model, 400, modality, recipe.dropout)), device)
+            to_device(TrainModule(build_network(model, 400, modality, recipe.dropout)), device)
             for modality in ("rgb", "flow")
         )
         teacher.eval().requires_grad_(False)

@@ -13,7 +13,7 @@ from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.errors import combine_errors, parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, Experiment
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.config.objective_base import Start, incompatibilities, inflation_incompatibilities
+from pipeline_lib.config.models import Start, incompatibilities, inflation_incompatibilities
 from pipeline_lib.config.registry import streams
 from pipeline_lib.config.root import Config
 from pipeline_lib.models.options import PretrainedOptions

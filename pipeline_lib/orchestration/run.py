@@ -11,7 +11,7 @@ from pipeline_lib.artifacts.layout import Layout, shard_names
 from pipeline_lib.config.errors import parsed
 from pipeline_lib.config.experiments import IMAGENET, IMPORTED, RANDOM, Ensemble, Experiment, member_name
 from pipeline_lib.config.job_specs import EnsembleSpec, EvaluationSpec, FeaturesSpec, TrainingSpec
-from pipeline_lib.config.objective_base import ImageNet, ModelConfig
+from pipeline_lib.config.models import ImageNet, ModelConfig
 from pipeline_lib.config.objectives import Objective
 from pipeline_lib.config.registry import TASKS, eval_modalities, streams
 from pipeline_lib.config.root import Config

@@ -36,22 +36,15 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import INITIALIZATION, generator
 from pipeline_lib.models.base import TwoStreams, VideoNetwork
+from pipeline_lib.models.build import autocast, build_network, load_network, to_device
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.objectives.base import TrainingObjective, TrainModule
 from pipeline_lib.objectives.modist.views import PairedClips
 from pipeline_lib.tasks.base import load_task
 from pipeline_lib.training import batch_norm
-from pipeline_lib.training.build_model import (
-    autocast,
-    build_network,
-    grouped,
-    initialize,
-    load_network,
-    place,
-    same_classes,
-)
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints, stop_requests
 from pipeline_lib.training.distributed import DistContext, joined
+from pipeline_lib.training.initialize import initialize, same_classes, summarize_keys
 from pipeline_lib.training.inputs import (
     BatchPlan,
     MicroBatches,
@@ -200,7 +193,7 @@ def train(
             batch_norm.freeze(module)
         if recipe.batch_norm_momentum is not None:
             batch_norm.set_momentum(module, recipe.batch_norm_momentum)
-        place(module, device)
+        to_device(module, device)
         teacher = load_teacher(spec, layout, index.classes, device)
         losses = partial(objective.losses, teacher=teacher)
         workers = loader_workers(num_workers, device, ranks.local_world_size)
@@ -367,12 +360,12 @@ def first_network(spec: TrainingSpec, layout: Layout, classes: Sequence[str], ra
         network.load_state_dict(tensors, strict=False)
     for seen, init_from in start_paths(spec, layout).items():
         fresh = initialize(network.streams[seen] if isinstance(network, TwoStreams) else network, init_from, classes)
-        ranks.say(f"started from {init_from}; random: {grouped(fresh) or 'nothing'}")
+        ranks.say(f"started from {init_from}; random: {summarize_keys(fresh) or 'nothing'}")
         if fresh and not spec.recipe.steps:
             raise UserError(
                 f"experiment {spec.experiment}: its recipe trains nothing (`steps: 0`), and {init_from} does "
-                f"not hold the whole network: {grouped(fresh)} would stay random. A classifier is taken over if its "
-                f"classes are those of {spec.dataset}, in the same order."
+                f"not hold the whole network: {summarize_keys(fresh)} would stay random. A classifier is taken "
+                f"over if its classes are those of {spec.dataset}, in the same order."
             )
     return network
 
@@ -432,7 +425,7 @@ def load_teacher(spec: TrainingSpec, layout: Layout, classes: Sequence[str], dev
             f"{config.num_classes} classes of {spec.teacher.dataset}, not the {len(classes)} of "
             f"{spec.dataset}. Set objective.endpoint to features, or choose a teacher with the same classes."
         )
-    return place(TrainModule(network), device).eval().requires_grad_(False)
+    return to_device(TrainModule(network), device).eval().requires_grad_(False)
 
 
 def finish(

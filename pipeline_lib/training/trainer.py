@@ -22,9 +22,9 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import Batch
 from pipeline_lib.data.loading.index import ClipIndex
 from pipeline_lib.data.loading.sampling import DROPOUT, generator
+from pipeline_lib.models.build import autocast
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.training import batch_norm
-from pipeline_lib.training.build_model import autocast
 from pipeline_lib.training.checkpoints import CheckpointPolicy, StopRequest
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import MicroBatches, Part

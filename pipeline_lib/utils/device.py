@@ -6,8 +6,9 @@ from typing import Literal
 
 import torch
 
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import CORES_PER_GPU, cores, visible_gpus
+from pipeline_lib.utils.gpu import CORES_PER_GPU, visible_gpus
 
 logger = logging.getLogger(__name__)
 

@@ -17,15 +17,12 @@ import time
 from collections.abc import Mapping, Sequence
 from importlib.metadata import PackageNotFoundError, version
 from itertools import takewhile
-from pathlib import Path
 from typing import NoReturn
 
 from pipeline_lib.utils.errors import UserError
 
 # Where something is computed changes no artifact.
 EXCLUDE_FROM_FINGERPRINT = True
-
-CONTROL_GROUP = Path("/sys/fs/cgroup")
 
 CORES_PER_GPU = 17
 """The most cores that a GPU job can use: 16 data loader workers and the main process."""
@@ -126,28 +123,6 @@ def hold(count: int, of: Mapping[str, str], max_count: int = 0) -> list[str]:
             has_logged = True
             print(f"waiting for {count} of the GPUs {', '.join(of)}: other jobs use them", file=sys.stderr, flush=True)
         time.sleep(0.5)
-
-
-def cores() -> int:
-    """Return the number of cores this job may use: those that its rule reserved, or else all.
-
-    A container's CPU quota (``docker run --cpus 2``) is respected.
-    """
-    reserved = int(os.environ.get("PIPELINE_CORES", 0))
-    return reserved or min(len(os.sched_getaffinity(0)), _cores_of_container() or sys.maxsize)
-
-
-def _cores_of_container() -> int | None:
-    """Return the container's CPU quota in cores, rounded up; None if it is unlimited."""
-    # Version 2 of control groups has both numbers in one file, version 1 a file for each.
-    for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
-        try:
-            quota, period = " ".join((CONTROL_GROUP / name).read_text() for name in names).split()
-        except (OSError, ValueError):
-            continue
-        # No limit is `max` in version 2 and -1 in version 1.
-        return -(-int(quota) // int(period)) if quota.isdecimal() else None
-    return None
 
 
 def main(words: Sequence[str]) -> NoReturn:

@@ -18,15 +18,15 @@ from pipeline_lib.artifacts.provenance import beside_digests, content_digest, co
 from pipeline_lib.artifacts.tables import write_table
 from pipeline_lib.config.inference import InferenceConfig
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import Classification, Distillation, Objective
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.config.training import OptimizerConfig, Recipe, SamplingConfig, Schedule
 from pipeline_lib.data.manifest.content import write_shard_list
 from pipeline_lib.data.video.ffmpeg import ffmpeg_executable
 from pipeline_lib.data.video.shards import ShardPart
+from pipeline_lib.models.build import build_network
 from pipeline_lib.models.io import save_weights
-from pipeline_lib.training.build_model import build_network
 
 CLASSES = ("abseiling", "air drumming", "flipping a pancake")
 NUM_SHARDS = 2

@@ -91,7 +91,7 @@ def test_all_cores_are_those_of_the_container(sources: Project, tmp_path: Path) 
     project = sources.copy(tmp_path / "project")
     # A container of one core's time on a machine with more, in which Snakemake counts two at least.
     (tmp_path / "cpu.max").write_text("100000 100000\n")
-    project.edit("pipeline_lib/utils/gpu.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
+    project.edit("pipeline_lib/utils/cpu.py", 'Path("/sys/fs/cgroup")', f'Path("{tmp_path}")')
     command = [sys.executable, "-m", "snakemake", "--cores", "all", "--configfile", "small.yaml", "-np", "--"]
     summary = "output/manifests/synthetic/summary.json"
     done = subprocess.run([*command, summary], cwd=project.folder, capture_output=True, text=True, check=False)

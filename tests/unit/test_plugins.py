@@ -23,7 +23,7 @@ from pipeline_lib.models.registry import NETWORKS
 from pipeline_lib.objectives.base import TrainModule
 from pipeline_lib.orchestration.jobs import Jobs
 from pipeline_lib.orchestration.plan import Plan
-from pipeline_lib.training.build_model import initialize
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.training.train import build_objective
 from pipeline_lib.utils.errors import UserError
 

@@ -6,17 +6,13 @@ from collections.abc import Mapping
 import cv2
 import torch
 
-from pipeline_lib.config.registry import streams
+from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.data.loading.augmentations import Mixture, augment_colors, erase, mix
 
 
 def as_words(name: str) -> str:
     """Split a CamelCase name into lowercase words, e.g. ``SwipeLeft`` to ``swipe left``."""
     return re.sub(r"(?<=[a-z0-9])(?=[A-Z])", " ", name).lower()
-
-
-CHANNELS = {"rgb": 3, "flow": 2}
-"""Number of input channels per modality."""
 
 
 def input_clip(batch: Mapping[str, torch.Tensor], modality: str) -> torch.Tensor:

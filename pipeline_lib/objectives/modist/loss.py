@@ -15,9 +15,9 @@ from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.models.base import LOGITS, ProjectionHead, VideoNetwork
+from pipeline_lib.models.build import build_model
 from pipeline_lib.objectives.base import Forward, Outputs, TrainModule
 from pipeline_lib.objectives.modist.views import MotionViews
-from pipeline_lib.training.build_model import build_model
 from pipeline_lib.training.distributed import DistContext
 
 EMPTY = -1

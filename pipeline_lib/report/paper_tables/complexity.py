@@ -6,9 +6,9 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch.utils.flop_counter import FlopCounterMode
 
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.models import registry as catalog
-from pipeline_lib.training.build_model import build_model
+from pipeline_lib.models.build import build_model
 
 Counting = Literal["all", "weights"]
 

@@ -5,7 +5,8 @@ from typing import ClassVar, Literal
 
 from pydantic import Field, model_validator
 
-from pipeline_lib.config.objective_base import ModelConfig, ObjectiveSettings
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.config.objective_base import ObjectiveSettings
 from pipeline_lib.config.training import Recipe
 from pipeline_lib.tasks.detection.proposals_config import TrainingBoxes
 

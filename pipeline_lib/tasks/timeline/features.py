@@ -26,9 +26,9 @@ from pipeline_lib.inference.predictor import Predictor
 from pipeline_lib.models.backbone import Backbone
 from pipeline_lib.models.pretrained.sources import SOURCES
 from pipeline_lib.tasks.timeline.scan import Scan, Track, open_file
+from pipeline_lib.utils.cpu import cores
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
-from pipeline_lib.utils.gpu import cores
 
 _ROWS_PER_WRITE = 4096
 

@@ -171,10 +171,7 @@ def test_an_environment_holds_what_its_stages_import_as_pinned(name: str) -> Non
 def test_the_package_requires_what_it_imports() -> None:
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text(encoding="utf-8"))["project"]
     extras = project["optional-dependencies"]
-    required = {
-        canonicalize_name(Requirement(text).name)
-        for text in (*project["dependencies"], *extras["download"], *extras["export"])
-    }
+    required = {canonicalize_name(Requirement(text).name) for text in (*project["dependencies"], *extras["download"])}
     # Parts of Jinja and pydantic, which require them in the versions that they go with.
     parts = {"markupsafe", "pydantic-core"}
     assert imported_by(PACKAGE.rglob("*.py")) - parts <= required

@@ -17,9 +17,10 @@ from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Hardware
 from pipeline_lib.evaluation.evaluate import load_run
 from pipeline_lib.models import io as weights
+from pipeline_lib.models.build import load_network
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.tasks.detection.config import JointDetection
-from pipeline_lib.training.build_model import initialize, load_network
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 SPEC = training_specification("baseline")

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from pipeline_lib.__main__ import main
-from pipeline_lib.config.objective_base import ModelEntry
+from pipeline_lib.config.models import ModelEntry
 from pipeline_lib.models.inception3d import MIXED
 from pipeline_lib.models.options import MViTOptions
 from pipeline_lib.models.registry import MVIT, NETWORKS

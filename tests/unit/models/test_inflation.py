@@ -23,7 +23,7 @@ from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import convert
 from pipeline_lib.models.pretrained.sources import IMAGENET, SOURCES
-from pipeline_lib.training.build_model import initialize
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 

@@ -16,7 +16,7 @@ from pipeline_lib.config.experiments import PUBLISHERS
 from pipeline_lib.models.io import load_weights, save_weights
 from pipeline_lib.models.pretrained.importer import classes, fit
 from pipeline_lib.models.pretrained.sources import SOURCES
-from pipeline_lib.training.build_model import initialize
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.utils.errors import UserError
 
 

@@ -123,7 +123,7 @@ def test_an_ensemble_is_the_mean_of_the_scores_and_damage_is_noticed(packed, spe
 
 @pytest.mark.slow
 def test_a_network_that_detects_has_no_classifier_of_clips(packed, specification):
-    from pipeline_lib.training.build_model import load_network
+    from pipeline_lib.models.build import load_network
 
     network, config = load_network(packed.layout.weights("tiny", "1", "0"))
     assert config.classes == ("blue", "green", "red")

@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
+from pipeline_lib.models.build import build_network
 from pipeline_lib.models.layers import batch_norm
 from pipeline_lib.objectives.classification import LinearProbe
 from pipeline_lib.training.batch_norm import (
@@ -15,7 +16,6 @@ from pipeline_lib.training.batch_norm import (
     separate,
     synchronize,
 )
-from pipeline_lib.training.build_model import build_network
 
 
 @pytest.mark.parametrize("scale", [True, False])

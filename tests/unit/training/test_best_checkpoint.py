@@ -21,10 +21,10 @@ from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.dataset import ClipReader
 from pipeline_lib.data.loading.index import build_index
 from pipeline_lib.data.loading.sampling import video_requests
+from pipeline_lib.models.build import load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.training import validation
-from pipeline_lib.training.build_model import load_network
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED, CheckpointPolicy, Checkpoints
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer

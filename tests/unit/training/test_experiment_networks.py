@@ -9,11 +9,10 @@ import yaml
 from markers import slow_except
 
 from pipeline_lib.config.experiments import Experiment
-from pipeline_lib.config.registry import streams
+from pipeline_lib.config.registry import CHANNELS, streams
 from pipeline_lib.config.training import Recipe, SamplingConfig
-from pipeline_lib.data.loading.batches import CHANNELS
+from pipeline_lib.models.build import build_model, build_network
 from pipeline_lib.orchestration.plan import load_plan
-from pipeline_lib.training.build_model import build_model, build_network
 
 WORKFLOW = Path(__file__).resolve().parents[3] / "workflow"
 EXPERIMENTS = {

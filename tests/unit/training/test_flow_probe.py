@@ -21,16 +21,17 @@ from pipeline_lib.config.job_specs import (
     ReportSpec,
     TrainingSpec,
 )
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.evaluation.evaluate import evaluate
+from pipeline_lib.models.build import build_network, load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.report.build import write_report
 from pipeline_lib.report.results_table import results_text
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective
 from pipeline_lib.tasks.flow_probe.scores import FlowScores
 from pipeline_lib.tasks.flow_probe.visualize import rows_of
-from pipeline_lib.training.build_model import build_network, initialize, load_network
+from pipeline_lib.training.initialize import initialize
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 

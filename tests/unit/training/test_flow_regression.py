@@ -5,14 +5,14 @@ import pytest
 import torch
 from packed_set import PackedSet, tiny_training
 
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
 from pipeline_lib.config.root import Config
+from pipeline_lib.models.build import build_network
 from pipeline_lib.orchestration.plan import load_plan
 from pipeline_lib.orchestration.run import Run
 from pipeline_lib.tasks.flow_probe.head import FlowDecoder
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective, build, flow_loss
-from pipeline_lib.training.build_model import build_network
 from pipeline_lib.training.optimizers import build_optimizer, learning_rate, scaled
 from pipeline_lib.utils.errors import UserError
 

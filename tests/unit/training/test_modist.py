@@ -9,14 +9,14 @@ from test_distributed import losses
 
 from pipeline_lib.config.data import Motion
 from pipeline_lib.config.job_specs import TrainingSpec
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import MotionDistillation
 from pipeline_lib.data.loading.batches import to_model_input
 from pipeline_lib.data.loading.index import build_index
+from pipeline_lib.models.build import build_network, load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.objectives.modist import loss as modist
 from pipeline_lib.objectives.modist.loss import MoDistModule
-from pipeline_lib.training.build_model import build_network, load_network
 from pipeline_lib.training.checkpoints import Checkpoints
 from pipeline_lib.training.distributed import DistContext
 from pipeline_lib.training.inputs import training_clips

@@ -7,13 +7,14 @@ import pytest
 import torch
 from packed_set import PackedSet, make_packed_set, tiny_teacher, tiny_training
 
-from pipeline_lib.config.objective_base import ModelConfig
+from pipeline_lib.config.models import ModelConfig
 from pipeline_lib.config.objectives import FlowRegression
+from pipeline_lib.models.build import build_network, load_network
 from pipeline_lib.models.io import load_weights
 from pipeline_lib.tasks.flow_probe.head import polar_to_flow
 from pipeline_lib.tasks.flow_probe.model import Resampling
 from pipeline_lib.tasks.flow_probe.objective import FlowRegressionObjective
-from pipeline_lib.training.build_model import build_network, grouped, load_network
+from pipeline_lib.training.initialize import summarize_keys
 from pipeline_lib.training.train import train
 from pipeline_lib.utils.errors import UserError
 
@@ -114,7 +115,7 @@ def test_only_flow_is_taken_for_flow():
 
 def test_many_names_are_told_by_the_parts_that_hold_them():
     few = ["head.fc.bias", "head.fc.weight"]
-    assert grouped(few) == "head.fc.bias, head.fc.weight"
+    assert summarize_keys(few) == "head.fc.bias, head.fc.weight"
     layers = [f"stages.predicted_flow.decoder.{layer}.{kind}" for layer in range(8) for kind in ("bias", "weight")]
-    assert grouped([*few, *layers]) == "head.fc.bias (1), head.fc.weight (1), stages.predicted_flow.decoder (16)"
-    assert grouped([f"part{index}.weight" for index in range(9)]).count("(1)") == 9
+    assert summarize_keys([*few, *layers]) == "head.fc.bias (1), head.fc.weight (1), stages.predicted_flow.decoder (16)"
+    assert summarize_keys([f"part{index}.weight" for index in range(9)]).count("(1)") == 9

@@ -19,8 +19,8 @@ from pipeline_lib.artifacts.checksums import CHECKSUM, read_checked_json, write_
 from pipeline_lib.artifacts.provenance import read_metadata
 from pipeline_lib.config.job_specs import TrainingSpec
 from pipeline_lib.data.loading import decoding
+from pipeline_lib.models.build import autocast, load_network
 from pipeline_lib.models.io import load_weights, save_weights
-from pipeline_lib.training.build_model import autocast, load_network
 from pipeline_lib.training.checkpoints import EXIT_INTERRUPTED
 from pipeline_lib.training.train import train
 from pipeline_lib.training.trainer import Trainer

@@ -12,7 +12,7 @@ import pytest
 import torch
 from fake_gpus import pretend_gpus
 
-from pipeline_lib.utils import gpu
+from pipeline_lib.utils import cpu, gpu
 from pipeline_lib.utils.device import choose_device
 from pipeline_lib.utils.errors import UserError
 
@@ -136,11 +136,11 @@ def test_a_container_has_the_cores_whose_time_it_is_given(
     for name, content in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(content)
-    monkeypatch.setattr(gpu, "CONTROL_GROUP", tmp_path)
+    monkeypatch.setattr(cpu, "CONTROL_GROUP", tmp_path)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
-    assert gpu.cores() == expected
+    assert cpu.cores() == expected
     monkeypatch.setenv("PIPELINE_CORES", "5")
-    assert gpu.cores() == 5
+    assert cpu.cores() == 5
 
 
 @pytest.mark.parametrize(

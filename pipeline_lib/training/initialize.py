@@ -1,62 +1,17 @@
-"""Build, initialize and load models from a training spec."""
+"""Initialize a model from another run or a pretrained checkpoint."""
 
-import importlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
-import torch
 from torch import nn
 
 from pipeline_lib.config.inference import InferenceConfig
-from pipeline_lib.config.objective_base import ModelConfig
-from pipeline_lib.config.registry import PLUGINS, streams
-from pipeline_lib.data.loading.batches import CHANNELS, as_words
-from pipeline_lib.models.base import PluginNetwork, TwoStreams, VideoNetwork
+from pipeline_lib.data.loading.batches import as_words
+from pipeline_lib.models.base import VideoNetwork
 from pipeline_lib.models.inflate import inflate, is_video_only
 from pipeline_lib.models.io import load_weights
-from pipeline_lib.models.registry import resolve
 from pipeline_lib.utils.errors import UserError
-
-Module = TypeVar("Module", bound=nn.Module)
-
-
-def place(module: Module, device: torch.device) -> Module:
-    """Move a model to a device and convert its 3D kernels to ``channels_last_3d``, matching the input clips."""
-    module.to(device)
-    for parameter in module.parameters():
-        if parameter.dim() == 5:
-            parameter.data = parameter.data.to(memory_format=torch.channels_last_3d)
-    return module
-
-
-def autocast(device: torch.device, precision: str) -> torch.autocast:
-    """Return an autocast context for ``precision``, falling back to float32 without native bfloat16 support.
-
-    The fallback applies to CPUs and pre-Ampere NVIDIA GPUs, where cuDNN has no bfloat16 convolutions and torch's native
-    ones are many times slower.
-    """
-    supports_bf16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
-    return torch.autocast(device.type, dtype=torch.bfloat16, enabled=supports_bf16 and precision == "bfloat16")
-
-
-def build_network(model: ModelConfig, num_classes: int, modality: str, dropout: float = 0.0) -> VideoNetwork:
-    """Build a model, randomly initialized from torch's global RNG. ``rgb+flow`` gives a ``TwoStreams`` model."""
-    networks = [build_model(model, num_classes, CHANNELS[stream], dropout) for stream in streams(modality)]
-    return networks[0] if len(networks) == 1 else TwoStreams(*networks)
-
-
-def build_model(model: ModelConfig, num_classes: int, in_channels: int, dropout: float = 0.0) -> VideoNetwork:
-    """Build one randomly initialized network. ``dropout`` applies unless the model's options set it."""
-    module, options = resolve(model.name)
-    options |= model.options
-    if options.get("dropout") is None:
-        options["dropout"] = dropout
-    if model.name in PLUGINS["model"]:
-        return PluginNetwork(model.name, num_classes, in_channels, options)
-    network: VideoNetwork = importlib.import_module(module).build(num_classes, in_channels, **options)
-    return network
 
 
 def same_classes(first: Sequence[str], second: Sequence[str]) -> bool:
@@ -108,7 +63,7 @@ def initialize(network: nn.Module, path: Path, classes: Sequence[str] = ()) -> l
     return sorted([*mismatched, *missing])
 
 
-def grouped(names: Sequence[str], most: int = 6) -> str:
+def summarize_keys(names: Sequence[str], most: int = 6) -> str:
     """Summarize state dict keys for logging.
 
     More than ``most`` keys are grouped by the longest module prefixes that give at most ``most`` groups, with counts.
@@ -121,30 +76,3 @@ def grouped(names: Sequence[str], most: int = 6) -> str:
         if len(parts) <= most or depth == 1:
             break
     return ", ".join(f"{part} ({count})" for part, count in parts.items())
-
-
-def load_network(path: Path) -> tuple[VideoNetwork, InferenceConfig]:
-    """Load a frozen model in eval mode, and its config, from a weights file."""
-    tensors, metadata = load_weights(path)
-    config = InferenceConfig.from_metadata(metadata, path)
-    if not config.num_classes:
-        raise UserError(
-            f"{path} has no video classifier, so it cannot predict. Fine-tune it by naming it as the `init_from` of an "
-            "experiment (docs/models.md)."
-        )
-    network = build_network(config.model, config.num_classes, config.modality)
-    if not config.has_classifier:
-        network.remove_classifier()
-    if (head := config.head_settings) is not None:
-        importlib.import_module(str(head.aux_head)).complete(network, config)
-    load_state(network, tensors, path)
-    network.eval().requires_grad_(False)
-    return network, config
-
-
-def load_state(network: nn.Module, tensors: Mapping[str, torch.Tensor], path: Path) -> None:
-    """Load a state dict strictly, raising ``UserError`` if keys or shapes differ."""
-    try:
-        network.load_state_dict(dict(tensors), strict=True)
-    except RuntimeError as error:
-        raise UserError(f"{path} does not fit the network that its metadata describes: {error}") from error

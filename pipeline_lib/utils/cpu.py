@@ -1,0 +1,42 @@
+"""Count the CPU cores that a process may use."""
+
+import math
+import os
+from pathlib import Path
+
+# Where something is computed changes no artifact.
+EXCLUDE_FROM_FINGERPRINT = True
+
+CONTROL_GROUP = Path("/sys/fs/cgroup")
+
+
+def cores() -> int:
+    """Return the number of cores this job may use: those that its rule reserved, or else all.
+
+    A container's CPU quota (``docker run --cpus 2``) is respected.
+    """
+    reserved = int(os.environ.get("PIPELINE_CORES", 0))
+    if reserved:
+        return reserved
+    return min(visible_cores(), _container_quota() or visible_cores())
+
+
+def visible_cores() -> int:
+    """Return the number of cores that this process can be scheduled on, as ``snakemake --cores all`` counts them."""
+    # macOS has no affinity masks.
+    if hasattr(os, "sched_getaffinity"):
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def _container_quota() -> int | None:
+    """Return the container's CPU quota in cores, rounded up; None if it is unlimited."""
+    # Version 2 of control groups has both numbers in one file, version 1 a file for each.
+    for names in (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us")):
+        try:
+            quota, period = " ".join((CONTROL_GROUP / name).read_text() for name in names).split()
+        except (OSError, ValueError):
+            continue
+        # No limit is `max` in version 2 and -1 in version 1.
+        return math.ceil(int(quota) / int(period)) if quota.isdecimal() else None
+    return None
